@@ -2,7 +2,8 @@
 # Every suite but the last two, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
 # [durability] [chaos] [hostile] [console]
 #   unit         tests inside the crates, and suites that need no cluster
-#   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds
+#   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (20,000) times, clients that
+#                send made-up methods to a broker's cores
 #   simulation   the cluster's cores in one thread each, from a seed: SIMULATION_SEEDS (5,000) of them, the same ones each
 #                time, or as many as fit in SIMULATION_S (240) seconds
 #   conformance  what any AMQP 0-9-1 client sees, asked over raw sockets of each of CONFORMANCE (single apart): a single
@@ -132,7 +133,9 @@ fuzz() {
     cargo fuzz run --fuzz-dir broker/fuzz frame --sanitizer none "$new" broker/fuzz/corpus/frame \
     -- -max_total_time="$FUZZ_S" -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 | tee "$log" || return
   local runs; runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
-  [ "${runs:-0}" -gt 0 ] && echo "1 passed, 0 failed"
+  [ "${runs:-0}" -gt 0 ] || return
+  echo "1 passed, 0 failed"
+  FUZZ_CASES=${FUZZ_CASES:-20000} cargo test --release --workspace --lib -- clients_can_send_anything
 }
 
 simulation() {

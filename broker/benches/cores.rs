@@ -12,8 +12,9 @@ use warren_broker::amqp::frame::{self, Kind};
 use warren_broker::amqp::{Header, Method, Output, output};
 use warren_broker::queue::machine::{Config, QueueMachine};
 use warren_cluster::machine::Meta;
+use warren_cluster::version::LATEST;
 use warren_proto::queue::Attach;
-use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches};
+use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system};
 
 #[path = "rig/mod.rs"]
 mod rig;
@@ -159,6 +160,66 @@ fn queue(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// How long a single entry that concerns a million messages keeps the queue's thread busy.
+fn long_entries(criterion: &mut Criterion) {
+    const ENTRIES: u64 = 10_000;
+    let apply = |machine: &mut QueueMachine, index, time_ms, batch: &Bytes| {
+        let meta = Meta {
+            index,
+            term: 1,
+            time_ms,
+            version: LATEST,
+        };
+        let mut effects = Vec::new();
+        machine.apply(&meta, batch, &mut effects);
+        let mut freed = Vec::new();
+        machine.take_freed(&mut freed);
+        black_box((effects, freed));
+    };
+    let filled = |config| {
+        let mut machine = QueueMachine::new(config);
+        for entry in 0..ENTRIES {
+            apply(&mut machine, entry + 1, 1, &publish_batch(entry * COUNT as u64 + 1, 16));
+        }
+        machine
+    };
+    let mut purge = BatchWriter::new(SESSION, ENTRIES * COUNT as u64 + 1);
+    purge.push(&Command::Purge);
+    let purge = purge.finish();
+    let tick = system(&Command::Tick);
+    let with_ttl = Config {
+        message_ttl_ms: Some(1_000),
+        ..Config::default()
+    };
+    let dead_letters = Config {
+        has_dead_letter_exchange: true,
+        ..with_ttl
+    };
+    let mut group = criterion.benchmark_group("a million messages");
+    group.sample_size(10);
+    for (name, config, batch) in [
+        ("purge", Config::default(), &purge),
+        ("purge with a TTL", with_ttl.clone(), &purge),
+        ("expire", with_ttl, &tick),
+        ("expire and dead-letter", dead_letters, &tick),
+    ] {
+        let machine = filled(config);
+        // Those with a TTL have not expired yet when they are purged.
+        let time_ms = if batch == &tick { 5_000 } else { 2 };
+        group.bench_function(name, |bencher| {
+            bencher.iter_batched(
+                || machine.clone(),
+                |mut machine| {
+                    apply(&mut machine, ENTRIES + 1, time_ms, batch);
+                    machine
+                },
+                BatchSize::PerIteration,
+            );
+        });
+    }
+    group.finish();
+}
+
 /// What a connection does with publishes, from the socket's bytes to a queue's batch; and the whole way with a queue and
 /// a consumer on another connection.
 fn connection(criterion: &mut Criterion) {
@@ -181,5 +242,5 @@ fn connection(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(cores, codec, records, queue, connection);
+criterion_group!(cores, codec, records, queue, long_entries, connection);
 criterion_main!(cores);

@@ -19,6 +19,7 @@ use warren_cluster::transport::{AdminAnswer, AdminHandler, Transport};
 use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
 
 use crate::alarms::Alarms;
+use crate::auth::{Algorithm, PasswordHash, Passwords};
 use crate::config::Config;
 use crate::connection::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use crate::connection::registry::Registry;
@@ -132,6 +133,8 @@ struct Facts {
     default_queue_type: crate::metadata::Kind,
     /// Virtual hosts with which no more is created; 0: no limit.
     vhosts_max: u64,
+    /// For new passwords.
+    password_hashing: Algorithm,
     /// What it was configured with.
     environment: serde_json::Value,
     traces: Traces,
@@ -178,6 +181,7 @@ struct Inner {
     alarms: Arc<Alarms>,
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
+    passwords: Arc<Passwords>,
     /// Clients have been let in.
     started: AtomicBool,
     /// Where clients come in, each with its connections.
@@ -221,6 +225,7 @@ impl Admin {
             group_size: config.cluster.group_size,
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,
+            password_hashing: config.users.password_hashing,
             environment: environment::of(config),
             traces: Traces::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
@@ -240,6 +245,7 @@ impl Admin {
                 alarms,
                 certificates,
                 counts,
+                passwords: Arc::default(),
                 started: AtomicBool::new(false),
                 listeners: RwLock::default(),
                 other_listeners: Mutex::default(),
@@ -256,6 +262,16 @@ impl Admin {
     /// The virtual hosts that this node traces.
     pub fn traces(&self) -> Traces {
         self.inner.facts.traces.clone()
+    }
+
+    /// Checks the passwords of all who log in to this node.
+    pub fn passwords(&self) -> Arc<Passwords> {
+        self.inner.passwords.clone()
+    }
+
+    /// The hash of a new password.
+    pub(crate) async fn hash_password(&self, password: &str) -> PasswordHash {
+        self.inner.hash_password(password).await
     }
 
     /// How long a message may stay unacknowledged if neither its queue nor its consumer says, as set on this node last.

@@ -3,6 +3,10 @@
 //!
 //! Each node measures its memory and free disk space once a second, and more often the less is left. It reports to the
 //! other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
+//!
+//! What was accepted before an alarm still has to be written. So the faster a node writes, the earlier its disk alarm
+//! comes: see [`WriteRate`]. A node that runs out of space all the same starts again when there is some: see `reserve.rs`.
+//!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
 //! `connection/blocking.rs`.
 
@@ -18,8 +22,10 @@ use warren_proto::node;
 use crate::config::Watermark;
 
 pub(crate) mod host;
+mod reserve;
 
 pub(crate) use self::host::{memory_bytes, resident_bytes};
+pub(crate) use self::reserve::Reserve;
 
 /// How often a node measures its resources, at least and at most.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -29,6 +35,10 @@ const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
 /// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes before they can have
 /// used up what is left.
 const FILL_RATE_MAX: u64 = 2 << 30;
+/// The disk alarm comes while a node could still write this long, in addition to the limit.
+const WRITE_MARGIN_S: u64 = 2;
+/// The margin is at most 1/8 of the file system.
+const WRITE_MARGIN_PART: u64 = 8;
 /// After this time without a report, a node's alarm ends: the node is down or cut off.
 const REPORT_TIMEOUT_MS: u64 = 10_000;
 
@@ -125,6 +135,38 @@ impl Usage {
     }
 }
 
+/// How fast this node writes, in bytes per second: the fastest of the last seconds, which counts half as much after
+/// [`WriteRate::HALF_LIFE_MS`]. The alarm would end at once if it only depended on the current rate.
+#[derive(Clone, Copy, Debug, Default)]
+struct WriteRate {
+    /// At the last measurement: the number of bytes that were written since the start, and the time in milliseconds.
+    last: Option<(u64, u64)>,
+    rate: u64,
+}
+
+impl WriteRate {
+    const HALF_LIFE_MS: u64 = 5_000;
+    /// Over a shorter time, a single flush would count as a high rate.
+    const INTERVAL_MS: u64 = 1_000;
+
+    /// Takes the number of bytes that were written since the start.
+    fn measure(&mut self, written: u64, now_ms: u64) {
+        let Some((before, since_ms)) = self.last else {
+            self.last = Some((written, now_ms));
+            return;
+        };
+        let elapsed_ms = now_ms.saturating_sub(since_ms);
+        if elapsed_ms < Self::INTERVAL_MS {
+            return;
+        }
+        self.last = Some((written, now_ms));
+        let current = written.saturating_sub(before).saturating_mul(1_000) / elapsed_ms;
+        let half_lives = elapsed_ms as f64 / Self::HALF_LIFE_MS as f64;
+        let decayed = self.rate as f64 * 0.5_f64.powf(half_lives);
+        self.rate = current.max(decayed as u64);
+    }
+}
+
 /// See the module's documentation.
 pub struct Alarms {
     node: NodeId,
@@ -138,10 +180,20 @@ pub struct Alarms {
 struct State {
     memory: Watermark,
     disk_free: u64,
+    write_rate: WriteRate,
+    /// Space that must be free in addition to `disk_free`, because of the write rate.
+    disk_margin: u64,
     by_node: AlarmsByNode,
     usage: Usage,
     /// The cluster's alarms as last reported to the connections.
     cluster: ActiveAlarms,
+}
+
+impl State {
+    /// With less free space than this, there is an alarm.
+    fn disk_needed(&self) -> u64 {
+        self.disk_free.saturating_add(self.disk_margin)
+    }
 }
 
 impl Alarms {
@@ -155,6 +207,8 @@ impl Alarms {
         let state = State {
             memory,
             disk_free,
+            write_rate: WriteRate::default(),
+            disk_margin: 0,
             by_node: AlarmsByNode::default(),
             usage: Usage::default(),
             cluster: ActiveAlarms::default(),
@@ -168,11 +222,12 @@ impl Alarms {
         }
     }
 
-    /// Changes the memory watermark until the node's next start.
+    /// The memory watermark.
     pub fn memory_watermark(&self) -> Watermark {
         self.state().memory
     }
 
+    /// Changes the memory watermark until the node's next start.
     pub fn set_memory(&self, memory: Watermark) {
         self.state().memory = memory;
         self.changed.notify_one();
@@ -203,6 +258,10 @@ impl Alarms {
         (state.usage, state.disk_free)
     }
 
+    fn disk_needed(&self) -> u64 {
+        self.state().disk_needed()
+    }
+
     /// The nodes with an alarm.
     pub fn nodes(&self) -> Vec<(NodeId, ActiveAlarms)> {
         let state = self.state();
@@ -222,23 +281,31 @@ impl Alarms {
     }
 
     /// Measures this node's resources and returns its alarms.
-    fn measure(&self) -> ActiveAlarms {
-        let (memory, disk_free) = {
-            let state = self.state();
-            (state.memory, state.disk_free)
-        };
+    fn measure(&self, reserve: &Reserve) -> ActiveAlarms {
+        let memory = self.state().memory;
         let usage = Usage {
             memory: resident_bytes(),
             memory_max: memory.bytes(memory_bytes),
-            disk_free: host::free_bytes(&self.data_dir),
+            disk_free: reserve.free_bytes(),
         };
+        let written = host::written_bytes();
+        let margin_max = host::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
+        let now_ms = self.now_ms();
+        let mut state = self.state();
+        if let Some(written) = written {
+            state.write_rate.measure(written, now_ms);
+        }
+        state.disk_margin = match state.disk_free {
+            // The operator wants no alarm.
+            0 => 0,
+            _ => state.write_rate.rate.saturating_mul(WRITE_MARGIN_S).min(margin_max),
+        };
+        let disk_needed = state.disk_needed();
         let exceeds = |(used, max)| used > max;
         let active = ActiveAlarms {
             memory: usage.memory.zip(usage.memory_max).is_some_and(exceeds),
-            disk: usage.disk_free.is_some_and(|free| free < disk_free),
+            disk: usage.disk_free.is_some_and(|free| free < disk_needed),
         };
-        let now_ms = self.now_ms();
-        let mut state = self.state();
         state.usage = usage;
         state.by_node.report(self.node, active, now_ms);
         active
@@ -246,7 +313,7 @@ impl Alarms {
 
     fn next_interval(&self) -> Duration {
         let state = self.state();
-        state.usage.next_interval(state.disk_free)
+        state.usage.next_interval(state.disk_needed())
     }
 
     /// The cluster's alarms, if they have changed since the last call.
@@ -270,6 +337,7 @@ pub struct Changes {
 /// Measures this node's resources periodically.
 pub struct Watch {
     alarms: Arc<Alarms>,
+    reserve: Reserve,
     /// The time until the next measurement.
     interval: Duration,
     /// This node's alarms as last reported to the other nodes.
@@ -280,6 +348,7 @@ impl Watch {
     /// The first call of [`Watch::next`] measures without waiting.
     pub fn new(alarms: Arc<Alarms>) -> Self {
         Self {
+            reserve: Reserve::of(&alarms.data_dir),
             alarms,
             interval: Duration::ZERO,
             reported: ActiveAlarms::default(),
@@ -292,11 +361,14 @@ impl Watch {
             () = tokio::time::sleep(self.interval) => {}
             () = self.alarms.changed.notified() => {}
         }
-        let own = self.alarms.measure();
+        self.reserve.adjust().await;
+        let own = self.alarms.measure(&self.reserve);
         self.interval = self.alarms.next_interval();
         let ActiveAlarms { memory, disk } = own;
         if own != self.reported {
-            tracing::warn!(memory, disk, "this node's alarms have changed");
+            let disk_needed = self.alarms.disk_needed();
+            let disk_free = self.alarms.usage().0.disk_free;
+            tracing::warn!(memory, disk, disk_free, disk_needed, "this node's alarms have changed");
         }
         let must_report = own.is_any() || own != self.reported;
         self.reported = own;
@@ -367,6 +439,24 @@ mod tests {
     }
 
     #[test]
+    fn a_high_write_rate_is_forgotten_slowly() {
+        const MIB: u64 = 1 << 20;
+        let mut write_rate = WriteRate::default();
+        for (now_ms, written, expected) in [
+            (0, 500 * MIB, 0),
+            // Too soon after the last measurement.
+            (500, 600 * MIB, 0),
+            (1_000, 700 * MIB, 200),
+            (6_000, 700 * MIB, 100),
+            (11_000, 1_700 * MIB, 200),
+            (41_000, 1_700 * MIB, 3),
+        ] {
+            write_rate.measure(written, now_ms);
+            assert_eq!(write_rate.rate / MIB, expected, "after {now_ms} ms");
+        }
+    }
+
+    #[test]
     fn limits_trigger_alarms() {
         let alarms = |memory, disk_free| {
             let bounds = Bounds {
@@ -376,11 +466,13 @@ mod tests {
             };
             Alarms::new(1, bounds)
         };
-        assert_eq!(alarms(Watermark::Part(1_000), 0).measure(), ActiveAlarms::default());
-        assert_eq!(alarms(Watermark::Bytes(1), 0).measure(), MEMORY);
-        assert_eq!(alarms(Watermark::Part(0), 0).measure(), MEMORY);
+        let reserve = Reserve::of(&std::env::temp_dir());
+        let no_alarm = alarms(Watermark::Part(1_000), 0).measure(&reserve);
+        assert_eq!(no_alarm, ActiveAlarms::default());
+        assert_eq!(alarms(Watermark::Bytes(1), 0).measure(&reserve), MEMORY);
+        assert_eq!(alarms(Watermark::Part(0), 0).measure(&reserve), MEMORY);
         let low_disk = alarms(Watermark::Part(1_000), u64::MAX);
-        assert_eq!(low_disk.measure(), DISK);
+        assert_eq!(low_disk.measure(&reserve), DISK);
         assert_eq!(low_disk.change(), Some(DISK));
         assert_eq!(low_disk.change(), None);
         assert_eq!(low_disk.nodes(), [(1, DISK)]);

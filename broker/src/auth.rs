@@ -1,10 +1,11 @@
-//! Who somebody is: password hashes in RabbitMQ's format, SASL responses, and who may come only from this machine.
+//! Who somebody is: password hashes, SASL responses, and who may come only from this machine.
 //!
-//! Pure: salts are drawn and users looked up elsewhere.
+//! Pure, except for `passwords.rs`: salts are drawn and users looked up elsewhere.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use argon2::Argon2;
 use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD as BASE64};
@@ -15,18 +16,26 @@ use subtle::ConstantTimeEq as _;
 
 use crate::amqp::{Table, Value};
 
-/// How a password is hashed.
+pub use self::passwords::{LoginAttempt, Passwords};
+
+mod passwords;
+
+/// How a password is hashed. All but the last are RabbitMQ's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
     #[default]
     Sha256,
     Sha512,
-    /// For hashes of old: new ones are better made otherwise.
     Md5,
+    /// Whoever has stolen such a hash needs much time and memory for each guess. See [`ARGON2ID`].
+    Argon2id,
 }
 
+/// As OWASP recommends it: 7 MiB of memory, 5 passes, one thread. Other values would be another [`Algorithm`].
+const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
+
 impl Algorithm {
-    const ALL: [Self; 3] = [Self::Sha256, Self::Sha512, Self::Md5];
+    const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
 
     /// As definition files and the HTTP API spell it.
     pub fn name(self) -> &'static str {
@@ -34,6 +43,7 @@ impl Algorithm {
             Self::Sha256 => "rabbit_password_hashing_sha256",
             Self::Sha512 => "rabbit_password_hashing_sha512",
             Self::Md5 => "rabbit_password_hashing_md5",
+            Self::Argon2id => "warren_password_hashing_argon2id",
         }
     }
 
@@ -47,6 +57,7 @@ impl Algorithm {
             Self::Sha256 => digest::<Sha256>(salt, password),
             Self::Sha512 => digest::<Sha512>(salt, password),
             Self::Md5 => digest::<Md5>(salt, password),
+            Self::Argon2id => argon2id(salt, password),
         }
     }
 
@@ -55,6 +66,28 @@ impl Algorithm {
             Self::Sha256 => 32,
             Self::Sha512 => 64,
             Self::Md5 => 16,
+            Self::Argon2id => 32,
+        }
+    }
+
+    fn salt_len(self) -> usize {
+        match self {
+            Self::Sha256 | Self::Sha512 | Self::Md5 => 4,
+            Self::Argon2id => SALT_LEN_MAX,
+        }
+    }
+}
+
+impl FromStr for Algorithm {
+    type Err = String;
+
+    /// As the configuration names those that new hashes may be made with.
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "argon2id" => Ok(Self::Argon2id),
+            "sha256" => Ok(Self::Sha256),
+            "sha512" => Ok(Self::Sha512),
+            _ => Err("must be argon2id, sha256 or sha512".into()),
         }
     }
 }
@@ -64,7 +97,17 @@ fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
     digest.finalize().to_vec()
 }
 
-const SALT_LEN: usize = 4;
+fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
+    let (memory_kib, passes, threads) = ARGON2ID;
+    let params = argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
+    let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
+    let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
+    let hashed = argon2.hash_password_into(password, salt, &mut digest);
+    hashed.expect("lengths of salt and digest are valid, and no password has 4 GiB");
+    digest
+}
+
+const SALT_LEN_MAX: usize = 16;
 
 /// As lenient as RabbitMQ with the last character; white space is passed over before.
 const LENIENT_BASE64: GeneralPurpose =
@@ -75,7 +118,7 @@ const LENIENT_BASE64: GeneralPurpose =
 #[error("no base64")]
 pub struct NotBase64;
 
-/// A salted password: four octets of salt, then the digest of salt and password.
+/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordHash {
     algorithm: Algorithm,
@@ -83,10 +126,11 @@ pub struct PasswordHash {
 }
 
 impl PasswordHash {
-    /// Hashes `password`; `salt` must be random.
-    pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN], password: &[u8]) -> Self {
+    /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first octets.
+    pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
+        let salt = &salt[..algorithm.salt_len()];
         let mut salted = salt.to_vec();
-        salted.extend_from_slice(&algorithm.digest(&salt, password));
+        salted.extend_from_slice(&algorithm.digest(salt, password));
         Self {
             algorithm,
             salted: salted.into(),
@@ -95,7 +139,7 @@ impl PasswordHash {
 
     /// Takes salt and digest as stored; `None` if they have not the algorithm's length.
     pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
-        (salted.len() == SALT_LEN + algorithm.digest_len()).then_some(Self { algorithm, salted })
+        (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
     }
 
     /// Takes salt and digest as definition files have them.
@@ -139,7 +183,7 @@ impl PasswordHash {
 
     /// Whether `password` is the one that was hashed. Takes the same time wherever the digests differ.
     pub fn verify(&self, password: &[u8]) -> bool {
-        let (salt, digest) = self.salted.split_at(SALT_LEN);
+        let (salt, digest) = self.salted.split_at(self.algorithm.salt_len());
         self.algorithm.digest(salt, password).ct_eq(digest).into()
     }
 }

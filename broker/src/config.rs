@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::auth::{CertName, Credentials};
+use crate::auth::{Algorithm, CertName, Credentials};
 use crate::files;
 use crate::metadata::Kind as QueueType;
 use warren_cluster::tls::{Callers, Files};
@@ -153,6 +153,8 @@ pub struct Users {
     pub default_user: String,
     pub default_pass: Secret,
     pub default_vhost: String,
+    /// How new passwords are hashed.
+    pub password_hashing: Algorithm,
     /// Users who may only connect from this machine.
     pub loopback_users: Vec<String>,
     /// Who logs in with ANONYMOUS; empty: nobody can.
@@ -276,6 +278,7 @@ impl Default for Users {
             default_user: "guest".into(),
             default_pass: Secret::new("guest"),
             default_vhost: "/".into(),
+            password_hashing: Algorithm::Argon2id,
             loopback_users: vec!["guest".into()],
             anonymous_login_user: "guest".into(),
             anonymous_login_pass: Secret::new("guest"),
@@ -286,7 +289,7 @@ impl Default for Users {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            unapplied_bytes_max: 32 << 20,
+            unapplied_bytes_max: 16 << 20,
             queue_cached_bytes_max: 2 << 20,
             memory_high_watermark: Watermark::Part(600),
             disk_free_limit: 50_000_000,

@@ -87,6 +87,8 @@ enum Phase {
     Header,
     /// Waits for connection.start-ok.
     Start,
+    /// The client's password is being checked. Further input stays in the buffer.
+    CheckingPassword,
     /// Waits for connection.tune-ok.
     Tune,
     /// Waits for connection.open.
@@ -163,6 +165,8 @@ pub struct Connection {
     /// The negotiated heartbeat interval; 0: no heartbeats.
     heartbeat_ms: u64,
     channel_max: u16,
+    /// Whom the client says it is, while its password is being checked.
+    identity: Option<handshake::Identity>,
     /// The SASL mechanism of the login.
     mechanism: &'static str,
     /// `None` without TLS and before the TLS handshake is complete.
@@ -221,6 +225,7 @@ impl Connection {
             sent_ms: now_ms,
             written_ms: now_ms,
             heartbeat_ms: 0,
+            identity: None,
             mechanism: "",
             tls: None,
             client_properties: Table::new(),
@@ -301,7 +306,7 @@ impl Connection {
                     );
                 }
                 Phase::Refused { .. } | Phase::Answering | Phase::Closed { .. } | Phase::Lost => return input.clear(),
-                Phase::CheckingLimits => return,
+                Phase::CheckingPassword | Phase::CheckingLimits => return,
                 Phase::Start | Phase::Tune | Phase::Open | Phase::Running | Phase::Closing { .. } => {
                     match frame::decode(input, self.client.frame_max) {
                         Ok(Some(frame)) => self.on_frame(frame),
@@ -463,7 +468,12 @@ impl Connection {
         self.dispatch(&mut notices);
         self.notices = notices;
         match self.phase {
-            Phase::Header | Phase::Start | Phase::Tune | Phase::Open | Phase::CheckingLimits
+            Phase::Header
+            | Phase::Start
+            | Phase::CheckingPassword
+            | Phase::Tune
+            | Phase::Open
+            | Phase::CheckingLimits
                 if now_ms >= self.accepted_ms + self.client.session.limits.handshake_timeout_ms =>
             {
                 tracing::warn!(peer = %self.addresses.peer, state = self.phase.name(), "handshake timed out");
@@ -596,7 +606,7 @@ impl Connection {
                     && self.held_bytes < limits.held_bytes_max
                     && self.memory.exceeded_limit().is_none()
             }
-            Phase::Lost | Phase::CheckingLimits => false,
+            Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits => false,
             _ => true,
         }
     }
@@ -633,9 +643,12 @@ impl Connection {
             self.client.session.queues.needs_tick().then_some(now_ms + TICK_MS)
         };
         let phase = match self.phase {
-            Phase::Header | Phase::Start | Phase::Tune | Phase::Open | Phase::CheckingLimits => {
-                Some(self.accepted_ms + self.client.session.limits.handshake_timeout_ms)
-            }
+            Phase::Header
+            | Phase::Start
+            | Phase::CheckingPassword
+            | Phase::Tune
+            | Phase::Open
+            | Phase::CheckingLimits => Some(self.accepted_ms + self.client.session.limits.handshake_timeout_ms),
             Phase::Running if self.heartbeat_ms > 0 => Some(now_ms + (self.heartbeat_ms / 4).max(250)),
             Phase::Closing { until_ms } | Phase::Refused { until_ms } | Phase::Closed { until_ms, .. } => {
                 Some(until_ms)
@@ -722,7 +735,7 @@ fn held_len(frame: &Frame) -> usize {
 impl Phase {
     fn name(self) -> &'static str {
         match self {
-            Self::Header | Self::Start => "starting",
+            Self::Header | Self::Start | Self::CheckingPassword => "starting",
             Self::Tune => "tuning",
             Self::Open | Self::CheckingLimits => "opening",
             Self::Running => "running",

@@ -17,6 +17,8 @@ pub const DIRECTORY: &str = "directory";
 
 /// The file with what the cluster answered when this node joined it.
 pub const JOINED: &str = "joined";
+/// The file that takes space for the time when the disk is full.
+pub const RESERVE: &str = "reserve";
 /// The file with the latest forced recovery that was ordered on this node.
 pub const RECOVERED: &str = "recovered";
 

@@ -7,9 +7,10 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use warren_cluster::group;
+use warren_cluster::{group, log};
 
 use crate::contain;
+use crate::files::free_bytes;
 use crate::reset;
 use crate::stage::Stage;
 
@@ -43,8 +44,19 @@ pub fn watch(data_dir: &Path) {
 
 /// Ends the process: its state on disk can no longer be trusted to be what it was told.
 ///
-/// What was confirmed is in the log; a restart recovers from it.
-pub fn stop(reason: &dyn Display) -> ! {
+/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the process restarts itself and
+/// waits for space.
+pub fn stop(reason: &log::Error) -> ! {
+    if let log::Error::NoSpace { .. } = reason {
+        tracing::error!(%reason, "the node starts again: its disk is full");
+        let free = DATA_DIR.get().and_then(|data_dir| free_bytes(data_dir));
+        let error = Stage::start_again(free.unwrap_or(0));
+        tracing::error!(%error, "the node cannot start again by itself");
+    }
+    stop_for_store(reason)
+}
+
+fn stop_for_store(reason: &dyn Display) -> ! {
     tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: its store failed");
     exit(EXIT_STORE)
 }
@@ -74,11 +86,14 @@ pub fn misplaced(reason: &dyn Display) -> ! {
 
 /// Ends the process for a group that cannot go on.
 pub fn stop_group(reason: &group::Error) -> ! {
-    if let group::Error::Version { .. } = reason {
-        tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: its cluster runs a later version");
-        exit(EXIT_VERSION)
+    match reason {
+        group::Error::Version { .. } => {
+            tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: its cluster runs a later version");
+            exit(EXIT_VERSION)
+        }
+        group::Error::Log(error) => stop(error),
+        _ => stop_for_store(reason),
     }
-    stop(reason)
 }
 
 fn data_dir_text() -> String {

@@ -1,4 +1,4 @@
-//! Files of the process: how many it may open, and who may read those that it writes.
+//! Files of the process: how many it may open, who may read those that it writes, and how much space is left for them.
 //!
 //! The store must always be able to open its next file, so clients only get what is left of the limit.
 
@@ -39,6 +39,12 @@ pub fn raise_limit() -> u64 {
 pub fn for_clients() -> usize {
     let left = limit_now().saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
     usize::try_from(left).unwrap_or(usize::MAX)
+}
+
+/// Free bytes on the file system of `path`, as available to this process.
+pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    disk.f_bavail.checked_mul(disk.f_frsize)
 }
 
 fn limit_now() -> u64 {

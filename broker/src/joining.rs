@@ -19,7 +19,7 @@ use warren_cluster::transport::{AdminError, Peer, Secret, admin_call};
 
 use crate::admin::protocol::{JoinedRow, MemberRow, Request, status};
 use crate::config::{Address, Config};
-use crate::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG};
+use crate::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
 use crate::metadata::Picture;
 use crate::name::node_id;
 use crate::reset;
@@ -79,7 +79,7 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
 /// Makes sure that the directory is that of a new node, and gives it its number: that of its first run.
 pub fn number_directory(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
-    let ours = [INCARNATION, DIRECTORY, JOINED, reset::BLANK, "lost+found"];
+    let ours = [INCARNATION, DIRECTORY, JOINED, RESERVE, reset::BLANK, "lost+found"];
     for held in std::fs::read_dir(data_dir).with_context(|| format!("{} cannot be listed", data_dir.display()))? {
         let name = held?.file_name().to_string_lossy().into_owned();
         let stem = name.strip_suffix(".new").unwrap_or(&name);

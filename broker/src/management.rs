@@ -119,6 +119,7 @@ impl Api {
     fn new(config: &Config, admin: Admin, inside: Inside) -> Self {
         let logins = access::Logins::new(
             admin.view().clone(),
+            admin.passwords(),
             config.users.loopback_users.clone(),
             admin.own_statistics().clone(),
         );

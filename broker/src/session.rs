@@ -34,6 +34,7 @@ use warren_proto::record::{Command, Delivery, Events, Outcome, SessionId};
 
 use self::fanout::Fanouts;
 use self::routes::Routes;
+use crate::auth::LoginAttempt;
 use crate::direct_reply::{RegistryHandle, Reply, Token};
 use crate::metadata::{Access, Change, Kind, Permission, Picture, Queue, TopicPermissions, View};
 use crate::name::{UserName, VhostName};
@@ -83,6 +84,9 @@ pub enum Effect {
     /// Ask the other nodes how many connections and channels they count for the session's virtual host and user. The
     /// limits are checked with the sum before a connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
+    /// Find out whether a client that logs in has the right password. The answer goes to
+    /// [`Connection::on_password_checked`](crate::connection::Connection::on_password_checked).
+    CheckPassword(Box<LoginAttempt>),
     /// Wait until all connections of this node have read what their clients had sent, then tell the channel. See
     /// [`catch_up`].
     CatchUp(ChannelId),

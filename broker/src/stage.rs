@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 /// The environment variable that holds the stage, for the program that is executed next.
 const VARIABLE: &str = "WARREN_STAGE";
+/// The environment variable that holds the free bytes of the disk with which this process has failed before.
+const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 
 /// Whether this process has served clients. Errors after that do not belong to the operator's command that started it.
 static SETTLED: AtomicBool = AtomicBool::new(false);
@@ -61,18 +63,36 @@ impl Stage {
 
     /// Restarts this process in that stage. Returns only if that fails.
     pub fn enter(&self) -> io::Error {
-        let mut args = std::env::args_os();
-        let called = args.next().unwrap_or_else(|| OsString::from("warren"));
-        let told = match serde_json::to_string(self) {
-            Ok(told) => told,
-            Err(error) => return error.into(),
-        };
-        Command::new(program())
-            .arg0(called)
-            .args(args)
-            .env(VARIABLE, told)
-            .exec()
+        match serde_json::to_string(self) {
+            Ok(told) => this_process().env(VARIABLE, told).exec(),
+            Err(error) => error.into(),
+        }
     }
+
+    /// Restarts this process in its own stage because its disk is full: `free` bytes were not enough. Returns only if that
+    /// fails.
+    pub(crate) fn start_again(free: u64) -> io::Error {
+        let mut process = this_process();
+        if Self::of_process() == Self::Serves {
+            // No operator waits for a result.
+            process.env_remove(VARIABLE);
+        }
+        process.env(DISK_FREE, free.to_string()).exec()
+    }
+}
+
+/// The free bytes of the disk with which this process has failed before, if its disk was full.
+pub(crate) fn failed_with() -> Option<u64> {
+    std::env::var(DISK_FREE).ok()?.parse().ok()
+}
+
+/// The program that this process runs, with the same arguments.
+fn this_process() -> Command {
+    let mut args = std::env::args_os();
+    let called = args.next().unwrap_or_else(|| OsString::from("warren"));
+    let mut command = Command::new(program());
+    command.arg0(called).args(args).env_remove(DISK_FREE);
+    command
 }
 
 /// The program that this process runs, even if its file has been replaced by another build.

@@ -11,7 +11,7 @@ const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 
 /// All that these modules may use.
 const MAY_USE: &[(&str, &str)] = &[
-    ("alarms", "config"),
+    ("alarms", "config data_dir files"),
     ("amqp", ""),
     ("data_dir", "clock"),
     (
@@ -20,7 +20,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ),
     ("exchange", "amqp name pattern"),
     ("contain", ""),
-    ("fatal", "contain reset stage"),
+    ("fatal", "contain files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),
     ("message", "amqp"),
     ("metadata", "amqp auth exchange mailbox name pattern"),

@@ -107,6 +107,19 @@ pub enum Write {
 const REMOVED_SINGLY_MAX: u64 = 1 << 16;
 
 impl Write {
+    /// The group that it changes.
+    pub fn group(&self) -> GroupId {
+        match self {
+            Self::Append { group, .. }
+            | Self::State { group, .. }
+            | Self::Remove { group, .. }
+            | Self::SnapshotChunk { group, .. }
+            | Self::RemoveSnapshot { group, .. }
+            | Self::DropGeneration { group, .. }
+            | Self::DropGroup { group } => *group,
+        }
+    }
+
     /// About how many bytes it brings to the disk.
     pub fn len(&self) -> usize {
         const RECORD: usize = 40;
@@ -191,12 +204,20 @@ pub struct Identity {
     pub node: String,
 }
 
-/// Why a store cannot be opened, read or written. None of them is cured by trying again.
+/// Why a store cannot be opened, read or written. Only [`Error::NoSpace`] is cured by trying again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The directory cannot be made, listed or written to.
     #[error("the data directory {path} cannot be used: {reason}")]
     Unusable {
+        /// The directory.
+        path: PathBuf,
+        /// What the operating system said.
+        reason: String,
+    },
+    /// The file system is full. The store can be opened again when there is space.
+    #[error("no space is left for the data directory {path}: {reason}")]
+    NoSpace {
         /// The directory.
         path: PathBuf,
         /// What the operating system said.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The behaviour of the first build, which every later one knows.
 pub const FIRST: u16 = 1;
 /// The newest behaviour that this build knows.
-pub const LATEST: u16 = 7;
+pub const LATEST: u16 = 8;
 
 /// What this node supports, and what its cluster has agreed on. A clone is the same.
 #[derive(Clone)]

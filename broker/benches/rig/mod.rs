@@ -77,7 +77,7 @@ impl Rig {
             vhost: "/".into(),
             user: AddUser {
                 name: "guest".into(),
-                password: Some(PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], b"guest")),
+                password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),
                 tags: vec!["administrator".to_owned()],
             },
         }));

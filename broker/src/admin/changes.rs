@@ -1,5 +1,7 @@
 //! Calls that change something: users, vhosts, permissions through the metadata, queues through their leaders.
 
+use std::net::Ipv4Addr;
+
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
 
@@ -7,18 +9,19 @@ use super::one_shot::ask_queue;
 use super::protocol::{DeletedRow, Request, status};
 use super::settings::check_queue_type;
 use super::{Failure, Inner, Rows, json};
-use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions};
+use crate::auth::{Algorithm, PasswordHash, Passwords};
+use crate::metadata::{
+    ARGON2ID_SINCE, AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions,
+};
 
 impl Inner {
     pub(super) async fn change(&self, request: Request) -> Rows {
         match request {
             Request::AuthenticateUser { user, password } => {
-                let known = self
-                    .view
-                    .user(&user)
-                    .is_some_and(|user| user.verify_password(password.reveal().as_bytes()));
-                if known {
+                let peer = Ipv4Addr::LOCALHOST.into();
+                let picture = self.view.picture();
+                let attempt = picture.login_attempt(peer, &user, password.reveal().as_bytes());
+                if self.passwords.check(attempt).await {
                     Ok(Vec::new())
                 } else {
                     Err(Failure::new(
@@ -26,6 +29,19 @@ impl Inner {
                         format!("Error: failed to authenticate user \"{user}\""),
                     ))
                 }
+            }
+            Request::AddUser { user, password, hashed } => {
+                let add = AddUser {
+                    name: user.into(),
+                    password: Some(self.password_hash(password.reveal(), hashed).await?),
+                    tags: Vec::new(),
+                };
+                self.submit(Change::AddUser(add)).await
+            }
+            Request::ChangePassword { user, password, hashed } => {
+                let password = Some(self.password_hash(password.reveal(), hashed).await?);
+                let name = user.into();
+                self.submit(Change::ChangePassword { name, password }).await
             }
             Request::PurgeQueue { vhost, queue } => self.purge(&vhost, &queue).await,
             Request::DeleteQueue {
@@ -83,14 +99,6 @@ impl Inner {
                 }
                 Ok(Vec::new())
             }
-            Request::AddUser { password, hashed, .. } | Request::ChangePassword { password, hashed, .. }
-                if hashed && PasswordHash::of_any_algorithm(password.reveal()).is_none() =>
-            {
-                Err(Failure::new(
-                    status::DATA,
-                    "the password is no salted hash of sha256, sha512 or md5 in base64",
-                ))
-            }
             Request::SetPermissions {
                 ref configure,
                 ref write,
@@ -101,6 +109,29 @@ impl Inner {
             }
             other => self.carry_out(other).await,
         }
+    }
+
+    /// The hash that a request sets: of a new password, or as the request has it.
+    async fn password_hash(&self, password: &str, hashed: bool) -> Result<PasswordHash, Failure> {
+        if !hashed {
+            return Ok(self.hash_password(password).await);
+        }
+        PasswordHash::of_any_algorithm(password).ok_or_else(|| {
+            Failure::new(
+                status::DATA,
+                "the password is no salted hash of sha256, sha512, md5 or argon2id in base64",
+            )
+        })
+    }
+
+    /// The hash of a new password.
+    pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
+        let algorithm = match self.facts.password_hashing {
+            // Nodes of an older build could not check it.
+            Algorithm::Argon2id if self.view.picture().version() < ARGON2ID_SINCE => Algorithm::Sha256,
+            algorithm => algorithm,
+        };
+        Passwords::hash(algorithm, password.as_bytes().to_vec()).await
     }
 
     /// Has the change made that is asked for.
@@ -181,28 +212,8 @@ impl Inner {
     }
 }
 
-fn hash(password: &str, hashed: bool) -> Option<PasswordHash> {
-    if hashed {
-        return PasswordHash::of_any_algorithm(password);
-    }
-    Some(PasswordHash::new(
-        Algorithm::Sha256,
-        rand::random(),
-        password.as_bytes(),
-    ))
-}
-
 fn change(request: Request) -> Option<Change> {
     Some(match request {
-        Request::AddUser { user, password, hashed } => Change::AddUser(AddUser {
-            name: user.into(),
-            password: hash(password.reveal(), hashed),
-            tags: Vec::new(),
-        }),
-        Request::ChangePassword { user, password, hashed } => Change::ChangePassword {
-            name: user.into(),
-            password: hash(password.reveal(), hashed),
-        },
         Request::DeleteUser { user } => Change::DeleteUser { name: user.into() },
         Request::SetUserTags { user, tags } => Change::SetTags {
             name: user.into(),

@@ -58,10 +58,23 @@ pub(crate) fn memory_bytes() -> Option<u64> {
     Some(machine.min(cgroup_bytes().unwrap_or(u64::MAX)))
 }
 
-/// Free bytes on the file system of `path`, as available to this process.
-pub(super) fn free_bytes(path: &Path) -> Option<u64> {
+/// Size of the file system of `path`.
+pub(super) fn disk_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
-    disk.f_bavail.checked_mul(disk.f_frsize)
+    disk.f_blocks.checked_mul(disk.f_frsize)
+}
+
+/// Whether the file system of `path` is in memory.
+pub(super) fn is_in_memory(path: &Path) -> bool {
+    const TMPFS_MAGIC: u64 = 0x0102_1994;
+    rustix::fs::statfs(path).is_ok_and(|system| system.f_type as u64 == TMPFS_MAGIC)
+}
+
+/// Bytes that this process has caused to be written to disks since its start.
+pub(super) fn written_bytes() -> Option<u64> {
+    let io = fs::read_to_string("/proc/self/io").ok()?;
+    let line = io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?;
+    line.trim().parse().ok()
 }
 
 /// The lowest memory limit among the control groups that contain this process; version 2, then version 1.

@@ -115,7 +115,7 @@ macro_rules! methods {
 
         /// For each method its name and a strategy for instances of it.
         #[cfg(test)]
-        pub(super) fn strategies() -> Vec<(&'static str, proptest::strategy::BoxedStrategy<Method>)> {
+        pub(crate) fn strategies() -> Vec<(&'static str, proptest::strategy::BoxedStrategy<Method>)> {
             use super::tests::generate::Generate;
             use proptest::strategy::{Just, Strategy};
             vec![$((

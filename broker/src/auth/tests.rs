@@ -7,7 +7,9 @@ use super::*;
 #[test]
 fn hashes_are_those_of_rabbitmq() {
     // The example of RabbitMQ's guide to passwords.
-    let hash = PasswordHash::new(Algorithm::Sha256, [0x90, 0x8D, 0xC6, 0x0A], b"test12");
+    let mut salt = [0; 16];
+    salt[..4].copy_from_slice(&[0x90, 0x8D, 0xC6, 0x0A]);
+    let hash = PasswordHash::new(Algorithm::Sha256, salt, b"test12");
     assert_eq!(hash.to_base64(), "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
     let read = PasswordHash::from_base64(Algorithm::Sha256, &hash.to_base64()).expect("what was written can be read");
     assert_eq!(read, hash);
@@ -18,7 +20,7 @@ fn hashes_are_those_of_rabbitmq() {
 
 #[test]
 fn hashes_have_the_length_of_their_algorithm() {
-    let hash = PasswordHash::new(Algorithm::Sha512, [1, 2, 3, 4], b"x");
+    let hash = PasswordHash::new(Algorithm::Sha512, [1; 16], b"x");
     assert_eq!(hash.as_bytes().len(), 68);
     assert!(hash.verify(b"x"));
     assert_eq!(
@@ -32,7 +34,7 @@ fn hashes_have_the_length_of_their_algorithm() {
 }
 
 #[test]
-fn hashes_of_other_brokers_are_known() {
+fn hashes_are_known_by_their_length() {
     for (text, algorithm) in [
         ("AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz", Algorithm::Sha256),
         (
@@ -40,6 +42,10 @@ fn hashes_of_other_brokers_are_known() {
             Algorithm::Sha512,
         ),
         ("AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=", Algorithm::Md5),
+        (
+            "AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v",
+            Algorithm::Argon2id,
+        ),
     ] {
         let hash = PasswordHash::of_any_algorithm(text).expect("a hash");
         assert_eq!((hash.algorithm(), hash.to_base64()), (algorithm, text.to_owned()));

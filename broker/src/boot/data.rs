@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use warren_cluster::log::rocks::RocksStore;
-use warren_cluster::log::{Identity, LogStore};
+use warren_cluster::log::{self, Identity, LogStore};
 
 use super::Certificates;
+use crate::alarms::Reserve;
 use crate::config::Config;
 use crate::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
 use crate::joining::{self, Joined};
 use crate::replicas::metadata::Recovery;
-use crate::{fatal, files, recovery};
+use crate::{fatal, files, recovery, stage};
 
 /// The open data directory of this run.
 pub(super) struct Data {
@@ -39,12 +40,23 @@ impl Data {
             // It may belong to somebody else, as volumes of containers do.
             tracing::warn!(data_dir = %data_dir.display(), %error, "other users may be able to read the data directory");
         }
+        let reserve = Reserve::of(data_dir);
+        reserve.await_space(stage::failed_with()).await;
         let identity = Identity {
             cluster: config.cluster.name.clone(),
             node: config.node.name.clone(),
         };
         let joined = joining::at_start(config, certificates.cluster.as_ref()).await?;
-        let store: Arc<dyn LogStore> = Arc::new(RocksStore::open(data_dir.join(LOG), &identity)?);
+        let store: Arc<dyn LogStore> = loop {
+            match RocksStore::open(data_dir.join(LOG), &identity) {
+                Ok(store) => break Arc::new(store),
+                Err(error @ log::Error::NoSpace { .. }) => {
+                    tracing::error!(%error, "the disk is full: the node starts when there is space");
+                    reserve.await_space(files::free_bytes(data_dir)).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        };
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
         let is_empty = store.groups()?.is_empty() && !has_just_joined;

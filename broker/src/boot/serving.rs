@@ -130,6 +130,7 @@ impl Member {
             members: shared.founders.clone(),
             loopback_users: config.users.loopback_users.clone(),
             anonymous: config.users.anonymous(),
+            passwords: shared.admin.passwords(),
             cert_name: config.tls.cert_name,
             cluster_name: config.cluster.name.clone(),
             node_name: config.node.name.clone(),

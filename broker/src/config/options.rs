@@ -392,6 +392,13 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
     option(
         "users",
+        "password_hashing",
+        "argon2id|sha256|sha512",
+        "How new passwords are hashed",
+        |c, v| put(&mut c.users.password_hashing, v.text().and_then(str::parse)),
+    ),
+    option(
+        "users",
         "loopback_users",
         "NAME,...",
         "Users who may only connect from this machine",

@@ -79,7 +79,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// One legal value per option that is not its default, as a variable or a flag gives it.
-const OTHERS: [(&str, &str); 58] = [
+const OTHERS: [(&str, &str); 59] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -127,6 +127,7 @@ const OTHERS: [(&str, &str); 58] = [
     ("users.default_user", "ä b"),
     ("users.default_pass", "p"),
     ("users.default_vhost", "v"),
+    ("users.password_hashing", "sha512"),
     ("users.loopback_users", "x,y"),
     ("users.anonymous_login_user", ""),
     ("users.anonymous_login_pass", "p"),

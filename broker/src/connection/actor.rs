@@ -290,6 +290,17 @@ impl ConnectionActor {
                         });
                     }));
                 }
+                Effect::CheckPassword(attempt) => {
+                    let passwords = Arc::clone(&self.shared.limits.passwords);
+                    let work = async move { passwords.check(*attempt).await }.into_actor(self);
+                    context.spawn(work.map(|is_right, actor, context| {
+                        actor.contained(context, |actor, context| {
+                            actor.begin(context).on_password_checked(is_right);
+                            // Handles what was received meanwhile.
+                            actor.core.on_input(&mut actor.input, 0);
+                        });
+                    }));
+                }
                 Effect::CatchUp(channel) => {
                     let work = catch_up::all_connections_have_read(Arc::clone(&self.shared.threads)).into_actor(self);
                     context.spawn(work.map(move |(), actor, context| {

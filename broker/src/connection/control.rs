@@ -120,14 +120,44 @@ impl Connection {
     pub(super) fn start_ok(&mut self, properties: &Table, mechanism: &str, response: &bytes::Bytes) {
         self.client.capabilities = Capabilities::of(properties);
         self.client_properties = properties.detach();
-        let picture = self.client.session.picture();
         let login = handshake::Login {
             mechanism,
             response,
-            peer: self.addresses.peer.ip(),
             certificate: self.certificate(),
         };
-        match handshake::login(&login, &picture, &self.client.session.limits) {
+        let identity = match handshake::identify(&login, &self.client.session.limits) {
+            Ok(identity) => identity,
+            Err(refused) => return self.refuse_login(refused),
+        };
+        let Some(password) = &identity.password else {
+            return self.log_in(&identity, true);
+        };
+        let attempt = identity.attempt(password, self.addresses.peer.ip(), &self.client.session.picture());
+        if self.client.session.limits.passwords.is_known(&attempt) {
+            return self.log_in(&identity, true);
+        }
+        self.phase = Phase::CheckingPassword;
+        self.identity = Some(identity);
+        self.client
+            .session
+            .effects
+            .push(Effect::CheckPassword(Box::new(attempt)));
+    }
+
+    /// The answer to [`Effect::CheckPassword`]. The caller then passes the rest of the input to [`Connection::on_input`].
+    pub fn on_password_checked(&mut self, is_right: bool) {
+        if let Some(identity) = self.identity.take()
+            && self.phase == Phase::CheckingPassword
+        {
+            self.phase = Phase::Start;
+            self.log_in(&identity, is_right);
+        }
+    }
+
+    fn log_in(&mut self, identity: &handshake::Identity, is_proven: bool) {
+        let picture = self.client.session.picture();
+        let peer = self.addresses.peer.ip();
+        match identity.admit(is_proven, peer, &picture, &self.client.session.limits) {
             Ok((user, mechanism)) => {
                 self.client.session.tally.logins.1 += 1;
                 self.mechanism = mechanism;
@@ -145,29 +175,32 @@ impl Connection {
                     },
                 );
             }
-            Err(handshake::Refused::Login { reason, mechanism }) => {
-                self.client.session.tally.logins.0 += 1;
-                tracing::warn!(peer = %self.addresses.peer, %reason, "a login was refused");
-                if self.client.capabilities.authentication_failure_close {
-                    let text = format!(
-                        "Login was refused using authentication mechanism {mechanism}. \
-                         For details see the broker logfile."
-                    );
-                    let close = Fault::new(ReplyCode::AccessRefused, text).connection_close();
-                    self.client.reply(0, &close);
-                    self.phase = Phase::Closing {
-                        until_ms: self.client.session.now_ms + REFUSED_MS,
-                    };
-                    self.end_session();
-                } else {
-                    self.refuse();
-                }
-            }
-            Err(handshake::Refused::Malformed(reason)) => {
-                tracing::warn!(peer = %self.addresses.peer, %reason, "a handshake was refused");
-                self.refuse();
-            }
+            Err(refused) => self.refuse_login(refused),
         }
+    }
+
+    fn refuse_login(&mut self, refused: handshake::Refused) {
+        let (reason, mechanism) = match refused {
+            handshake::Refused::Login { reason, mechanism } => (reason, mechanism),
+            handshake::Refused::Malformed(reason) => {
+                tracing::warn!(peer = %self.addresses.peer, %reason, "a handshake was refused");
+                return self.refuse();
+            }
+        };
+        self.client.session.tally.logins.0 += 1;
+        tracing::warn!(peer = %self.addresses.peer, %reason, "a login was refused");
+        if !self.client.capabilities.authentication_failure_close {
+            return self.refuse();
+        }
+        let text = format!(
+            "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
+        );
+        let close = Fault::new(ReplyCode::AccessRefused, text).connection_close();
+        self.client.reply(0, &close);
+        self.phase = Phase::Closing {
+            until_ms: self.client.session.now_ms + REFUSED_MS,
+        };
+        self.end_session();
     }
 
     pub(super) fn tune_ok(&mut self, channel_max: u16, frame_max: u32, heartbeat: u16) -> Result<(), Fault> {
@@ -250,7 +283,7 @@ impl Connection {
         }
         match self.phase {
             // Faults before the login are not answered.
-            Phase::Header | Phase::Start => self.refuse(),
+            Phase::Header | Phase::Start | Phase::CheckingPassword => self.refuse(),
             Phase::Tune | Phase::Open | Phase::CheckingLimits | Phase::Running => {
                 tracing::warn!(peer = %self.addresses.peer, channel = number, %fault, "connection closed");
                 self.client.reply(0, &fault.connection_close());
@@ -266,7 +299,7 @@ impl Connection {
     /// Closes the connection for a reason on the broker's side.
     pub fn on_close(&mut self, code: ReplyCode, text: &str) {
         match self.phase {
-            Phase::Header | Phase::Start => self.close_now(),
+            Phase::Header | Phase::Start | Phase::CheckingPassword => self.close_now(),
             _ => self.fault(0, Fault::new(code, text)),
         }
     }

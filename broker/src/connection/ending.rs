@@ -92,7 +92,10 @@ impl Connection {
 
     /// Whether the client has proved who it is.
     pub fn has_logged_in(&self) -> bool {
-        !matches!(self.phase, Phase::Header | Phase::Start | Phase::Refused { .. })
+        !matches!(
+            self.phase,
+            Phase::Header | Phase::Start | Phase::CheckingPassword | Phase::Refused { .. }
+        )
     }
 
     /// Whether the socket must be closed although the session has not ended yet.

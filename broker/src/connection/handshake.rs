@@ -9,7 +9,7 @@ use super::counts::LimitUsage;
 use super::{Certificate, Limits};
 use crate::amqp::frame::FRAME_MIN_SIZE;
 use crate::amqp::{Fault, Method, ReplyCode, Table, Value};
-use crate::auth::{Credentials, Mechanism, may_connect_from};
+use crate::auth::{Credentials, LoginAttempt, Mechanism, may_connect_from};
 use crate::metadata::Picture;
 use crate::name::{UserName, VhostName};
 
@@ -66,7 +66,6 @@ pub(super) fn start(cluster_name: &str, allows_anonymous: bool, has_certificate:
 pub(super) struct Login<'a> {
     pub(super) mechanism: &'a str,
     pub(super) response: &'a Bytes,
-    pub(super) peer: IpAddr,
     /// The client's verified certificate.
     pub(super) certificate: Option<&'a Certificate>,
 }
@@ -78,12 +77,18 @@ pub(super) enum Refused {
     Malformed(String),
 }
 
-/// Checks a login. Returns the user and the SASL mechanism.
-pub(super) fn login(
-    login: &Login<'_>,
-    picture: &Picture,
-    limits: &Limits,
-) -> Result<(UserName, &'static str), Refused> {
+/// Whom a client says it is.
+#[derive(Debug)]
+pub(super) struct Identity {
+    /// The user's name.
+    user: String,
+    mechanism: Mechanism,
+    /// What has to be right; `None`: the client's certificate proves who it is.
+    pub(super) password: Option<Bytes>,
+}
+
+/// Reads a login.
+pub(super) fn identify(login: &Login<'_>, limits: &Limits) -> Result<Identity, Refused> {
     let mut offered = Mechanism::offer(login.certificate.is_some(), limits.anonymous.is_some());
     let Some(mechanism) = offered.find(|mechanism| mechanism.name() == login.mechanism) else {
         return Err(Refused::Malformed(format!(
@@ -91,42 +96,63 @@ pub(super) fn login(
             login.mechanism
         )));
     };
-    let refused = |reason: String| Refused::Login {
-        reason,
-        mechanism: mechanism.name(),
-    };
-    let shown = |name: &str| -> String { name.chars().take(LOGGED_NAME_MAX).collect() };
-    let user = match login.certificate.filter(|_| mechanism == Mechanism::External) {
-        Some(certificate) => {
-            let Some(name) = certificate.login(limits.cert_name) else {
-                return Err(refused("the client's certificate names nobody".to_owned()));
-            };
-            let Some(user) = picture.user(name) else {
-                return Err(refused(format!("user '{}' - not found", shown(name))));
-            };
-            user
-        }
-        None => {
-            let anonymous = limits.anonymous.clone().filter(|_| mechanism == Mechanism::Anonymous);
-            let credentials = match anonymous {
-                Some(anonymous) => anonymous,
-                None => Credentials::parse(mechanism, login.response)
-                    .map_err(|error| Refused::Malformed(error.to_string()))?,
-            };
-            let name = &credentials.user;
-            let user = picture
-                .user(name)
-                .filter(|user| user.verify_password(&credentials.password));
-            let Some(user) = user else {
-                return Err(refused(format!("user '{}' - invalid credentials", shown(name))));
-            };
-            user
-        }
-    };
-    if !may_connect_from(&user.name, login.peer, &limits.loopback_users) {
-        return Err(refused(format!("user '{}' can only connect via localhost", user.name)));
+    if let Some(certificate) = login.certificate.filter(|_| mechanism == Mechanism::External) {
+        let Some(name) = certificate.login(limits.cert_name) else {
+            return Err(Refused::Login {
+                reason: "the client's certificate names nobody".to_owned(),
+                mechanism: mechanism.name(),
+            });
+        };
+        return Ok(Identity {
+            user: name.to_owned(),
+            mechanism,
+            password: None,
+        });
     }
-    Ok((user.name.clone(), mechanism.name()))
+    let anonymous = limits.anonymous.clone().filter(|_| mechanism == Mechanism::Anonymous);
+    let credentials = match anonymous {
+        Some(anonymous) => anonymous,
+        None => Credentials::parse(mechanism, login.response).map_err(|error| Refused::Malformed(error.to_string()))?,
+    };
+    Ok(Identity {
+        user: credentials.user,
+        mechanism,
+        password: Some(credentials.password),
+    })
+}
+
+impl Identity {
+    /// What has to be found out about the password.
+    pub(super) fn attempt(&self, password: &Bytes, peer: IpAddr, picture: &Picture) -> LoginAttempt {
+        picture.login_attempt(peer, &self.user, password)
+    }
+
+    /// Lets the client in. Returns the user and the SASL mechanism. `is_proven`: the password is right, or none is needed.
+    pub(super) fn admit(
+        &self,
+        is_proven: bool,
+        peer: IpAddr,
+        picture: &Picture,
+        limits: &Limits,
+    ) -> Result<(UserName, &'static str), Refused> {
+        let refused = |reason: String| Refused::Login {
+            reason,
+            mechanism: self.mechanism.name(),
+        };
+        let Some(user) = picture.user(&self.user).filter(|_| is_proven) else {
+            let shown: String = self.user.chars().take(LOGGED_NAME_MAX).collect();
+            let why = if self.password.is_none() {
+                "not found"
+            } else {
+                "invalid credentials"
+            };
+            return Err(refused(format!("user '{shown}' - {why}")));
+        };
+        if !may_connect_from(&user.name, peer, &limits.loopback_users) {
+            return Err(refused(format!("user '{}' can only connect via localhost", user.name)));
+        }
+        Ok((user.name.clone(), self.mechanism.name()))
+    }
 }
 
 /// The negotiated limits.

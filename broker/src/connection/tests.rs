@@ -1,5 +1,6 @@
 mod direct_reply;
 mod flow;
+mod fuzz;
 mod harness;
 mod lifecycle;
 mod prefetch;

@@ -1,8 +1,7 @@
 //! Who may ask what: Basic authentication, users' tags, and access to virtual hosts.
 //!
-//! Passwords are checked with every request: a salted digest costs less than a microsecond, so there is nothing to save by
-//! remembering the outcome. What has to be slow is guessing. An address with many wrong logins gets one check per second;
-//! only logins that succeeded from there before do not have to wait, so that a monitor behind the same proxy goes on.
+//! Guessing has to be slow. An address with many wrong logins gets one check per second; only logins that succeeded from
+//! there before do not have to wait, so that a monitor behind the same proxy goes on.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -17,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::answer::Answer;
 use super::request::{Call, Login};
-use crate::auth::may_connect_from;
+use crate::auth::{Passwords, may_connect_from};
 use crate::config::Secret;
 use crate::metadata::{Picture, User, View};
 use crate::statistics::Statistics;
@@ -140,6 +139,7 @@ struct Failures {
 /// See the module.
 pub(super) struct Logins {
     view: View,
+    passwords: Arc<Passwords>,
     loopback_users: Vec<String>,
     failures: RefCell<FxHashMap<IpAddr, Failures>>,
     /// Digests of what succeeded, with the time when it counts no longer.
@@ -149,9 +149,15 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    pub(super) fn new(view: View, loopback_users: Vec<String>, statistics: Arc<Statistics>) -> Self {
+    pub(super) fn new(
+        view: View,
+        passwords: Arc<Passwords>,
+        loopback_users: Vec<String>,
+        statistics: Arc<Statistics>,
+    ) -> Self {
         Self {
             view,
+            passwords,
             loopback_users,
             failures: RefCell::default(),
             known: RefCell::default(),
@@ -172,11 +178,21 @@ impl Logins {
         };
         let digest = self.digest(peer, &name, &password);
         self.pace(peer, &digest).await?;
-        let user = self.view.user(&name);
-        let user = user.filter(|user| user.verify_password(password.as_bytes()));
+        let attempt = self.view.picture().login_attempt(peer, &name, password.as_bytes());
+        let is_right = self.passwords.is_known(&attempt) || {
+            // It counts as wrong until it is known to be right. Otherwise, whoever hangs up in time, or sends many requests
+            // at once, could guess without a limit.
+            self.failed(peer);
+            let is_right = self.passwords.check(attempt).await;
+            if is_right {
+                self.has_not_failed(peer);
+            }
+            is_right
+        };
+        // The user may have been deleted meanwhile.
+        let user = self.view.user(&name).filter(|_| is_right);
         self.statistics.http_login(peer, &name, user.is_some());
         let Some(user) = user else {
-            self.failed(peer);
             return Err(refused());
         };
         if !may_connect_from(&name, peer, &self.loopback_users) {
@@ -227,6 +243,13 @@ impl Logins {
         let _place = Place(self, peer);
         sleep_until(turn).await;
         Ok(())
+    }
+
+    /// Takes back one call of [`Self::failed`].
+    fn has_not_failed(&self, peer: IpAddr) {
+        if let Some(failures) = self.failures.borrow_mut().get_mut(&peer) {
+            failures.count = failures.count.saturating_sub(1);
+        }
     }
 
     fn failed(&self, peer: IpAddr) {

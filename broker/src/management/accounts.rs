@@ -49,14 +49,16 @@ pub(super) async fn user(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// The password that a body gives a user; none clears what was there.
-fn password(fields: &Fields) -> Result<Option<PasswordHash>, Answer> {
+async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Answer> {
     match (fields.get("password"), fields.get("password_hash")) {
         (Some(_), Some(_)) => Err(Answer::bad_request("both_password_and_password_hash_are_provided")),
         (None, None) => Ok(None),
         (Some(_), None) => {
             let password = fields.text("password")?;
-            let hash = || PasswordHash::new(Algorithm::Sha256, rand::random(), password.as_bytes());
-            Ok((!password.is_empty()).then(hash))
+            match password {
+                "" => Ok(None),
+                password => Ok(Some(api.admin.hash_password(password).await)),
+            }
         }
         (None, Some(_)) => {
             let hash = fields.text("password_hash")?;
@@ -83,7 +85,7 @@ pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Answered {
     if fields.get("tags").is_none() {
         return Err(Answer::bad_request("tags_not_present"));
     }
-    let (tags, password) = (fields.list("tags")?, password(&fields)?);
+    let (tags, password) = (fields.list("tags")?, password(&api, &fields).await?);
     let is_new = api.admin.view().user(&name).is_none();
     if is_new {
         let name = name.clone();

@@ -110,8 +110,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
         |queue, path| key(queue, led(queue, &replicas, &leaders).as_deref(), path),
         |queue| {
             let led = led(queue, &replicas, &leaders);
-            let leader = leader_of(&replicas, queue);
-            let mut row = row(&nodes, queue, led.as_deref(), leader, extent);
+            let mut row = row(&nodes, queue, led.as_deref(), all_of(&replicas, queue), extent);
             // As RabbitMQ's lists have it. rabbitmqadmin 1 cannot show them.
             row.retain(|_, value| !value.is_null());
             Value::Object(row)
@@ -120,8 +119,8 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     .await
 }
 
-fn leader_of<'a>(replicas: &'a Replicas, queue: &Queue) -> Option<&'a Replica> {
-    connections::leader_of(replicas.get(&queue.group)?)
+fn all_of<'a>(replicas: &'a Replicas, queue: &Queue) -> &'a [Replica] {
+    replicas.get(&queue.group).map_or(&[], |replicas| replicas)
 }
 
 /// What is known of a queue that has a leader. Where its replicas were asked, they know best.
@@ -157,10 +156,11 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     let spans = super::figures::spans(&call)?;
     let replicas = api.admin.replicas(vec![queue.group], true);
     let (replicas, figures) = join(replicas, api.queue_figures(vec![queue.group], spans)).await;
-    let leader = leader_of(&replicas, &queue);
+    let replicas = all_of(&replicas, &queue);
+    let leader = connections::leader_of(replicas);
     // It is asked right now, so what was counted before it was lost does not matter.
     let led = leader.map(|leader| Led::of_replica(leader, figures.get(&queue.group)));
-    let mut row = row(&Nodes::of(&api), &queue, led.as_ref(), leader, Extent::of(&call));
+    let mut row = row(&Nodes::of(&api), &queue, led.as_ref(), replicas, Extent::of(&call));
     if let Some(detail) = leader.and_then(|leader| leader.detail.as_ref()) {
         if let Some((ready, unacked, bytes)) = detail.cached {
             row.insert("messages_ram".to_owned(), (ready + unacked).into());
@@ -193,16 +193,13 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// A queue without a leader keeps what the metadata knows, and has no figures: a sum does not drop to a false 0.
-fn row(
-    nodes: &Nodes,
-    queue: &Queue,
-    led: Option<&Led>,
-    leader: Option<&Replica>,
-    extent: Extent,
-) -> Map<String, Value> {
+fn row(nodes: &Nodes, queue: &Queue, led: Option<&Led>, replicas: &[Replica], extent: Extent) -> Map<String, Value> {
+    let leader = connections::leader_of(replicas);
     let (members, online) = nodes.of_queue(queue);
+    let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
     let state = match led {
         Some(_) => "running",
+        None if 2 * crashed > members.len() => "crashed",
         None if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
         None => "down",
     };

@@ -9,7 +9,7 @@ use super::limits::Limits;
 use super::nodes;
 use super::policy::SetPolicy;
 use crate::amqp::Table;
-use crate::auth::PasswordHash;
+use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -19,6 +19,8 @@ pub(super) mod codec;
 const PROTECTED_SINCE: u16 = 3;
 /// The version of entries from which on replicas can be told to skip an entry.
 const SKIPPED_SINCE: u16 = 6;
+/// The version of entries from which on password hashes can be of [`Algorithm::Argon2id`].
+pub const ARGON2ID_SINCE: u16 = 8;
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq)]
@@ -177,6 +179,11 @@ impl Change {
             }
             Self::AddVhost(describe) | Self::SetVhost(describe) if describe.is_protected => PROTECTED_SINCE,
             Self::SkipEntry { .. } => SKIPPED_SINCE,
+            Self::AddUser(AddUser { password, .. }) | Self::ChangePassword { password, .. }
+                if password.as_ref().map(PasswordHash::algorithm) == Some(Algorithm::Argon2id) =>
+            {
+                ARGON2ID_SINCE
+            }
             Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
             // Nobody can wait for nodes that are lost: see `Picture::check_forget` for what is known before, and as to
             // `ForceRecovery`, only its survivors are left.

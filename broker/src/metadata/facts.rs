@@ -441,9 +441,15 @@ pub struct User {
 }
 
 impl User {
-    /// Whether `password` is this user's. Takes the same time wherever it differs; a blank password never is.
+    /// The hash to compare `password` with. `None`: it cannot be right. A blank password never is.
+    pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
+        self.password.as_ref().filter(|_| !password.is_empty())
+    }
+
+    /// Whether `password` is this user's. With some algorithms that takes long: see
+    /// [`Passwords`](crate::auth::Passwords).
     pub fn verify_password(&self, password: &[u8]) -> bool {
-        !password.is_empty() && self.password.as_ref().is_some_and(|hash| hash.verify(password))
+        self.hash_for(password).is_some_and(|hash| hash.verify(password))
     }
 
     pub fn has_tag(&self, tag: &str) -> bool {

@@ -163,7 +163,7 @@ fn bootstrap() -> Change {
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),
-            password: Some(PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], b"guest")),
+            password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),
             tags: vec!["administrator".into()],
         },
     })
@@ -359,7 +359,7 @@ fn users_and_vhosts() {
         vhost: "/".into(),
     });
     assert!(node.picture().permission("u", "/").is_none());
-    let password = Some(PasswordHash::new(Algorithm::Sha256, [0; 4], b"p"));
+    let password = Some(PasswordHash::new(Algorithm::Sha256, [0; 16], b"p"));
     node.apply(&Change::ChangePassword {
         name: "u".into(),
         password,

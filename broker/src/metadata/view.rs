@@ -4,6 +4,7 @@
 //! share what they have in common, so the machine publishes one after each apply through a [`View`], the handle
 //! that everybody else holds. Nothing here changes anything.
 
+use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use super::policy::{Applied, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
 use crate::amqp::{Table, Value};
+use crate::auth::LoginAttempt;
 use crate::exchange::{Arrival, Matcher, Target};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -289,6 +291,17 @@ impl Picture {
 
     pub fn vhost(&self, name: &str) -> Option<&Arc<Vhost>> {
         self.vhosts.get(name).map(|space| &space.vhost)
+    }
+
+    /// What has to be checked before somebody at `peer` is this user.
+    pub fn login_attempt(&self, peer: IpAddr, user: &str, password: &[u8]) -> LoginAttempt {
+        let known = self.user(user);
+        LoginAttempt {
+            peer,
+            user: user.to_owned(),
+            hash: known.and_then(|known| known.hash_for(password)).cloned(),
+            password: password.to_vec(),
+        }
     }
 
     pub fn user(&self, name: &str) -> Option<&Arc<User>> {

@@ -39,6 +39,8 @@ const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
 /// When to send a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
+/// The shortest time between two log lines about dead letters that would turn in circles.
+const CYCLE_LOG_MS: u64 = 60_000;
 /// How often to check for timeouts while targets have not answered.
 const TICK_MS: u64 = 300;
 /// How soon to send a batch again after a mailbox or link was full.
@@ -82,6 +84,8 @@ struct PublisherSession {
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
+    /// When the log last said that dead letters would turn in circles.
+    cycle_logged_ms: u64,
     /// Dead letters that the state machine can remove.
     delivered: Vec<u64>,
     notices: Vec<Notice>,
@@ -157,6 +161,7 @@ impl DeadLetterPublisher {
                 steps: 0,
                 to_repeat: BTreeSet::new(),
                 repeat_ms: 0,
+                cycle_logged_ms: 0,
                 delivered: Vec::new(),
                 notices: Vec::new(),
                 is_lost: false,
@@ -257,7 +262,10 @@ impl DeadLetterPublisher {
         let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name, dead_letter.reason);
         targets.retain(|target| !is_cycle(target));
         if targets.len() < routed {
-            tracing::warn!(queue = %queue.name, "a dead letter that would turn in circles was dropped");
+            if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
+                session.cycle_logged_ms = now_ms;
+                tracing::warn!(queue = %queue.name, "dead letters that would turn in circles are dropped");
+            }
         } else if targets.is_empty() && at_least_once && !queue.is_delay() {
             session.to_repeat.insert(id);
             session.repeat_ms = now_ms + REDELIVERY_MS;

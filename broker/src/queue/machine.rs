@@ -18,7 +18,8 @@
 //! Invariants, after every command:
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter, or removed.
 //! - While a consumer has credit, no message is ready. No ready message has expired, and the ready messages do not
-//!   exceed the queue's limits.
+//!   exceed the queue's limits. The exception: very many messages have expired at once. They are removed in steps, and no
+//!   message is delivered before that is done.
 //! - Within a priority, messages that were never delivered have higher numbers than those that were. This includes
 //!   messages whose deliveries were taken back because the client was not sent them.
 //! - Each command of a session is applied once and in order, even if it arrives several times. A dead letter from
@@ -88,6 +89,11 @@ const BYTES_LIMITED_SINCE: u16 = 6;
 /// The first entry version from which on a new leader counts as a use of the queue, so that it does not expire because
 /// it could not be used.
 const TERMS_SINCE: u16 = 6;
+/// The first entry version in which an entry removes at most [`EXPIRED_MAX`] expired messages.
+const EXPIRED_IN_STEPS_SINCE: u16 = 8;
+/// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
+/// same thread have their turn. Queues with length limits or deduplication remove all of them at once.
+const EXPIRED_MAX: usize = 10_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
 /// The priority of a message without the priority property in a quorum queue.
@@ -170,6 +176,11 @@ impl Config {
             Kind::Stream => return None,
         };
         priority.map(|priority| priority.min(max))
+    }
+
+    /// Whether the queue compares new messages with the ready ones. Then no expired message may be among these.
+    fn depends_on_ready(&self) -> bool {
+        self.len_max.is_some() || self.bytes_max.is_some() || self.deduplicates
     }
 
     fn active_consumers(&self) -> ActiveConsumers {
@@ -345,6 +356,8 @@ pub struct QueueMachine {
     next_timeout_ms: u64,
     /// The time of the entry that is being applied, in milliseconds since 1970.
     now_ms: u64,
+    /// How many more expired messages this entry can remove.
+    expired_left: usize,
     /// The highest entry version that the machine has seen.
     version: u16,
     totals: Totals,
@@ -378,6 +391,7 @@ impl QueueMachine {
             term: 0,
             next_timeout_ms: 0,
             now_ms: 0,
+            expired_left: 0,
             version: version::FIRST,
             totals: Totals::default(),
             initial_totals: Totals::default(),
@@ -395,6 +409,8 @@ impl QueueMachine {
         if let Some(stream) = &mut self.stream {
             stream.open(meta.index);
         }
+        // The last entry could not remove all expired messages, and consumers wait until that is done.
+        let had_expired_left = self.attribute_index.has_due(self.now_ms);
         self.now_ms = meta.time_ms;
         self.version = self.version.max(meta.version);
         if self.version >= TERMS_SINCE && self.term != meta.term {
@@ -404,7 +420,15 @@ impl QueueMachine {
             }
             self.term = meta.term;
         }
+        self.expired_left = if self.version >= EXPIRED_IN_STEPS_SINCE && !self.config.depends_on_ready() {
+            EXPIRED_MAX
+        } else {
+            usize::MAX
+        };
         self.advance_time(out);
+        if had_expired_left {
+            self.after_change(out);
+        }
         for batch in batches(payload) {
             match batch {
                 Ok(batch) if batch.session == SessionId::SYSTEM => self.apply_system_batch(&batch, out),
@@ -523,7 +547,10 @@ impl QueueMachine {
                 self.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled {}), out);
                 self.cancel(slot, &cancel, out);
             }
-            Command::Get(get) if get.peek_position > 0 => self.peek(slot, seq, get.peek_position, out),
+            Command::Get(get) if get.peek_position > 0 => {
+                self.expire_all();
+                self.peek(slot, seq, get.peek_position, out);
+            }
             Command::Get(get) => self.get(slot, seq, get.no_ack, out),
             Command::Purge => {
                 let count = self.purge();

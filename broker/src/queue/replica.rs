@@ -40,7 +40,7 @@ const ENTRIES_AT_ONCE: u64 = 2;
 /// on their way, and each sync writes all that has arrived since the one before.
 const PROPOSE_INTERVAL_MS: u64 = 2;
 /// The size limit for uncommitted entries.
-const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
+const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// The size limit for one log entry. A single batch that is larger still gets an entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The same for a stream. Entries are smaller, because reading a single message requires the whole entry.
@@ -49,7 +49,7 @@ const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
 const BACKLOG_MIN: u64 = 1_000;
 /// The size limit for commands that wait for the next entry, in bytes. Beyond it, batches are dropped; their sessions
 /// send them again.
-const PENDING_BYTES_MAX: usize = 32 << 20;
+const PENDING_BYTES_MAX: usize = 16 << 20;
 /// After a forced recovery, the leader checks again after these times whether its sessions still exist.
 const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that

@@ -7,7 +7,7 @@ use warren_cluster::NodeId;
 
 use super::memory::NodeMemory;
 use super::trace::Traces;
-use crate::auth::{CertName, Credentials};
+use crate::auth::{CertName, Credentials, Passwords};
 use crate::metadata::Kind;
 
 /// Limits and settings for client connections, from the node's configuration. "Not read" means that the broker stops
@@ -65,6 +65,8 @@ pub struct Limits {
     pub loopback_users: Vec<String>,
     /// The user as which the SASL mechanism ANONYMOUS logs in; `None`: it is not offered.
     pub anonymous: Option<Credentials>,
+    /// Checks the passwords of all clients of the node.
+    pub passwords: Arc<Passwords>,
     /// Which part of a client's certificate is the user name.
     pub cert_name: CertName,
     /// Sent to clients in connection.start's server-properties.
@@ -91,7 +93,7 @@ impl Default for Limits {
             publish_timeout_ms: 30_000,
             consumer_timeout_ms: Arc::new(AtomicU64::new(1_800_000)),
             unapplied_bytes_max: 8 << 20,
-            unapplied_commands_max: 8_192,
+            unapplied_commands_max: 32_768,
             output_bytes_max: 4 << 20,
             held_bytes_max: 4 << 20,
             transaction_bytes_max: 64 << 20,
@@ -101,6 +103,7 @@ impl Default for Limits {
             members: Vec::new(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,
+            passwords: Arc::default(),
             cert_name: CertName::default(),
             cluster_name: "warren".to_owned(),
             node_name: "warren".to_owned(),

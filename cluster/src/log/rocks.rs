@@ -11,8 +11,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -36,10 +35,12 @@ const MIB: usize = 1 << 20;
 const ENTRIES_BUFFER: usize = 16 * MIB;
 /// So many memtables are flushed together. Entries that are removed before that are written only once, to the
 /// write-ahead log. With large messages, some 30 MiB are written between an entry's insertion and its removal.
-const ENTRIES_BUFFERS_FLUSHED: i32 = 4;
+const ENTRIES_BUFFERS_FLUSHED: i32 = 3;
 /// The highest number of memtables. Beyond it, writes wait for a flush.
 const ENTRIES_BUFFERS: i32 = 7;
 const REPLICAS_BUFFER: usize = 4 * MIB;
+/// There is one thread for flushes. So these memtables may have to wait for a flush of entries, and writes would stop.
+const REPLICAS_BUFFERS: i32 = 5;
 const BLOCK_CACHE: usize = 16 * MIB;
 const BLOCK: usize = 16 << 10;
 /// Values of this size and more are flushed to blob files.
@@ -56,8 +57,8 @@ const DIRECT_BLOCK: usize = 4 << 10;
 pub struct RocksStore {
     path: PathBuf,
     db: Arc<DB>,
-    /// Set by a failed write: what the log holds is unknown from then on.
-    failed: AtomicBool,
+    /// The first failed write: what the log holds is unknown from then on.
+    failed: OnceLock<Error>,
     /// Ends before the database is closed: it has a reference.
     upkeep: Upkeep,
 }
@@ -86,7 +87,7 @@ impl RocksStore {
         let mut store = Self {
             path,
             db,
-            failed: AtomicBool::new(false),
+            failed: OnceLock::new(),
             upkeep,
         };
         store.claim(identity)?;
@@ -407,8 +408,8 @@ impl LogStore for RocksStore {
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
-        if self.failed.load(Ordering::Acquire) {
-            return Err(Error::Io("an earlier write failed".into()));
+        if let Some(error) = self.failed.get() {
+            return Err(error.clone());
         }
         let result = if writes.is_empty() {
             if sync { self.db.flush_wal(true) } else { Ok(()) }
@@ -417,8 +418,8 @@ impl LogStore for RocksStore {
             self.db.write_opt(self.batch(writes), &options)
         };
         result.map_err(|error| {
-            self.failed.store(true, Ordering::Release);
-            Error::Io(error.to_string())
+            let error = no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string()));
+            self.failed.get_or_init(|| error).clone()
         })
     }
 
@@ -532,18 +533,24 @@ fn refuse_other_families(path: &Path) -> Result<(), Error> {
     }
 }
 
+fn no_space(path: &Path, error: &rocksdb::Error) -> Option<Error> {
+    let reason = error.to_string();
+    reason.contains("No space left").then(|| Error::NoSpace {
+        path: path.to_path_buf(),
+        reason,
+    })
+}
+
 fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
+    if let Some(error) = no_space(path, error) {
+        return error;
+    }
     let path = path.to_path_buf();
     let reason = error.to_string();
     let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
     if says(&["While lock file", "lock hold by current process"]) {
         Error::Locked { path }
-    } else if says(&[
-        "Permission denied",
-        "Read-only file system",
-        "No space left",
-        "Operation not permitted",
-    ]) {
+    } else if says(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
         Error::Unusable { path, reason }
     } else {
         Error::Damaged { path, reason }
@@ -635,7 +642,7 @@ fn replicas_options(cache: &Cache) -> Options {
     options.set_block_based_table_factory(&table_options(cache));
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(REPLICAS_BUFFER);
-    options.set_max_write_buffer_number(2);
+    options.set_max_write_buffer_number(REPLICAS_BUFFERS);
     options
 }
 

@@ -1,8 +1,12 @@
-//! One thread per node that brings what every group wants persisted to the disk.
+//! One thread per node writes the logs of all Raft groups to the disk.
 //!
-//! It takes all that is waiting, up to [`BATCH_BYTES_MAX`], writes it as one batch, syncs once if any of it asks for
-//! that, and then reports every request in the order of submission. While it writes, the next batch gathers: the
-//! slower the disk, the larger the batches. See also `writer/gathering.rs`.
+//! It takes the requests that are waiting, writes them as one batch, syncs once if any of them asks for that, and then
+//! reports each. While it writes, requests for the next batch arrive: the slower the disk, the larger the batches. See also
+//! `writer/gathering.rs`.
+//!
+//! If more is waiting than the disk can write in a short time, a batch takes only a part of it, with an equal share for
+//! every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the order of
+//! submission, but not those of different groups.
 //!
 //! A failure is final. It is reported once, nothing is tried again, and nothing more is accepted.
 
@@ -11,25 +15,35 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use self::gathering::Gathering;
+use self::sharing::take_fair_shares;
 use super::{Error, LogStore, Write};
 use crate::GroupId;
 
 mod gathering;
+mod sharing;
 
-/// A batch is closed once it has reached this size.
-pub const BATCH_BYTES_MAX: usize = 8 << 20;
+/// A write that takes longer is logged.
+const SLOW: Duration = Duration::from_secs(1);
 
 /// What one group wants persisted: all of it or nothing of it.
 pub struct Request {
-    /// Carried out in order, after those of every earlier request.
+    /// Carried out in order, after those of every earlier request of the group. All are of one group.
     pub writes: Vec<Write>,
     /// Whether the writes must be on the disk before `done`.
     pub sync: bool,
     /// Whom to tell.
     pub done: Option<Done>,
+}
+
+impl Request {
+    /// `None` if it writes nothing and nobody is told.
+    fn group(&self) -> Option<GroupId> {
+        let told = self.done.as_ref().map(|done| done.group);
+        told.or_else(|| self.writes.first().map(Write::group))
+    }
 }
 
 /// Whom to tell that a request was persisted.
@@ -45,7 +59,7 @@ pub struct Done {
 
 /// Hears that a request was persisted.
 pub trait Persisted: Send + Sync {
-    /// Called once per request, in the order of submission. Runs on the writer's thread: must not wait.
+    /// Called once per request, in the order of submission within a group. Runs on the writer's thread: must not wait.
     fn persisted(&self, group: GroupId, number: u64);
 }
 
@@ -54,7 +68,7 @@ pub trait Persisted: Send + Sync {
 #[error("the log writer has stopped")]
 pub struct Stopped;
 
-/// Takes requests, carries them out in order and reports each: [`Writer`], or what stands in for it in a simulation.
+/// Takes requests, carries out those of each group in order and reports each: [`Writer`], or what stands in for it in a simulation.
 pub trait Submit: Send + Sync {
     /// Queues a request; never waits for the disk.
     fn submit(&self, request: Request) -> Result<(), Stopped>;
@@ -101,7 +115,7 @@ impl Writer {
 
     /// See [`Submit::submit`].
     ///
-    /// The queue has no bound of its own: callers bound what they have in flight, with [`Writer::pending_bytes`].
+    /// The queue has no bound of its own: each group bounds its uncommitted entries.
     pub fn submit(&self, request: Request) -> Result<(), Stopped> {
         let bytes = request.writes.iter().map(Write::len).sum::<usize>();
         let mut queue = self.shared.lock();
@@ -213,8 +227,16 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
         if batch.sync || !batch.writes.is_empty() {
             let started = Instant::now();
             store.write(&batch.writes, batch.sync)?;
+            let took = started.elapsed();
+            if took > SLOW {
+                tracing::warn!(
+                    ms = took.as_millis() as u64,
+                    bytes = batch.bytes,
+                    "the disk is slow: a write to the log took long"
+                );
+            }
             if batch.sync {
-                gathering.synced(batch.bytes, started.elapsed());
+                gathering.synced(batch.bytes, took);
             }
         }
         for done in batch.done.drain(..) {
@@ -239,16 +261,23 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> 
     queue = gather(shared, gathering, queue);
     queue.asleep = false;
     (batch.requests, batch.bytes, batch.sync) = (0, 0, false);
-    while batch.bytes < BATCH_BYTES_MAX
-        && let Some((request, bytes)) = queue.waiting.pop_front()
-    {
-        queue.waiting_bytes -= bytes;
+    let mut take = |request: Request, bytes| {
         batch.writes.extend(request.writes);
         batch.done.extend(request.done);
         batch.requests += 1;
         batch.bytes += bytes;
         batch.sync |= request.sync;
+    };
+    let bytes_max = gathering.batch_bytes_max();
+    if queue.waiting_bytes <= bytes_max {
+        queue
+            .waiting
+            .drain(..)
+            .for_each(|(request, bytes)| take(request, bytes));
+    } else {
+        take_fair_shares(&mut queue.waiting, bytes_max, take);
     }
+    queue.waiting_bytes -= batch.bytes;
     queue.stats.requests += batch.requests;
     queue.stats.batches += 1;
     queue.stats.syncs += u64::from(batch.sync);

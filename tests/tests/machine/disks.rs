@@ -9,12 +9,14 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use warren_tests::client::{Event, Session, Tags};
-use warren_tests::cluster::{Cluster, NODES, PATIENCE, name};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 use crate::load::Load;
 
 const QUEUE: &str = "disks";
 const SIZE_MIB: u64 = 400;
+/// Enough for what a node still writes after publishers at full speed were told to stop.
+const LARGE_MIB: u64 = 2_048;
 /// The exit status of a node whose store failed.
 const STORE_FAILED: i32 = 74;
 /// Confirms that each publisher must get in each state of the cluster.
@@ -34,13 +36,13 @@ fn run(command: &mut Command) {
 
 impl Disk {
     /// A new one for a node that has not started yet.
-    fn new(cluster: &Cluster, node: usize) -> Self {
+    fn new(cluster: &Cluster, node: usize, size_mib: u64) -> Self {
         let disk = Self {
             image: cluster.path(node).join("disk"),
             mounted: cluster.data(node),
         };
         let image = File::create(&disk.image).expect("the node's directory can be written");
-        image.set_len(SIZE_MIB << 20).expect("the file may be long");
+        image.set_len(size_mib << 20).expect("the file may be long");
         run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image));
         fs::create_dir_all(&disk.mounted).expect("the node's directory can be written");
         disk.mount();
@@ -112,8 +114,12 @@ impl Drop for Disk {
 
 /// A cluster of which `nodes` have disks of their own.
 fn cluster(nodes: &[usize], options: &[(&str, &str)]) -> (Cluster, Vec<Disk>) {
+    cluster_with_disks(nodes, SIZE_MIB, options)
+}
+
+fn cluster_with_disks(nodes: &[usize], size_mib: u64, options: &[(&str, &str)]) -> (Cluster, Vec<Disk>) {
     let mut cluster = Cluster::prepare(options);
-    let disks = nodes.iter().map(|node| Disk::new(&cluster, *node)).collect();
+    let disks = nodes.iter().map(|node| Disk::new(&cluster, *node, size_mib)).collect();
     for node in 0..NODES {
         cluster.spawn(node);
     }
@@ -185,15 +191,27 @@ fn one_fails<T>(
 }
 
 #[test]
-fn a_disk_without_any_space_stops_its_node() {
-    let unwatched = [("WARREN_LIMITS_DISK_FREE_LIMIT", "0")];
-    one_fails(
-        "no space",
-        &unwatched,
-        "No space left on device",
-        |_, disk| disk.fill(0),
-        |(), disk| disk.give_back(),
-    );
+fn a_node_whose_disk_is_full_starts_again_when_there_is_space() {
+    let no_alarm = [("WARREN_LIMITS_DISK_FREE_LIMIT", "0")];
+    let (mut cluster, disks) = cluster(&[0], &no_alarm);
+    cluster.lead(1, QUEUE, 0);
+    let load = Load::start(&cluster, &[QUEUE], 3);
+    load.await_confirms(PROGRESS, PATIENCE);
+    let pid = cluster.pid(0);
+    disks[0].fill(0);
+    // This uses up the node's reserve as well.
+    write_much(&cluster);
+    await_some("the node waits for space", PATIENCE, || {
+        let log = cluster.log(0);
+        let waits = log.contains("the disk is full: the node starts when there is space");
+        waits.then_some(()).ok_or_else(|| cluster.tail(0))
+    });
+    load.await_confirms(PROGRESS, PATIENCE);
+    disks[0].give_back();
+    cluster.await_whole();
+    assert_eq!(cluster.pid(0), pid, "supervisors see the same process");
+    load.await_confirms(PROGRESS, PATIENCE);
+    finish("no space", cluster, load, disks);
 }
 
 #[test]
@@ -278,6 +296,62 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
     assert_eq!(next(&mut session), Event::Unblocked);
     assert_eq!(next(&mut session), confirmed(last + 1));
     session.close(PATIENCE).expect("a whole cluster serves");
+    end(cluster, disks);
+}
+
+/// A publisher that sends as fast as it may.
+struct Flood {
+    session: Session,
+    confirmed: u64,
+    is_blocked: bool,
+    /// How often it was blocked.
+    alarms: u32,
+}
+
+impl Flood {
+    fn hear(&mut self) {
+        match self.session.next(PATIENCE).expect("the session goes on") {
+            Some(Event::Confirmed(tags)) if tags.multiple => self.confirmed = tags.tag,
+            Some(Event::Confirmed(_)) => self.confirmed += 1,
+            Some(Event::Blocked(_)) => (self.is_blocked, self.alarms) = (true, self.alarms + 1),
+            Some(Event::Unblocked) => self.is_blocked = false,
+            other => panic!("to a publisher: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
+    const WINDOW: u64 = 32;
+    let (mut cluster, disks) = cluster_with_disks(&[2], LARGE_MIB, &[]);
+    disks[0].fill(800);
+    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let mut flood = Flood {
+        session,
+        confirmed: 0,
+        is_blocked: false,
+        alarms: 0,
+    };
+    let body = vec![0; 256 << 10];
+    // A node that writes fast has its alarm early. The alarm ends when everything is written, until the disk is as full as
+    // the limit allows.
+    while flood.alarms < 2 {
+        if !flood.is_blocked && flood.session.published() < flood.confirmed + WINDOW {
+            flood.session.publish(QUEUE, &body).expect("the session goes on");
+        } else {
+            flood.hear();
+        }
+    }
+    assert!(cluster.runs(2), "{}", cluster.tail(2));
+    assert!(!cluster.log(2).contains("its disk is full"), "{}", cluster.tail(2));
+    // An alarm only stops publishers. When there is space again, they go on where they were stopped.
+    cluster.ctl(0, &["purge_queue", QUEUE]).expect("a whole cluster serves");
+    flood.session.publish(QUEUE, b"message").expect("the session goes on");
+    while flood.confirmed < flood.session.published() {
+        flood.hear();
+    }
+    flood.session.close(PATIENCE).expect("a whole cluster serves");
     end(cluster, disks);
 }
 

@@ -172,7 +172,7 @@ fn bootstrap(run: u64) -> Bootstrap {
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),
-            password: Some(PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], b"guest")),
+            password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),
             tags: vec!["administrator".into()],
         },
     }
@@ -723,6 +723,10 @@ impl Session {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
                 // No limits are set here.
                 Effect::CountConnections(channel) => self.core.on_other_counts(channel, LimitUsage::default()),
+                Effect::CheckPassword(attempt) => {
+                    let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
+                    self.core.on_password_checked(is_right);
+                }
                 // One thread serves all, and has read what there was.
                 Effect::CatchUp(channel) => self.core.on_caught_up(channel),
                 Effect::Reply(reply) => directory.send_reply(*reply),

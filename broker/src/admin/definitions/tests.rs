@@ -32,7 +32,7 @@ impl World {
             vhost: "/".into(),
             user: AddUser {
                 name: "guest".into(),
-                password: password.map(|text| PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], text.as_bytes())),
+                password: password.map(|text| PasswordHash::new(Algorithm::Sha256, [1; 16], text.as_bytes())),
                 tags: password.map(|_| "administrator".into()).into_iter().collect(),
             },
         }));

@@ -22,8 +22,9 @@ use crate::connection::{Addresses, BatchSender, Connection, Effect, Limits};
 use crate::direct_reply::{Registry, Reply, Token};
 use crate::directory::NotSent;
 use crate::metadata::{self, AddUser, Bootstrap, Change, MetadataMachine, Outcome, Request, Run, SetPermissions, View};
+use crate::queue;
 use crate::queue::client::ChannelId;
-use crate::queue::machine::{self, Config, QueueMachine};
+use crate::queue::machine::{self, QueueMachine};
 use crate::session::catch_up::PublishCounts;
 
 /// A queue's state machine and the payloads of its log entries.
@@ -89,6 +90,8 @@ pub(super) struct Client {
     pub(super) received: Vec<Received>,
     /// The client does not read its socket.
     pub(super) is_not_reading: bool,
+    /// What [`Broker::feed`] has sent and the connection has not handled yet.
+    input: BytesMut,
 }
 
 impl Client {
@@ -214,7 +217,7 @@ impl Broker {
             unread: None,
             publish_counts: Arc::default(),
         };
-        let password = Some(PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], b"guest"));
+        let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
         let user = AddUser {
             name: "guest".into(),
             password,
@@ -278,18 +281,8 @@ impl Broker {
                     exchange.publish_routes(Arc::new(routes));
                 }
                 metadata::Effect::QueueDeclared(queue) => {
-                    let kind = match queue.kind {
-                        metadata::Kind::Classic => machine::Kind::Classic,
-                        metadata::Kind::Quorum => machine::Kind::Quorum,
-                        metadata::Kind::Stream => machine::Kind::Stream,
-                    };
-                    let config = Config {
-                        kind,
-                        auto_delete: queue.auto_delete,
-                        ..Config::default()
-                    };
                     let log = Log {
-                        machine: QueueMachine::new(config),
+                        machine: QueueMachine::new(queue::declared(&queue)),
                         entries: BTreeMap::new(),
                     };
                     self.queues.insert(queue.group, log);
@@ -340,6 +333,7 @@ impl Broker {
             expects_header: false,
             received: Vec::new(),
             is_not_reading: false,
+            input: BytesMut::new(),
         });
         at
     }
@@ -389,6 +383,26 @@ impl Broker {
         client.core.on_input(&mut input, bytes.len());
         assert!(input.is_empty(), "whole frames are consumed");
         self.run();
+    }
+
+    /// Like [`Broker::bytes`], for a client that may send anything: what the connection leaves is passed to it again as
+    /// long as it handles any of it.
+    pub(super) fn feed(&mut self, at: usize, bytes: &[u8]) {
+        let mut input = std::mem::take(&mut self.clients[at].input);
+        input.extend_from_slice(bytes);
+        let mut read = bytes.len();
+        loop {
+            let before = input.len();
+            let core = &mut self.clients[at].core;
+            core.begin(self.now_ms);
+            core.on_input(&mut input, read);
+            read = 0;
+            self.run();
+            if input.is_empty() || input.len() == before {
+                break;
+            }
+        }
+        self.clients[at].input = input;
     }
 
     pub(super) fn send(&mut self, at: usize, channel: u16, method: &Method) {
@@ -480,6 +494,12 @@ impl Broker {
                 let core = &mut self.clients[at].core;
                 core.begin(self.now_ms);
                 core.on_other_counts(channel, self.other_nodes);
+            }
+            Effect::CheckPassword(attempt) => {
+                let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
+                let core = &mut self.clients[at].core;
+                core.begin(self.now_ms);
+                core.on_password_checked(is_right);
             }
             Effect::CatchUp(channel) => {
                 if let Some((other, queue)) = self.unread.take() {
@@ -628,6 +648,11 @@ impl Broker {
     pub(super) fn machine(&self, queue: &str) -> &QueueMachine {
         let queue = self.view.queue("/", queue).expect("the queue is declared");
         &self.queues[&queue.group].machine
+    }
+
+    /// Every queue's group and statistics.
+    pub(super) fn all_stats(&self) -> impl Iterator<Item = (u64, machine::Stats)> {
+        self.queues.iter().map(|(group, log)| (*group, log.machine.stats()))
     }
 
     pub(super) fn stats(&self, queue: &str) -> machine::Stats {

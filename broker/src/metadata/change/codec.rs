@@ -441,6 +441,7 @@ fn password(algorithm: i32, hash: Bytes) -> Result<Option<PasswordHash>, Refusal
         Ok(proto::HashAlgorithm::Sha256) => Algorithm::Sha256,
         Ok(proto::HashAlgorithm::Sha512) => Algorithm::Sha512,
         Ok(proto::HashAlgorithm::Md5) => Algorithm::Md5,
+        Ok(proto::HashAlgorithm::Argon2id) => Algorithm::Argon2id,
         Ok(proto::HashAlgorithm::Unspecified) | Err(_) => return Err(Refusal::Malformed("unknown hash algorithm")),
     };
     PasswordHash::from_bytes(algorithm, hash)
@@ -456,6 +457,7 @@ fn password_to_proto(password: Option<&PasswordHash>) -> (proto::HashAlgorithm, 
         Algorithm::Sha256 => proto::HashAlgorithm::Sha256,
         Algorithm::Sha512 => proto::HashAlgorithm::Sha512,
         Algorithm::Md5 => proto::HashAlgorithm::Md5,
+        Algorithm::Argon2id => proto::HashAlgorithm::Argon2id,
     };
     (algorithm, password.as_bytes().clone())
 }

@@ -85,6 +85,17 @@ impl AttributeIndex {
         }
     }
 
+    /// Removes the attributes of all messages except these, none of which is ready.
+    pub(super) fn keep_only(&mut self, unacked: impl Iterator<Item = u64>) {
+        if self.all.is_empty() {
+            return;
+        }
+        let before = std::mem::replace(self, Self::new());
+        for seq in unacked {
+            self.add(seq, before.get(seq));
+        }
+    }
+
     /// Changes the size of a message.
     pub(super) fn resize(&mut self, seq: u64, size: u32, is_ready: bool) {
         let known = self.all.remove(seq).unwrap_or_default();
@@ -109,6 +120,12 @@ impl AttributeIndex {
     #[inline]
     pub(super) fn next_expiry(&self) -> Option<(u64, u64)> {
         self.due.first().copied()
+    }
+
+    /// Whether any ready message has expired.
+    #[inline]
+    pub(super) fn has_due(&self, now_ms: u64) -> bool {
+        self.next_expiry().is_some_and(|(due_ms, _)| due_ms <= now_ms)
     }
 
     pub(super) fn ready_size(&self) -> u64 {

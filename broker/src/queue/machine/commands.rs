@@ -201,6 +201,7 @@ impl QueueMachine {
 
     pub(super) fn get(&mut self, slot: u32, seq: u64, no_ack: bool, out: &mut Vec<Effect>) {
         self.record_use();
+        self.expire_all();
         let Some((
             number,
             Message {
@@ -241,16 +242,14 @@ impl QueueMachine {
 
     pub(super) fn purge(&mut self) -> u64 {
         let count = self.ready_and_delayed();
-        for (seq, log_ref) in self.ready.messages() {
-            self.attribute_index.mark_not_ready(seq);
-            self.attribute_index.remove(seq);
+        for (_, log_ref) in self.ready.messages() {
             self.live_entries.remove(log_ref.index);
         }
         self.ready.clear();
-        for (seq, delayed) in self.delayed.iter() {
-            self.attribute_index.remove(seq);
+        for (_, delayed) in self.delayed.iter() {
             self.live_entries.remove(delayed.message.log_ref.index);
         }
+        self.attribute_index.keep_only(self.unacked.iter().map(|(seq, _)| seq));
         self.delayed.clear();
         self.consumers.purged();
         self.totals.purged += count;

@@ -159,12 +159,14 @@ impl QueueMachine {
         }
     }
 
-    /// Removes expired messages from any position in the queue.
+    /// Removes expired messages from any position in the queue, as many as the entry can.
     #[inline]
     pub(super) fn expire(&mut self) {
-        while let Some((due_ms, seq)) = self.attribute_index.next_expiry()
+        while self.expired_left > 0
+            && let Some((due_ms, seq)) = self.attribute_index.next_expiry()
             && due_ms <= self.now_ms
         {
+            self.expired_left -= 1;
             self.attribute_index.mark_not_ready(seq);
             self.attribute_index.remove(seq);
             let message = self
@@ -173,6 +175,20 @@ impl QueueMachine {
                 .expect("expiry times are only kept for ready messages");
             self.totals.expired += 1;
             self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired);
+        }
+    }
+
+    /// Whether the next entry has to remove more expired messages.
+    #[inline]
+    pub(super) fn has_expired_left(&self) -> bool {
+        self.expired_left == 0 && self.attribute_index.has_due(self.now_ms)
+    }
+
+    /// Removes all expired messages, for a command that cannot wait for the next entry.
+    pub(super) fn expire_all(&mut self) {
+        if self.has_expired_left() {
+            self.expired_left = usize::MAX;
+            self.expire();
         }
     }
 
@@ -263,7 +279,10 @@ impl QueueMachine {
         if self.ended {
             return None;
         }
-        let message = self.attribute_index.next_expiry().map(|(due_ms, _)| due_ms);
+        // The timer requests only one entry per second for the same deadline. So if expired messages are left, the deadline
+        // is a new one after each entry.
+        let message = self.attribute_index.next_expiry();
+        let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms);
         let unused = match self.config.expires_ms {
             Some(_) if self.last_used_ms == 0 => Some(0),
@@ -452,6 +471,9 @@ impl QueueMachine {
     /// larger allowance.
     #[inline]
     pub(super) fn deliver_ready(&mut self, out: &mut Vec<Effect>) {
+        if self.has_expired_left() {
+            return;
+        }
         self.deliver_to_consumers(out);
         if self.consumers.has_unnotified() && !self.ready.is_empty() {
             let sessions = &self.sessions;

@@ -588,7 +588,7 @@ impl QueueMachine {
         if consumers().filter(|consumer| consumer.has_credit()).count() != self.consumers.rotation_len() {
             return Err(Error::Invalid("rotation"));
         }
-        if self.consumers.any_credit() && !self.ready.is_empty() {
+        if self.consumers.any_credit() && !self.ready.is_empty() && !self.has_expired_left() {
             return Err(Error::Invalid("ready messages"));
         }
         let is_empty =

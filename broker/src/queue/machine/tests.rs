@@ -170,7 +170,7 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let due = ready().filter(|(_, attributes)| attributes.expires_ms > 0);
     let first_due = due.map(|(seq, attributes)| (attributes.expires_ms, seq)).min();
     assert_eq!(attribute_index.next_expiry(), first_due);
-    assert!(first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
+    assert!(machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
     if machine.config.overflow == Overflow::DropHead {
         assert!(
             machine
@@ -264,7 +264,7 @@ fn check_unacked(machine: &QueueMachine) {
         .collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
-        machine.ready.is_empty() || rotation.is_empty(),
+        machine.ready.is_empty() || rotation.is_empty() || machine.has_expired_left(),
         "a message is ready although a consumer has credit"
     );
 }
@@ -317,6 +317,68 @@ fn large_messages_wait_until_earlier_ones_are_written() {
         written: 5,
     }));
     assert_eq!(apply(&mut machine, batch), 5);
+}
+
+#[test]
+fn messages_that_expire_together_are_removed_in_steps() {
+    const COUNT: usize = 2 * EXPIRED_MAX + 5;
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    let config = Config {
+        has_dead_letter_exchange: true,
+        ..Config::default()
+    };
+    let mut machine = QueueMachine::new(config.clone());
+    let mut effects = Vec::new();
+    let mut apply = |machine: &mut QueueMachine, index, time_ms, payload: &Bytes| {
+        machine.apply(&Meta { time_ms, ..meta(index) }, payload, &mut effects);
+        check(machine);
+        let is_delivery = |effect: &Effect| matches!(effect, Effect::Deliver { .. });
+        effects.drain(..).filter(is_delivery).count()
+    };
+    let message = |ttl_ms| Publish {
+        persistent: true,
+        ttl_ms,
+        routing_key: b"q",
+        properties: &[0, 0],
+        ..Publish::default()
+    };
+    let mut batch = BatchWriter::new(session, 1);
+    for _ in 0..COUNT {
+        batch.publish(&message(Some(1_000)));
+    }
+    batch.publish(&message(None));
+    apply(&mut machine, 1, 1, &batch.finish());
+    assert_eq!(machine.next_deadline(), Some(1_001));
+
+    // A consumer waits until all expired messages are gone.
+    let mut attach = BatchWriter::new(session, COUNT as u64 + 2);
+    attach.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        ..Default::default()
+    }));
+    let mut got = machine.clone();
+    let tick = warren_proto::record::system(&Command::Tick);
+    assert_eq!(apply(&mut machine, 2, 2_000, &attach.finish()), 0);
+    assert_eq!(
+        (machine.ready.len(), machine.next_deadline()),
+        (EXPIRED_MAX + 6, Some(2_001))
+    );
+    let restored = QueueMachine::restore(config, &machine.snapshot()).expect("its own snapshot");
+    assert_eq!(restored.next_deadline(), machine.next_deadline());
+    assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
+    assert_eq!((machine.ready.len(), machine.next_deadline()), (6, Some(2_002)));
+    assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
+    assert_eq!((machine.dead_letters.len(), machine.next_deadline()), (COUNT, None));
+
+    // A basic.get does not wait.
+    let mut get = BatchWriter::new(session, COUNT as u64 + 2);
+    get.push(&Command::Get(queue::Get::default()));
+    assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
+    assert_eq!((got.dead_letters.len(), got.next_deadline()), (COUNT, None));
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Entries {
             QUEUE_MEMORY_MAX
         };
         if self.memory + bytes.len() > memory_max {
-            match self.files.write(&bytes) {
+            match self.files.write(bytes.clone()) {
                 Ok(paged) => {
                     self.entries.insert(index, Entry::Paged(paged));
                     return;
@@ -84,7 +84,7 @@ impl Entries {
             None => Some(freed),
         };
         if let Some(before) = freed.and_then(|freed| self.hole.replace(freed)) {
-            self.files.free(&before);
+            self.files.free(before);
         }
     }
 
@@ -92,7 +92,7 @@ impl Entries {
     pub(super) fn end_round(&mut self) {
         self.last_read.get_mut().take();
         if let Some(hole) = self.hole.take() {
-            self.files.free(&hole);
+            self.files.free(hole);
         }
     }
 

@@ -2,13 +2,18 @@
 //! them when the process ends.
 //!
 //! All queues of the node write to the same file. What is freed becomes a hole in it, which takes no space.
+//!
+//! On a busy disk, a write or a hole can take seconds. A thread does both, so that queues do not wait for the disk. A
+//! message stays in memory until it is written. Only if too many messages wait for that, or if the last write has failed,
+//! do queues write themselves.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -19,6 +24,9 @@ const FILE_LEN: u64 = 64 << 30;
 const SOLID_FILE_LEN: u64 = 16 << 20;
 /// Holes consist of whole blocks, so every entry begins with one.
 const BLOCK_LEN: u64 = 4_096;
+/// The size of all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself, which slows
+/// down those who publish to it.
+const UNWRITTEN_MAX: usize = 32 << 20;
 
 /// The files of one node.
 #[derive(Debug)]
@@ -26,9 +34,29 @@ pub struct PagingFiles {
     dir: PathBuf,
     /// The file that is written to, and its length.
     current: Mutex<Option<(Arc<File>, u64)>>,
-    has_holes: AtomicBool,
-    /// The size of the messages that all transient queues keep in memory, in bytes.
+    shared: Arc<Shared>,
+    /// What the thread has to do. `None`: there is no thread, because the system gave none.
+    jobs: OnceLock<Option<Sender<Job>>>,
+    /// The size of the messages that all transient queues keep in memory, in bytes, without those that wait to be written.
     memory: AtomicUsize,
+}
+
+/// What the thread shares with the queues.
+#[derive(Debug)]
+struct Shared {
+    has_holes: AtomicBool,
+    /// The size of the messages that are in memory because they are not written yet, in bytes.
+    unwritten: AtomicUsize,
+    /// The last write has failed. The next one is done by the queue, which learns whether it fails as well.
+    has_failed: AtomicBool,
+}
+
+#[derive(Debug)]
+enum Job {
+    Write(Paged),
+    Free(Hole),
+    #[cfg(test)]
+    Report(Sender<()>),
 }
 
 /// An entry in one of the files. Its owner must pass it to [`PagingFiles::free`].
@@ -37,6 +65,31 @@ pub(super) struct Paged {
     file: Arc<File>,
     start: u64,
     len: usize,
+    /// The entry itself until it is written.
+    unwritten: Arc<Mutex<Option<Unwritten>>>,
+}
+
+/// An entry that is in memory because it is not written yet.
+#[derive(Debug)]
+struct Unwritten {
+    bytes: Bytes,
+    shared: Arc<Shared>,
+}
+
+impl Unwritten {
+    fn new(bytes: Bytes, shared: &Arc<Shared>) -> Self {
+        shared.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
+        Self {
+            bytes,
+            shared: Arc::clone(shared),
+        }
+    }
+}
+
+impl Drop for Unwritten {
+    fn drop(&mut self) {
+        self.shared.unwritten.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
 }
 
 /// Space that is no longer needed.
@@ -53,23 +106,57 @@ impl PagingFiles {
         Self {
             dir,
             current: Mutex::default(),
-            has_holes: AtomicBool::new(true),
+            shared: Arc::new(Shared {
+                has_holes: AtomicBool::new(true),
+                unwritten: AtomicUsize::new(0),
+                has_failed: AtomicBool::new(false),
+            }),
+            jobs: OnceLock::new(),
             memory: AtomicUsize::new(0),
         }
     }
 
-    pub(super) fn write(&self, bytes: &[u8]) -> io::Result<Paged> {
-        let (file, start) = self.reserve(bytes.len() as u64)?;
-        file.write_all_at(bytes, start)?;
-        Ok(Paged {
+    /// Moves an entry to a file.
+    pub(super) fn write(&self, bytes: Bytes) -> io::Result<Paged> {
+        let len = bytes.len();
+        let (file, start) = self.reserve(len as u64)?;
+        let paged = Paged {
             file,
             start,
-            len: bytes.len(),
-        })
+            len,
+            unwritten: Arc::default(),
+        };
+        let Shared {
+            unwritten, has_failed, ..
+        } = &*self.shared;
+        let is_full = unwritten.load(Ordering::Relaxed) + len > UNWRITTEN_MAX;
+        let jobs = self.jobs().filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
+        match jobs {
+            Some(jobs) => {
+                *paged.unwritten() = Some(Unwritten::new(bytes, &self.shared));
+                // Sending cannot fail: the thread runs as long as this sender exists.
+                let _ = jobs.send(Job::Write(paged.clone()));
+            }
+            None => {
+                paged.file.write_all_at(&bytes, start)?;
+                has_failed.store(false, Ordering::Relaxed);
+            }
+        }
+        Ok(paged)
+    }
+
+    fn jobs(&self) -> Option<&Sender<Job>> {
+        let start = || {
+            let (jobs_tx, jobs) = channel();
+            let shared = Arc::clone(&self.shared);
+            let thread = std::thread::Builder::new().name("paging".to_owned());
+            thread.spawn(move || shared.run(&jobs)).ok().map(|_| jobs_tx)
+        };
+        self.jobs.get_or_init(start).as_ref()
     }
 
     fn reserve(&self, len: u64) -> io::Result<(Arc<File>, u64)> {
-        let len_max = match self.has_holes.load(Ordering::Relaxed) {
+        let len_max = match self.shared.has_holes.load(Ordering::Relaxed) {
             true => FILE_LEN,
             false => SOLID_FILE_LEN,
         };
@@ -86,11 +173,21 @@ impl PagingFiles {
         Ok((file, 0))
     }
 
-    pub(super) fn free(&self, hole: &Hole) {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        if fallocate(&hole.file, flags, hole.start, hole.end - hole.start).is_err() {
-            self.has_holes.store(false, Ordering::Relaxed);
+    pub(super) fn free(&self, hole: Hole) {
+        match self.jobs() {
+            // As in `write`.
+            Some(jobs) => drop(jobs.send(Job::Free(hole))),
+            None => self.shared.free(&hole),
         }
+    }
+
+    /// Waits until the thread has done everything so far.
+    #[cfg(test)]
+    fn settle(&self) {
+        let (done_tx, done) = channel();
+        let jobs = self.jobs().expect("there is a thread");
+        jobs.send(Job::Report(done_tx)).expect("the thread runs");
+        done.recv().expect("the thread runs");
     }
 
     /// Changes the size of what a queue keeps in memory.
@@ -107,8 +204,63 @@ impl PagingFiles {
     }
 }
 
+impl Shared {
+    /// The thread.
+    fn run(&self, jobs: &Receiver<Job>) {
+        for job in jobs {
+            match job {
+                Job::Write(paged) => self.write(&paged),
+                Job::Free(hole) => self.free(&hole),
+                #[cfg(test)]
+                Job::Report(done) => drop(done.send(())),
+            }
+        }
+    }
+
+    fn write(&self, paged: &Paged) {
+        // Only the thread has it: the queue no longer needs the entry.
+        let is_gone = Arc::strong_count(&paged.unwritten) == 1;
+        if is_gone {
+            return;
+        }
+        let bytes = paged.unwritten().as_ref().map(|unwritten| unwritten.bytes.clone());
+        let written = bytes.map_or(Ok(()), |bytes| paged.file.write_all_at(&bytes, paged.start));
+        match written {
+            Ok(()) => *paged.unwritten() = None,
+            // The entry stays in memory, and counts as unwritten.
+            Err(error) if !self.has_failed.swap(true, Ordering::Relaxed) => {
+                tracing::warn!(%error, "messages of transient queues stay in memory: they cannot be written to a file");
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn free(&self, hole: &Hole) {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        if fallocate(&hole.file, flags, hole.start, hole.end - hole.start).is_err() {
+            self.has_holes.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
 impl Paged {
+    fn clone(&self) -> Self {
+        Self {
+            file: Arc::clone(&self.file),
+            start: self.start,
+            len: self.len,
+            unwritten: Arc::clone(&self.unwritten),
+        }
+    }
+
+    fn unwritten(&self) -> MutexGuard<'_, Option<Unwritten>> {
+        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn read(&self) -> io::Result<Bytes> {
+        if let Some(unwritten) = &*self.unwritten() {
+            return Ok(unwritten.bytes.clone());
+        }
         let mut bytes = vec![0; self.len];
         self.file.read_exact_at(&mut bytes, self.start)?;
         Ok(bytes.into())
@@ -145,16 +297,20 @@ mod tests {
     #[test]
     fn what_is_freed_takes_no_space_where_files_have_holes() {
         let files = PagingFiles::new(std::env::temp_dir());
-        let write = |byte: u8| files.write(&[byte; 100_000]).expect("a file");
+        let write = |byte: u8| files.write(vec![byte; 100_000].into()).expect("a file");
         let (first, paged, last) = (write(1), (2..100).map(write).collect::<Vec<_>>(), write(100));
-        let space = || first.file.metadata().expect("an open file").blocks() * 512;
+        let space = || {
+            files.settle();
+            first.file.metadata().expect("an open file").blocks() * 512
+        };
         let before = space();
         for paged in paged {
-            files.free(&Hole::new(paged));
+            files.free(Hole::new(paged));
         }
-        if files.has_holes.load(Ordering::Relaxed) {
+        if files.shared.has_holes.load(Ordering::Relaxed) {
             assert!(space() + 9_000_000 < before, "{before}, then {}", space());
         }
+        assert!(first.unwritten().is_none(), "it is in the file");
         assert_eq!(first.read().expect("readable"), [1; 100_000][..]);
         assert_eq!(last.read().expect("readable"), [100; 100_000][..]);
     }
@@ -162,19 +318,37 @@ mod tests {
     #[test]
     fn without_holes_a_full_file_is_followed_by_another() {
         let files = PagingFiles::new(std::env::temp_dir());
-        files.has_holes.store(false, Ordering::Relaxed);
-        let first = files.write(&vec![1; SOLID_FILE_LEN as usize]).expect("a file");
-        let second = files.write(&[2; 10]).expect("a file");
+        files.shared.has_holes.store(false, Ordering::Relaxed);
+        let first = files.write(vec![1; SOLID_FILE_LEN as usize].into()).expect("a file");
+        let second = files.write(vec![2; 10].into()).expect("a file");
         assert!(!Arc::ptr_eq(&first.file, &second.file));
         let file = Arc::downgrade(&first.file);
+        files.settle();
         drop(first);
         assert!(file.upgrade().is_none(), "it is closed, and thereby deleted");
     }
 
     #[test]
+    fn an_entry_can_be_read_before_it_is_written() {
+        let files = PagingFiles::new(std::env::temp_dir());
+        let all: Vec<Paged> = (0..200)
+            .map(|byte| files.write(vec![byte; 300_000].into()).expect("a file"))
+            .collect();
+        for (paged, byte) in all.iter().zip(0..) {
+            assert_eq!(paged.read().expect("readable"), vec![byte; 300_000]);
+        }
+        files.settle();
+        assert_eq!(files.shared.unwritten.load(Ordering::Relaxed), 0);
+        for (paged, byte) in all.iter().zip(0..) {
+            assert!(paged.unwritten().is_none());
+            assert_eq!(paged.read().expect("readable"), vec![byte; 300_000]);
+        }
+    }
+
+    #[test]
     fn holes_beside_each_other_become_one() {
         let files = PagingFiles::new(std::env::temp_dir());
-        let hole = || Hole::new(files.write(&[1; 5_000]).expect("a file"));
+        let hole = || Hole::new(files.write(vec![1; 5_000].into()).expect("a file"));
         let (mut first, second, third) = (hole(), hole(), hole());
         let third = first.extend(third).expect_err("the second is between them");
         first.extend(second).expect("it follows");

@@ -1,5 +1,5 @@
 use std::cell::RefCell;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::super::suite::{self, append, entries, entry, remove, state};
 use super::*;

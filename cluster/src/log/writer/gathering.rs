@@ -1,4 +1,4 @@
-//! Whether the writer should wait for more requests before it syncs.
+//! Whether the writer should wait for more requests before it syncs, and how much it should write at once.
 //!
 //! Whoever waits for a sync, such as publishers with a limited number of unconfirmed messages, sends more as soon as it is
 //! complete. But these requests do not all arrive at once. If the writer took the first of them right away, all others
@@ -11,7 +11,10 @@
 //! ```
 //!
 //! So if much less is waiting than recent syncs carried, the writer waits, but no longer than half the time of a sync.
-//! After waits that were in vain, it leaves out more and more of them.
+//! After each wait that gathered too little, it skips twice as many waits as before, up to 32.
+//!
+//! A request that arrives during a write waits until it is complete. So while much more is waiting than the disk can write,
+//! a batch has only as many bytes as take [`BATCH_TIME`], or a multiple of the time of a small batch if that is more.
 
 use std::time::Duration;
 
@@ -20,19 +23,44 @@ const SYNC_MIN: Duration = Duration::from_micros(200);
 
 /// The longest wait. A write can also take long because the store is busy.
 const WAIT_MAX: Duration = Duration::from_millis(10);
+/// How long a large batch should take.
+const BATCH_TIME: Duration = Duration::from_millis(10);
+/// The bounds for the size of a batch while more is waiting.
+const BATCH_BYTES_MIN: usize = 256 << 10;
+const BATCH_BYTES_MAX: usize = 8 << 20;
+
 /// The most waits that are left out after one that was in vain.
 const LEFT_OUT_MAX: u32 = 32;
 
 /// See the module's documentation.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Gathering {
     /// How many bytes the last two syncs carried.
     recent_bytes: [usize; 2],
     /// How long the last sync took.
     sync: Duration,
-    /// How many waits to leave out after the next one that is in vain, and how many are still to be left out.
+    /// How many waits were skipped after the last one that gathered too little, and how many are still to be skipped.
     penalty: u32,
     left_out: u32,
+    batch_bytes_max: usize,
+    /// The average time of small batches: how long the disk takes regardless of the size.
+    latency: Duration,
+}
+
+/// A batch takes at least this multiple of the disk's latency, so that most of the time is spent on writing.
+const LATENCIES: u32 = 4;
+
+impl Default for Gathering {
+    fn default() -> Self {
+        Self {
+            recent_bytes: [0; 2],
+            sync: Duration::ZERO,
+            penalty: 0,
+            left_out: 0,
+            batch_bytes_max: BATCH_BYTES_MAX,
+            latency: Duration::ZERO,
+        }
+    }
 }
 
 impl Gathering {
@@ -40,6 +68,22 @@ impl Gathering {
     pub(super) fn synced(&mut self, bytes: usize, took: Duration) {
         self.recent_bytes = [self.recent_bytes[1], bytes];
         self.sync = took;
+        if bytes <= BATCH_BYTES_MIN {
+            self.latency = (self.latency * 7 + took) / 8;
+        }
+        // Small batches say little about how fast the disk writes large ones.
+        if bytes >= self.batch_bytes_max / 2 {
+            let intended = BATCH_TIME.max(LATENCIES * self.latency);
+            let in_time = bytes as f64 * intended.as_secs_f64() / took.as_secs_f64().max(1e-6);
+            // Where the store slows writes down, the next batch must be small at once. It grows again slowly.
+            let max = (in_time as usize).min((self.batch_bytes_max + in_time as usize) / 2);
+            self.batch_bytes_max = max.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
+        }
+    }
+
+    /// With this many bytes a batch is complete, even if more are waiting.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        self.batch_bytes_max
     }
 
     /// How many bytes are enough for the next sync.
@@ -112,6 +156,43 @@ mod tests {
         gathering.left_out = 0;
         gathering.waited(true);
         assert!(gathering.may_wait() && gathering.may_wait());
+    }
+
+    #[test]
+    fn large_batches_take_about_the_same_time_on_every_disk() {
+        // Bytes per second, and the latency of a sync.
+        for (speed, latency, expected_ms) in [
+            (100e6, 1e-3, 9..12),
+            (300e6, 10e-3, 30..42),
+            // Even the smallest batch takes longer.
+            (20e6, 0.0, 13..60),
+            (1e9, 0.0, 8..9),
+        ] {
+            let mut gathering = Gathering::default();
+            for _ in 0..50 {
+                gathering.synced(1_000, Duration::from_secs_f64(latency));
+            }
+            let mut took = Duration::ZERO;
+            for _ in 0..50 {
+                let bytes = gathering.batch_bytes_max();
+                took = Duration::from_secs_f64(latency + bytes as f64 / speed);
+                gathering.synced(bytes, took);
+            }
+            assert!(expected_ms.contains(&took.as_millis()), "{speed} {latency}: {took:?}");
+        }
+        let mut gathering = Gathering::default();
+        gathering.synced(1_000, Duration::from_secs(1));
+        assert_eq!(gathering.batch_bytes_max(), BATCH_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_slow_disk_is_known_even_if_no_batch_is_small() {
+        let mut gathering = Gathering::default();
+        for _ in 0..200 {
+            let bytes = gathering.batch_bytes_max();
+            gathering.synced(bytes, Duration::from_secs_f64(12e-3 + bytes as f64 / 300e6));
+        }
+        assert!(gathering.batch_bytes_max() > 4 * BATCH_BYTES_MIN, "{gathering:?}");
     }
 
     #[test]

@@ -384,7 +384,7 @@ fn what_an_entry_does_not_say_of_a_vhost_stays() {
 fn a_new_cluster_has_the_users_of_its_definitions() {
     let first = First {
         user: "guest".to_owned(),
-        password: PasswordHash::new(Algorithm::Sha256, [1, 2, 3, 4], b"guest"),
+        password: PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"),
         vhost: "/".to_owned(),
     };
     let imported = |text: &str| {

@@ -148,7 +148,7 @@ simulation() {
 conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
 durability() { cargo test --release --workspace --no-fail-fast --test durability; }
 interop() { python3 tests/interop/run.py; }
-hostile() { python3 tests/hostile/hostile.py; }
+hostile() { python3 -B tests/hostile/hostile.py; }
 console() {
   local modules=$WORK/console
   # shellcheck disable=SC2046 # a list of words
@@ -237,7 +237,8 @@ for name in "${wanted[@]}"; do
     hostile)
       # A cluster of its own, whose nodes can open few files.
       deploy/cluster.sh down >/dev/null 2>&1 || true
-      (ulimit -n 1024 && cluster_up) || true
+      # The limits are the default parts of 512 MiB.
+      (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_DECLARED_MEMORY_MAX=102MiB cluster_up) || true
       live "$name"
       deploy/cluster.sh down >/dev/null 2>&1 || true
       ;;

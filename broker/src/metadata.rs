@@ -53,6 +53,7 @@ pub mod client;
 mod edit;
 mod facts;
 mod limits;
+mod memory;
 mod moves;
 mod nodes;
 pub(crate) mod orphans;

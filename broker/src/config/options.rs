@@ -444,6 +444,16 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
     option(
         "limits",
+        "declared_memory_max",
+        "PART|SIZE",
+        "Memory for what clients declare: 0.2 of the machine's, or 1GiB",
+        |c, v| {
+            let max = v.loose_text().and_then(|text| text.parse());
+            put(&mut c.limits.declared_memory_max, max)
+        },
+    ),
+    option(
+        "limits",
         "memory_high_watermark",
         "PART|SIZE",
         "Memory above which publishers are held back: 0.6 of the machine's, or 2GiB",

@@ -79,7 +79,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// One legal value per option that is not its default, as a variable or a flag gives it.
-const OTHERS: [(&str, &str); 59] = [
+const OTHERS: [(&str, &str); 60] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -134,6 +134,7 @@ const OTHERS: [(&str, &str); 59] = [
     ("definitions.path", "/etc/warren/definitions.json"),
     ("limits.unapplied_bytes_max", "1MiB"),
     ("limits.queue_cached_bytes_max", "1MiB"),
+    ("limits.declared_memory_max", "1GiB"),
     ("limits.memory_high_watermark", "2GiB"),
     ("limits.disk_free_limit", "1GB"),
     ("log.filter", "warn,warren_cluster=debug"),

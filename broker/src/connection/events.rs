@@ -8,6 +8,7 @@ use crate::amqp::{Fault, ReplyCode};
 use crate::direct_reply::AcceptedReply;
 use crate::metadata::Outcome;
 use crate::queue::client::{Accepted, ChannelId, Notice};
+use crate::session::Unwritten;
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
@@ -20,7 +21,17 @@ impl Connection {
         };
         client.apply(events, now_ms, &mut notices);
         self.dispatch(&mut notices);
+        let max = self.unread_max();
         for delivery in &events.deliveries {
+            let bytes = self.client.output.len();
+            if self
+                .client
+                .session
+                .queues
+                .skip(events.group, delivery, Unwritten { bytes, max })
+            {
+                continue;
+            }
             match self.client.session.accept(events, delivery) {
                 Accepted::Drop | Accepted::Held => {}
                 Accepted::Return => {
@@ -162,6 +173,10 @@ impl Connection {
 
     /// A direct reply for one of the channels.
     pub fn on_reply(&mut self, accepted: AcceptedReply) {
+        // Direct replies are delivered at most once, and have no log to wait in.
+        if self.buffers.exceeded_limit().is_some() && self.client.output.len() >= self.unread_max() {
+            return;
+        }
         let id = accepted.channel;
         if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
             channel.deliver_reply(&mut self.client, accepted);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::request::Call;
@@ -25,6 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(35);
 /// See the module. Dropping it ends the connection.
 pub(super) struct Client {
     stream: TcpStream,
+    _permit: OwnedSemaphorePermit,
     input: BytesMut,
     frame_max: u32,
 }
@@ -84,9 +86,10 @@ impl Client {
         let login = call.login.as_ref();
         let login = login.ok_or_else(|| Fault::new(ReplyCode::AccessRefused, "nobody is logged in"))?;
         let peer = SocketAddr::new(call.peer, 0);
-        let stream = inside.connect(peer).await.map_err(|error| lost(&error))?;
+        let (stream, permit) = inside.connect(peer).await.map_err(|error| lost(&error))?;
         let mut client = Self {
             stream,
+            _permit: permit,
             input: BytesMut::new(),
             frame_max: frame::FRAME_MIN_SIZE,
         };

@@ -146,6 +146,8 @@ pub(super) struct Space {
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
     /// The same bindings, ordered by destination first.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
+    /// The estimated memory of its queues, exchanges and bindings, see `memory.rs`.
+    pub(super) memory: usize,
 }
 
 /// What makes a binding the one it is; ordered by source.

@@ -52,6 +52,8 @@ const STUCK_MS: u64 = 100;
 const FORGOTTEN_MS: u64 = 2_000;
 /// The number of ended consumers that are remembered, in order to return their late deliveries.
 const ENDED_MAX: usize = 64;
+/// The same while deliveries are known to be missing.
+const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
 // The queue forgets refusals after `REFUSED_WINDOW` commands. Each batch can have one more command, which confirms
 // received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
@@ -200,6 +202,8 @@ pub struct QueueClient {
     ended_consumers: VecDeque<(u32, u64)>,
     /// Whether to send a resync request.
     needs_resync: bool,
+    /// Whether deliveries were skipped or left out of a resync, and were not requested since.
+    is_behind: bool,
     /// The latest resync request or stream credit that was not answered.
     pending_resync: Option<PendingResync>,
     /// The number of these requests so far.
@@ -240,6 +244,7 @@ impl QueueClient {
             consumers: FxHashMap::default(),
             ended_consumers: VecDeque::new(),
             needs_resync: false,
+            is_behind: false,
             pending_resync: None,
             resyncs: 0,
             is_stream: false,
@@ -452,74 +457,6 @@ impl QueueClient {
         self.needs_resync = !self.consumers.is_empty() || !self.ended_consumers.is_empty();
     }
 
-    /// Returns the resync request to send, if one is due. It names the next expected delivery of each consumer. It is
-    /// due again until the leader has answered.
-    pub fn take_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
-        let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
-        let is_silent = self
-            .pending_resync
-            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
-        if !((self.needs_resync && may_repeat) || is_silent) {
-            return None;
-        }
-        self.needs_resync = false;
-        self.pending_resync = None;
-        if self.consumers.is_empty() && self.ended_consumers.is_empty() {
-            return None;
-        }
-        self.resynced_ms = now_ms;
-        let live = self.consumers.iter_mut();
-        let live = live.map(|(&consumer, consumer_state)| match &mut consumer_state.reader {
-            Some(reader) => reader.restart(consumer, consumer_state.next, share),
-            None => delivery_request(consumer, consumer_state.next),
-        });
-        let ended_consumers = self
-            .ended_consumers
-            .iter()
-            .map(|(consumer, next)| delivery_request(*consumer, *next));
-        let consumers = live.chain(ended_consumers).collect();
-        Some(self.resync_request(consumers, true, now_ms))
-    }
-
-    fn resync_request(
-        &mut self,
-        mut consumers: Vec<queue::ResyncConsumer>,
-        is_resync: bool,
-        now_ms: u64,
-    ) -> queue::Resync {
-        consumers.sort_unstable_by_key(|consumer| consumer.consumer);
-        self.resyncs += 1;
-        let since_ms = match self.pending_resync {
-            Some(pending) if !is_resync => pending.since_ms,
-            _ => now_ms,
-        };
-        self.pending_resync = Some(PendingResync {
-            number: self.resyncs,
-            since_ms,
-            is_resync,
-        });
-        queue::Resync {
-            node: self.session.node,
-            incarnation: self.session.incarnation,
-            id: self.session.id,
-            consumers,
-            number: self.resyncs,
-        }
-    }
-
-    /// Handles the answer to a resync request or to stream credit.
-    fn resync_answered(&mut self, number: u64, now_ms: u64) {
-        let Some(pending) = &mut self.pending_resync else {
-            return;
-        };
-        if number < pending.number {
-            pending.since_ms = now_ms;
-        } else if number == pending.number {
-            self.pending_resync = None;
-            self.credit_confirmed();
-        }
-    }
-
     /// Whether [`QueueClient::tick`] must be called regularly.
     pub fn needs_tick(&self) -> bool {
         self.needs_resync
@@ -611,7 +548,7 @@ impl QueueClient {
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(Notice::MoreWaits(more.consumer));
                 }
-                Some(Reply::Resynced(_)) => self.resync_answered(*seq, now_ms),
+                Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
                 Some(Reply::ReaderUnknown(unknown)) => {
                     self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
                 }
@@ -651,7 +588,13 @@ impl QueueClient {
                 .is_some_and(|read_ahead| read_ahead.is_ending());
             let next = if takes_back { u64::MAX } else { consumer_state.next };
             self.ended_consumers.push_back((consumer, next));
-            if self.ended_consumers.len() > ENDED_MAX {
+            let misses_deliveries = self.is_behind || self.pending_resync.is_some();
+            let max = if misses_deliveries {
+                ENDED_WHILE_BEHIND_MAX
+            } else {
+                ENDED_MAX
+            };
+            while self.ended_consumers.len() > max {
                 self.ended_consumers.pop_front();
             }
         }
@@ -902,16 +845,8 @@ impl QueueClient {
     }
 }
 
-/// Requests the deliveries to a consumer from number `next` on.
-fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
-    queue::ResyncConsumer {
-        consumer,
-        next,
-        ..queue::ResyncConsumer::default()
-    }
-}
-
 mod read_ahead;
+mod resync;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -293,7 +293,7 @@ impl QueueReplica {
         }
         let publishes = self.next_proposal_ms.map(|at_ms| at_ms.max(now_ms));
         let dead_letters = self.dead_letters.next_tick_ms(now_ms);
-        let reads = self.readers.continues().then_some(now_ms);
+        let reads = (self.readers.continues() || self.outbox.is_pausing()).then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
         let check_ms =
             publishes
@@ -319,6 +319,7 @@ impl QueueReplica {
     /// Must be called at the times that [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's
     /// deadline has passed and no entry was requested for it yet.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
+        self.outbox.end_pause();
         if is_due && self.role == Role::Leader {
             self.pending.push(system(&Command::Tick));
         }

@@ -170,10 +170,12 @@ impl TransientActor {
             report(&self.machine, replica)
         });
         self.entries.end_round();
-        let looks = [self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
+        let resumes = self.outbox.is_pausing().then_some(now);
+        let looks = [resumes, self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
         let tick = looks.into_iter().flatten().min();
         self.timer.arm(ctx, due, tick, |actor, ctx| {
             actor.contained(ctx, |actor, ctx| {
+                actor.outbox.end_pause();
                 if actor.timer.needs_entry(now_ms()) {
                     actor.apply(system(&Command::Tick));
                 }

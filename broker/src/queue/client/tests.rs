@@ -283,7 +283,7 @@ fn a_resync_is_repeated_until_it_is_answered() {
     let second = client.take_resync(Share::of(1), 1_100).expect("due again");
     assert!(second.number > first.number);
     let answer = |number| Events {
-        replies: vec![(number, reply(Reply::Resynced(queue::Resynced {})))],
+        replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))],
         ..applied(1)
     };
     receive(&mut client, &answer(first.number), 1_200);

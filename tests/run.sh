@@ -238,7 +238,7 @@ for name in "${wanted[@]}"; do
       # A cluster of its own, whose nodes can open few files.
       deploy/cluster.sh down >/dev/null 2>&1 || true
       # The limits are the default parts of 512 MiB.
-      (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_DECLARED_MEMORY_MAX=102MiB cluster_up) || true
+      (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true
       live "$name"
       deploy/cluster.sh down >/dev/null 2>&1 || true
       ;;

@@ -174,8 +174,8 @@ pub struct Limits {
     pub unapplied_bytes_max: u64,
     /// Bytes of recent log entries that one queue keeps in memory.
     pub queue_cached_bytes_max: u64,
-    /// Memory for the queues, exchanges and bindings that clients declare, and as much for their channels and consumers.
-    pub declared_memory_max: Watermark,
+    /// Memory for unread deliveries, as much for channels and consumers, and as much for queues, exchanges and bindings.
+    pub client_memory_max: Watermark,
     /// Resident memory of this node above which publishers are held back, everywhere.
     pub memory_high_watermark: Watermark,
     /// Bytes free where `data_dir` is below which publishers are held back, everywhere.
@@ -293,7 +293,7 @@ impl Default for Limits {
         Self {
             unapplied_bytes_max: 16 << 20,
             queue_cached_bytes_max: 2 << 20,
-            declared_memory_max: Watermark::Part(200),
+            client_memory_max: Watermark::Part(150),
             memory_high_watermark: Watermark::Part(600),
             disk_free_limit: 50_000_000,
         }

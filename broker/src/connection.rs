@@ -32,9 +32,9 @@ use crate::exchange::TURN_STEPS_MAX;
 use crate::metadata::View;
 use crate::name::{UserName, VhostName};
 use crate::queue::client::{ChannelId, Notice};
+use crate::session::Session;
 use crate::session::catch_up::PublishCounts;
 use crate::session::memory::HeldMemory;
-use crate::session::{Session, Unwritten};
 
 pub use self::certificate::Certificate;
 use self::counts::{ConnectionCounts, CountedConnection};
@@ -152,6 +152,10 @@ pub struct Connection {
     buffers: HeldMemory,
     /// This connection's part of [`Limits::declared`].
     declared: HeldMemory,
+    /// This connection's part of [`Limits::unread`].
+    unread: HeldMemory,
+    /// When the output was last empty.
+    unread_since_ms: u64,
     /// The memory of its channels and consumers after the last turn.
     opened_bytes: usize,
     requests: requests::Requests,
@@ -159,7 +163,7 @@ pub struct Connection {
     last_channel: u16,
     /// Channels that may handle their held frames at the end of the turn.
     resumable: Vec<u16>,
-    /// The last turn reached its limit of work before the end of the input.
+    /// The last turn stopped before the end of the input.
     has_input_left: bool,
     /// Buffer, to save allocations.
     notices: Vec<Notice>,
@@ -212,6 +216,7 @@ impl Connection {
         unix_ms: u64,
     ) -> Self {
         let buffers = HeldMemory::new(limits.buffers.clone());
+        let unread = HeldMemory::new(limits.unread.clone());
         let declared = HeldMemory::new(limits.declared.clone());
         let mut session = Session::new(limits, id, view, rng, now_ms);
         session.addresses = Some((addresses.peer, addresses.local));
@@ -227,6 +232,8 @@ impl Connection {
             held_bytes: 0,
             buffers,
             declared,
+            unread,
+            unread_since_ms: now_ms,
             opened_bytes: 0,
             requests: requests::Requests::default(),
             last_channel: 0,
@@ -305,7 +312,9 @@ impl Connection {
         self.received_ms = self.client.session.now_ms;
         self.counters.bytes_in += read as u64;
         loop {
-            self.has_input_left = self.client.session.work >= TURN_STEPS_MAX && !input.is_empty();
+            // Frames behind an unfinished fan-out wait too: a connection.close among them must not overtake publishes.
+            let must_pause = self.client.session.work >= TURN_STEPS_MAX || !self.client.session.has_fanned_out();
+            self.has_input_left = must_pause && !input.is_empty();
             if self.has_input_left {
                 return;
             }
@@ -572,15 +581,14 @@ impl Connection {
     /// Whether the last turn has stopped at its limit of work. Once other connections of the thread have had a turn,
     /// the shell calls [`Connection::on_input`] again.
     pub fn has_unfinished_work(&self) -> bool {
-        self.has_input_left || !self.resumable.is_empty() || self.can_start_waiting_request()
+        (self.has_input_left && self.client.session.has_fanned_out())
+            || !self.resumable.is_empty()
+            || self.can_start_waiting_request()
     }
 
     /// Sends batches that were added after the turn's end.
     pub fn flush(&mut self, sender: &mut impl BatchSender) {
-        let unwritten = Unwritten {
-            bytes: self.client.output.len(),
-            max: self.unread_max(),
-        };
+        let unwritten = self.unwritten();
         for id in self.client.session.flush(unwritten, sender) {
             if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
                 channel.fanned_out();
@@ -607,6 +615,7 @@ impl Connection {
                     && self.client.session.queues.unapplied_commands() < limits.unapplied_commands_max
                     && self.client.session.has_fanned_out()
                     && self.client.output.len() < limits.output_bytes_max
+                    && self.unread.exceeded_limit().is_none()
                     && self.held_bytes < limits.held_bytes_max
                     && self.buffers.exceeded_limit().is_none()
             }
@@ -664,7 +673,10 @@ impl Connection {
             Ending::No | Ending::Done => None,
         };
         let report = self.client.session.tally.pace.look_ms();
-        [queues, phase, ending, report].into_iter().flatten().min()
+        // Other connections can free or use up the node's memory, and this one is not told.
+        let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
+        let memory = depends_on_node.then_some(now_ms + TICK_MS);
+        [queues, phase, ending, report, memory].into_iter().flatten().min()
     }
 
     /// The effects that the shell has to perform.
@@ -685,7 +697,7 @@ impl Connection {
         self.counters.bytes_out += written as u64;
         self.counters.writes += 1;
         self.client.advance(written);
-        self.update_buffers();
+        self.unread.set(self.client.output.len());
     }
 
     /// The state of the connection and its channels, for listings.
@@ -723,7 +735,7 @@ impl Connection {
                 send_pend: self.client.output.len() as u64,
                 unapplied_bytes: self.client.session.queues.unapplied_bytes() as u64,
                 unapplied_commands: self.client.session.queues.unapplied_commands(),
-                memory: (self.buffers.bytes() + self.declared.bytes()) as u64,
+                memory: (self.buffers.bytes() + self.unread.bytes() + self.declared.bytes()) as u64,
                 reading: self.reading,
                 connected_at_ms: self.counters.connected_at_ms,
             },

@@ -148,6 +148,21 @@ def many_connections_consume_and_read_nothing(end, me):
     stay(end)
 
 
+@with_messages(40, 15 << 20)
+def the_largest_messages_are_consumed_and_not_read(end, me):
+    many_connections_consume_and_read_nothing(end, me)
+
+
+@case
+def many_consumers_of_a_stream_read_nothing(end, me):
+    publisher, connection = Connection(port()), Connection(port())
+    publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
+    for _ in range(500):
+        connection.consume(f"hostile.{me}", 100)
+    publisher.send(publish(1, f"hostile.{me}", bytes(1 << 20)))
+    stay(end)
+
+
 @case
 def direct_replies_are_not_read(end, me):
     replier, requesters, replies = Connection(port()), crowd(10), b""

@@ -109,8 +109,8 @@ impl Member {
             let bytes = config.amqp.message_size_max.saturating_mul(count);
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
-        let declared_max = config.limits.declared_memory_max.bytes(memory_bytes);
-        let declared_max = declared_max
+        let client_max = config.limits.client_memory_max.bytes(memory_bytes);
+        let client_max = client_max
             .and_then(|max| usize::try_from(max).ok())
             .unwrap_or(usize::MAX);
         let limits = Limits {
@@ -130,8 +130,9 @@ impl Member {
             // Room for some messages of the largest size, whose frames clients with threads may mix.
             unfinished_bytes_max: messages_of_largest_size(3),
             buffers: NodeMemory::new(messages_of_largest_size(6).max(BUFFER_BYTES_MAX)),
-            declared: NodeMemory::new(declared_max),
-            topology_bytes_max: declared_max,
+            unread: NodeMemory::new(client_max.max(messages_of_largest_size(4))),
+            declared: NodeMemory::new(client_max),
+            topology_bytes_max: client_max,
             group_size: config.cluster.group_size,
             members: shared.founders.clone(),
             loopback_users: config.users.loopback_users.clone(),

@@ -444,12 +444,12 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
     option(
         "limits",
-        "declared_memory_max",
+        "client_memory_max",
         "PART|SIZE",
-        "Memory for what clients declare: 0.2 of the machine's, or 1GiB",
+        "Memory for each kind of thing that clients make the node hold: 0.15 of the machine's, or 1GiB",
         |c, v| {
             let max = v.loose_text().and_then(|text| text.parse());
-            put(&mut c.limits.declared_memory_max, max)
+            put(&mut c.limits.client_memory_max, max)
         },
     ),
     option(

@@ -134,7 +134,7 @@ const OTHERS: [(&str, &str); 60] = [
     ("definitions.path", "/etc/warren/definitions.json"),
     ("limits.unapplied_bytes_max", "1MiB"),
     ("limits.queue_cached_bytes_max", "1MiB"),
-    ("limits.declared_memory_max", "1GiB"),
+    ("limits.client_memory_max", "1GiB"),
     ("limits.memory_high_watermark", "2GiB"),
     ("limits.disk_free_limit", "1GB"),
     ("log.filter", "warn,warren_cluster=debug"),

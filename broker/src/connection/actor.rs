@@ -448,7 +448,8 @@ impl ConnectionActor {
         if total > 0 {
             self.core.on_input(&mut self.input, total);
         }
-        if is_lost {
+        // What the client sent before is handled first. The next read finds the socket closed again.
+        if is_lost && !self.core.has_input_left {
             self.core.on_lost();
         }
     }

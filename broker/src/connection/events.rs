@@ -8,7 +8,6 @@ use crate::amqp::{Fault, ReplyCode};
 use crate::direct_reply::AcceptedReply;
 use crate::metadata::Outcome;
 use crate::queue::client::{Accepted, ChannelId, Notice};
-use crate::session::Unwritten;
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
@@ -21,15 +20,10 @@ impl Connection {
         };
         client.apply(events, now_ms, &mut notices);
         self.dispatch(&mut notices);
-        let max = self.unread_max();
+        let mut unwritten = self.unwritten();
         for delivery in &events.deliveries {
-            let bytes = self.client.output.len();
-            if self
-                .client
-                .session
-                .queues
-                .skip(events.group, delivery, Unwritten { bytes, max })
-            {
+            unwritten.bytes = self.client.output.len();
+            if self.client.session.queues.skip(events, delivery, unwritten) {
                 continue;
             }
             match self.client.session.accept(events, delivery) {
@@ -57,6 +51,7 @@ impl Connection {
             client.finish(events, now_ms, &mut notices);
         }
         self.dispatch(&mut notices);
+        self.count_unread();
         self.notices = notices;
     }
 
@@ -174,7 +169,7 @@ impl Connection {
     /// A direct reply for one of the channels.
     pub fn on_reply(&mut self, accepted: AcceptedReply) {
         // Direct replies are delivered at most once, and have no log to wait in.
-        if self.buffers.exceeded_limit().is_some() && self.client.output.len() >= self.unread_max() {
+        if self.unread.is_node_above(1) && self.client.output.len() >= self.unread_max() {
             return;
         }
         let id = accepted.channel;

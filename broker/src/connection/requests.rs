@@ -75,11 +75,7 @@ impl Connection {
             .started
             .iter()
             .filter(|request| self.is_in_flight(request));
-        let max = if self.buffers.share().is_some() {
-            1
-        } else {
-            REQUESTS_MAX
-        };
+        let max = if self.unread.share().is_some() { 1 } else { REQUESTS_MAX };
         let output_max = self.client.session.limits.output_bytes_max.min(self.unread_max());
         in_flight.count() < max && self.client.output.len() < output_max
     }

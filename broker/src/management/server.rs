@@ -15,7 +15,7 @@ use actix::ArbiterHandle;
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response};
@@ -48,9 +48,13 @@ const HEADERS_WITHIN: Duration = Duration::from_secs(60);
 /// Between two pieces of a body.
 const PIECE_WITHIN: Duration = Duration::from_secs(20);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// Bodies up to this size are read at any time, of larger ones [`LARGE_BODIES`] at once.
+/// For a whole body, including the wait for memory.
+const BODY_WITHIN: Duration = Duration::from_secs(120);
+/// Bodies up to this size are read at any time. Larger ones share [`LARGE_BODIES_BYTES`].
+const UNCOUNTED_BODY: usize = 64 << 10;
+const LARGE_BODIES_BYTES: usize = 64 << 20;
+/// The limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-const LARGE_BODIES: usize = 2;
 /// As RabbitMQ's `management.http.max_body_size`.
 const BODY_MAX: usize = 20_000_000;
 const BACK_OFF: Duration = Duration::from_millis(100);
@@ -116,7 +120,7 @@ pub fn start(
             api: Rc::new(Api::new(&config, admin, inside)),
             anonymous: Admission::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http)),
-            large_bodies: Semaphore::new(LARGE_BODIES),
+            large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
         for door in doors {
@@ -136,6 +140,10 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
         return Err(Answer::error(403, "forbidden", text));
     }
     Ok(())
+}
+
+fn too_late() -> Answer {
+    Answer::error(408, "timeout", "the body did not come in time")
 }
 
 /// The client of one connection.
@@ -342,7 +350,8 @@ impl Server {
             route.access.check(&login.user, &call, &self.api.admin.picture())?;
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);
-            (call.body, _large_body) = self.body(request.into_body(), route).await?;
+            let read = timeout(BODY_WITHIN, self.body(request.into_body(), route)).await;
+            (call.body, _large_body) = read.map_err(|_| too_late())??;
         }
         let run = |call: Call| {
             let outlet = call.outlet.clone();
@@ -381,20 +390,21 @@ impl Server {
         let max = if route.takes_large_bodies { BODY_MAX } else { SMALL_BODY };
         let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
+        let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
         let mut place = None;
         loop {
             let frame = match timeout(PIECE_WITHIN, body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
                 Ok(Some(Err(error))) => return Err(Answer::bad_request(format!("the body is broken: {error}"))),
                 Ok(None) => return Ok((read.freeze(), place)),
-                Err(_) => return Err(Answer::error(408, "timeout", "the body did not come in time")),
+                Err(_) => return Err(too_late()),
             };
             let Ok(piece) = frame.into_data() else { continue };
             if read.len() + piece.len() > max {
                 return Err(too_large());
             }
-            if place.is_none() && read.len() + piece.len() > SMALL_BODY {
-                place = self.large_bodies.acquire().await.ok();
+            if place.is_none() && read.len() + piece.len() > UNCOUNTED_BODY {
+                place = self.large_bodies.acquire_many(expected).await.ok();
             }
             read.extend_from_slice(&piece);
         }

@@ -198,6 +198,8 @@ pub struct QueueClient {
     sent_bytes: usize,
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
+    /// Requests for allowances whose replies have arrived before earlier deliveries.
+    allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
     /// Whether to send a resync request.
@@ -241,6 +243,7 @@ impl QueueClient {
             sent_bytes: 0,
             unconfirmed: VecDeque::new(),
             requests: VecDeque::new(),
+            allowed: Vec::new(),
             consumers: FxHashMap::default(),
             ended_consumers: VecDeque::new(),
             needs_resync: false,
@@ -538,12 +541,12 @@ impl QueueClient {
             match &reply.kind {
                 Some(Reply::Cancelled(_)) => self.answer(*seq, reply, now_ms, out),
                 Some(Reply::Allowed(allowed)) => {
-                    if self.has_seen(*seq, allowed.last) {
-                        self.answer(*seq, reply, now_ms, out);
-                    } else {
-                        // Deliveries before this reply are missing. The request is sent again after the resync.
-                        self.needs_resync = true;
+                    if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
+                        self.progress_ms = now_ms;
+                        self.allowed.push((request, *allowed));
                     }
+                    self.answer_allowed(out);
+                    self.needs_resync |= !self.allowed.is_empty();
                 }
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(Notice::MoreWaits(more.consumer));
@@ -560,6 +563,7 @@ impl QueueClient {
                 _ => {}
             }
         }
+        self.answer_allowed(out);
         self.drop_applied();
     }
 
@@ -674,7 +678,12 @@ impl QueueClient {
                 false => Notice::Lost(range.channel, numbers),
             });
         }
-        for request in self.requests {
+        for request in self
+            .allowed
+            .into_iter()
+            .map(|(request, _)| request)
+            .chain(self.requests)
+        {
             out.push(match has_crashed {
                 true => Notice::Crashed(request.channel, request.asked),
                 false => Notice::Ended(request.channel, request.asked),
@@ -786,15 +795,19 @@ impl QueueClient {
         }
     }
 
-    /// Whether the consumer that the request refers to has received all deliveries up to this number.
-    fn has_seen(&self, seq: u64, last: u64) -> bool {
-        let asked = self.find_request(seq).map(|at| self.requests[at].asked);
-        let Some(Asked::Allow(consumer)) = asked else {
-            return true;
+    /// Answers the requests for allowances whose consumers have received all deliveries from before the change.
+    fn answer_allowed(&mut self, out: &mut Vec<Notice>) {
+        let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
+            let Asked::Allow(consumer) = request.asked else {
+                return true;
+            };
+            self.consumers
+                .get(&consumer)
+                .is_none_or(|consumer| consumer.next > allowed.last)
         };
-        self.consumers
-            .get(&consumer)
-            .is_none_or(|consumer_state| consumer_state.next > last)
+        for (request, allowed) in self.allowed.extract_if(.., is_complete) {
+            out.push(Notice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
+        }
     }
 
     fn find_request(&self, seq: u64) -> Option<usize> {

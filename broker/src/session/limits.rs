@@ -25,6 +25,10 @@ pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 pub(crate) const CHANNEL_BYTES: usize = 3 << 10;
 /// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
 pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
+/// A connection may have channels and consumers of this size as long as [`Limits::declared`] is not used up.
+pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
+/// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
+pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
 /// A connection that has made more declarations is refused at 3/4 of [`Limits::topology_bytes_max`] already.
 pub(crate) const FEW_DECLARATIONS: usize = 100;
 
@@ -80,8 +84,10 @@ pub struct Limits {
     /// Maximum number of bytes in partly received messages, over all channels. Above it the connection is closed: to
     /// stop reading would not help, since only more input can complete them.
     pub unfinished_bytes_max: usize,
-    /// The messages and frames that all connections of the node hold, and their limit.
+    /// The input that all connections of the node hold, with what they have read ahead, and their limit.
     pub buffers: NodeMemory,
+    /// The same for output that clients have not read.
+    pub unread: NodeMemory,
     /// The same for channels, consumers, client properties and cached routes.
     pub declared: NodeMemory,
     /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
@@ -129,6 +135,7 @@ impl Default for Limits {
             transaction_bytes_max: 64 << 20,
             unfinished_bytes_max: 64 << 20,
             buffers: NodeMemory::new(BUFFER_BYTES_MAX),
+            unread: NodeMemory::new(1 << 30),
             declared: NodeMemory::new(1 << 30),
             topology_bytes_max: 1 << 30,
             group_size: 3,

@@ -81,6 +81,12 @@ impl HeldMemory {
         (node.held.load(Ordering::Relaxed) > node.max / 2).then(share)
     }
 
+    /// Whether all connections together hold more than `times` the node's limit.
+    pub(crate) fn is_node_above(&self, times: usize) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held.load(Ordering::Relaxed) > node.max.saturating_mul(times)
+    }
+
     /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
     pub(crate) fn exceeded_limit(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;

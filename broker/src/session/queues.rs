@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 use warren_proto::queue::Resync;
-use warren_proto::record::{self, Delivery, SessionId};
+use warren_proto::record::{self, Delivery, Events, SessionId};
 
 use super::catch_up::PublishCounts;
 use crate::directory::NotSent;
@@ -29,6 +29,8 @@ pub(crate) struct Unwritten {
     pub(crate) bytes: usize,
     /// From this size on, deliveries are skipped: see `queue/client/resync.rs`.
     pub(crate) max: usize,
+    /// The node's limit for all connections is used up, so that even a single message must not exceed `max`.
+    pub(crate) is_node_full: bool,
 }
 
 impl Unwritten {
@@ -73,6 +75,8 @@ pub(crate) struct Queues {
     behind: VecDeque<u64>,
     /// The queue that was asked last.
     fetching: Option<u64>,
+    /// A message was skipped because of [`Unwritten::is_node_full`], which is still the case.
+    awaits_node: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
     /// Number of clients that wait for something that can time out.
@@ -96,6 +100,7 @@ impl Queues {
             held_back: Vec::new(),
             behind: VecDeque::new(),
             fetching: None,
+            awaits_node: false,
             unapplied_bytes: 0,
             unapplied_commands: 0,
             needing_tick: 0,
@@ -176,7 +181,7 @@ impl Queues {
 
     /// Whether [`Queues::tick`] has to be called.
     pub(crate) fn needs_tick(&self) -> bool {
-        self.needing_tick > 0
+        self.needing_tick > 0 || self.awaits_node
     }
 
     /// Size of the messages that are held for consumers.
@@ -240,11 +245,14 @@ impl Queues {
     }
 
     /// Skips a delivery if the output has no room for it, and returns whether it did.
-    pub(crate) fn skip(&mut self, group: u64, delivery: &Delivery, unwritten: Unwritten) -> bool {
+    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: Unwritten) -> bool {
+        let group = events.group;
+        let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
+        self.awaits_node |= is_too_large;
         // Other queues must not keep the output so full that those which are behind never get their turn.
         let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
-        (unwritten.bytes >= unwritten.max || must_give_way)
-            && self.known(group).is_some_and(|client| client.skip(delivery))
+        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
+            && self.known(group).is_some_and(|client| client.skip(events, delivery))
     }
 
     /// Completes the open batches, sends what the queues' windows allow, and asks for skipped deliveries if the output has
@@ -255,7 +263,9 @@ impl Queues {
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
         self.fetching
             .take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
+        self.awaits_node &= unwritten.is_node_full;
         while self.fetching.is_none()
+            && !self.awaits_node
             && !unwritten.is_half_full()
             && let Some(group) = self.behind.pop_front()
         {

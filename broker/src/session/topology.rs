@@ -270,7 +270,7 @@ impl Session {
             return Ok(());
         }
         let text = format!(
-            "queues, exchanges and bindings take {} bytes, and limits.declared_memory_max lets this connection declare \
+            "queues, exchanges and bindings take {} bytes, and limits.client_memory_max lets this connection declare \
              up to {max}",
             memory.total
         );

@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::harness::{Broker, Received, consume, declare, short, start_ok};
-use crate::amqp::{Method, frame, put_method};
-use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX};
+use super::harness::{Broker, Received, consume, declare, put_publish, short, start_ok};
+use crate::amqp::{Method, Properties, Table, frame, put_method};
+use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
 use crate::session::memory::NodeMemory;
 
 const BODY_LEN: usize = 1_000;
@@ -129,7 +129,7 @@ fn the_connection_with_too_many_consumers_is_closed() {
     let (greedy, modest) = (broker.channel(), broker.channel());
     broker.call(greedy, 1, &declare("q"));
     let text = (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
-    assert!(text.expect("it is closed").contains("limits.declared_memory_max"));
+    assert!(text.expect("it is closed").contains("limits.client_memory_max"));
     assert_eq!(close_text(&broker.call(modest, 1, &consume("q", "", false))), None);
 }
 
@@ -144,7 +144,7 @@ fn the_connection_that_declares_most_is_refused_first() {
     });
     let (count, text) = refused.expect("it is refused");
     assert!(
-        count > FEW_DECLARATIONS && text.contains("limits.declared_memory_max"),
+        count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"),
         "{count}: {text}"
     );
     assert_eq!(close_text(&broker.call(modest, 1, &declare(&count.to_string()))), None);
@@ -171,4 +171,64 @@ fn a_refused_client_stays_unauthenticated_while_its_connection_closes() {
     broker.bytes(at, &frame::PROTOCOL_HEADER);
     assert!(close_text(&broker.call(at, 0, &start_ok("PLAIN", b"\0guest\0wrong"))).is_some());
     assert!(!broker.clients[at].core.has_logged_in());
+}
+
+#[test]
+fn a_client_that_does_not_read_is_only_disconnected_if_the_node_needs_the_memory() {
+    for (node_max, is_disconnected) in [(1 << 20, false), (150_000, true)] {
+        let mut broker = Broker::new();
+        broker.limits.unread = NodeMemory::new(node_max);
+        let at = broker.channel();
+        broker.call(at, 1, &declare("q"));
+        broker.call(at, 1, &consume("q", "", false));
+        broker.clients[at].is_not_reading = true;
+        fill(&mut broker, "q", 200);
+        broker.tick(SEND_TIMEOUT_MS - 1);
+        assert!(!broker.clients[at].core.has_hung_up());
+        broker.tick(1);
+        assert_eq!(broker.stats("q").ready, if is_disconnected { 200 } else { 0 });
+    }
+}
+
+#[test]
+fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
+    let mut broker = Broker::new();
+    broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
+    let at = broker.channel();
+    for queue in ["a", "b"] {
+        broker.call(at, 1, &declare(queue));
+        let bind = Method::QueueBind {
+            queue: short(queue),
+            exchange: short("amq.fanout"),
+            routing_key: short(""),
+            no_wait: false,
+            arguments: Table::new(),
+        };
+        broker.call(at, 1, &bind);
+    }
+    let mut input = BytesMut::new();
+    for _ in 0..50 {
+        put_publish(
+            &mut input,
+            1,
+            "amq.fanout",
+            "",
+            false,
+            &Properties::default(),
+            &[0; BODY_LEN],
+        );
+    }
+    put_method(
+        &mut input,
+        0,
+        &Method::ConnectionClose {
+            reply_code: 200,
+            reply_text: short(""),
+            class_id: 0,
+            method_id: 0,
+        },
+    );
+    broker.feed(at, &input);
+    assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
+    assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
 }

@@ -5,18 +5,19 @@
 //! then *behind*, and fetches them in parts as the client reads.
 
 use warren_proto::queue;
-use warren_proto::record::Delivery;
+use warren_proto::record::{Delivery, Events};
 
-use super::{PendingResync, QueueClient, REPEAT_MS, Share};
+use super::{PendingResync, QueueClient, REPEAT_MS, Reply, Share};
 
 /// The size of the deliveries that one request asks for.
 const RESYNC_BYTES_MAX: u64 = 4 << 20;
 
 impl QueueClient {
     /// Skips a delivery for which the connection has no room. Returns false if it must be passed to
-    /// [`QueueClient::accept`] all the same: only deliveries to running consumers of queues can be fetched later.
-    pub fn skip(&mut self, delivery: &Delivery) -> bool {
-        let can_skip = !self.is_stream && self.consumers.contains_key(&delivery.consumer);
+    /// [`QueueClient::accept`] all the same: only deliveries to running consumers can be fetched later.
+    pub fn skip(&mut self, events: &Events, delivery: &Delivery) -> bool {
+        let ends_consumer = |(_, reply): &(u64, queue::Reply)| matches!(reply.kind, Some(Reply::ConsumerTimedOut(ended)) if ended.consumer == delivery.consumer);
+        let can_skip = self.consumers.contains_key(&delivery.consumer) && !events.replies.iter().any(ends_consumer);
         self.is_behind |= can_skip;
         can_skip
     }

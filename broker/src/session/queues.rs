@@ -34,6 +34,13 @@ pub(crate) struct Unwritten {
 }
 
 impl Unwritten {
+    /// For a session without a socket.
+    pub(crate) const NONE: Self = Self {
+        bytes: 0,
+        max: usize::MAX,
+        is_node_full: false,
+    };
+
     fn is_half_full(self) -> bool {
         self.bytes > self.max / 2
     }

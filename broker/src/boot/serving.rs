@@ -129,7 +129,7 @@ impl Member {
             unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max).unwrap_or(usize::MAX),
             // Room for some messages of the largest size, whose frames clients with threads may mix.
             unfinished_bytes_max: messages_of_largest_size(3),
-            buffers: NodeMemory::new(messages_of_largest_size(6).max(BUFFER_BYTES_MAX)),
+            buffers: NodeMemory::new(client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
             unread: NodeMemory::new(client_max.max(messages_of_largest_size(4))),
             declared: NodeMemory::new(client_max),
             topology_bytes_max: client_max,

@@ -12,8 +12,8 @@ use super::trace::Traces;
 use crate::auth::{CertName, Credentials, Passwords};
 use crate::metadata::Kind;
 
-/// The default for [`Limits::buffers`]. A node that accepts larger messages than by default has more.
-pub(crate) const BUFFER_BYTES_MAX: usize = 96 << 20;
+/// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
+pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
 /// can take 40 times as much memory as it has bytes in a frame.
 pub(crate) const TABLE_VALUES_MAX: usize = 4_096;

@@ -127,6 +127,7 @@ impl Member {
             unfinished_bytes_max: messages_of_largest_size(3),
             memory: NodeMemory::new(messages_of_largest_size(8)),
             group_size: config.cluster.group_size,
+            leader_locator: config.cluster.queue_leader_locator,
             members: shared.founders.clone(),
             loopback_users: config.users.loopback_users.clone(),
             anonymous: config.users.anonymous(),

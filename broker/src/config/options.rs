@@ -6,6 +6,7 @@ use tracing_subscriber::EnvFilter;
 use warren_cluster::version;
 
 use crate::metadata::Kind;
+use crate::metadata::arguments::LeaderLocator;
 
 use super::{
     Config,
@@ -162,6 +163,20 @@ pub(super) static OPTIONS: &[Opt] = &[
         "N",
         "Replicas of a new durable queue",
         |c, v| put(&mut c.cluster.group_size, number(v, 1..=7)),
+    ),
+    option(
+        "cluster",
+        "queue_leader_locator",
+        "WHERE",
+        "Which node leads a new durable queue: client-local or balanced",
+        |c, v| {
+            let locator = match v.text()? {
+                "client-local" => Ok(LeaderLocator::ClientLocal),
+                "balanced" => Ok(LeaderLocator::Balanced),
+                _ => Err("must be client-local or balanced".to_owned()),
+            };
+            put(&mut c.cluster.queue_leader_locator, locator)
+        },
     ),
     option(
         "cluster",

@@ -93,6 +93,7 @@ const OTHERS: [(&str, &str); 59] = [
     ("cluster.tls_ca_file", "ca.pem"),
     ("cluster.silence_ms", "200"),
     ("cluster.group_size", "5"),
+    ("cluster.queue_leader_locator", "balanced"),
     ("cluster.version_max", "1"),
     ("cluster.queues_max", "1"),
     ("cluster.exchanges_max", "8"),

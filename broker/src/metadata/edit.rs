@@ -273,7 +273,7 @@ impl Edit<'_> {
         if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
             let queue = Arc::new(Queue::of_exchange(&exchange, placement));
             self.picture.groups.insert(group, queue.clone());
-            self.picture.count_in(&queue);
+            self.picture.count_in(&queue.placement);
             self.out.push(Effect::QueueDeclared(queue));
         }
         self.routes_changed();
@@ -314,7 +314,7 @@ impl Edit<'_> {
         let space = self.picture.vhosts.get_mut(&*queue.vhost)?;
         space.queues.insert(queue.name.clone(), queue.clone());
         self.picture.groups.insert(queue.group, queue.clone());
-        self.picture.count_in(&queue);
+        self.picture.count_in(&queue.placement);
         if let Some(owner) = queue.exclusive_owner {
             self.picture.exclusive.insert((owner, queue.group));
         }
@@ -344,7 +344,7 @@ impl Edit<'_> {
             ..Queue::clone(&known)
         });
         self.picture.count_out(&known);
-        self.picture.count_in(&queue);
+        self.picture.count_in(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
         // Cached routes hold the old placement.
         self.routes_changed();
@@ -553,8 +553,8 @@ fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone:
 }
 
 impl Picture {
-    fn count_in(&mut self, queue: &Queue) {
-        if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
+    pub(super) fn count_in(&mut self, placement: &Placement) {
+        if let Placement::Replicated { replicas, leader, .. } = placement {
             for node in replicas {
                 self.load.entry(*node).or_default().replicas += 1;
             }

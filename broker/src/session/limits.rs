@@ -9,6 +9,7 @@ use super::memory::NodeMemory;
 use super::trace::Traces;
 use crate::auth::{CertName, Credentials, Passwords};
 use crate::metadata::Kind;
+use crate::metadata::arguments::LeaderLocator;
 
 /// Limits and settings for client connections, from the node's configuration. "Not read" means that the broker stops
 /// reading the client's socket, so that TCP back-pressure slows the client down.
@@ -59,6 +60,8 @@ pub struct Limits {
     pub memory: NodeMemory,
     /// Number of replicas of a new durable queue whose arguments do not set it.
     pub group_size: usize,
+    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined yet.
     pub members: Vec<NodeId>,
     /// Users who may only connect through the loopback interface.
@@ -100,6 +103,7 @@ impl Default for Limits {
             unfinished_bytes_max: 64 << 20,
             memory: NodeMemory::new(128 << 20),
             group_size: 3,
+            leader_locator: LeaderLocator::ClientLocal,
             members: Vec::new(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,

@@ -249,7 +249,14 @@ impl Session {
         }
         if !declare.is_transient() {
             let (local, limits) = (self.id.node, &self.limits);
-            declare.placement = place_replicas(&picture, local, &limits.members, limits.group_size, &declare);
+            declare.placement = place_replicas(
+                &picture,
+                local,
+                &limits.members,
+                limits.group_size,
+                limits.leader_locator,
+                &declare,
+            );
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))

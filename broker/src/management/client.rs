@@ -22,6 +22,9 @@ const CHANNEL: u16 = 1;
 /// For each answer; a publish that cannot be committed is refused a moment earlier.
 const PATIENCE: Duration = Duration::from_secs(35);
 
+/// The text of the fault for a nacked publish.
+pub(super) const NACKED: &str = "a queue refused the message";
+
 /// See the module. Dropping it ends the connection.
 pub(super) struct Client {
     stream: TcpStream,
@@ -212,7 +215,7 @@ impl Client {
                 Confirm::Returned => is_routed = false,
                 Confirm::Taken { .. } => return Ok(is_routed),
                 Confirm::Refused => {
-                    return Err(Fault::new(ReplyCode::PreconditionFailed, "a queue refused the message"));
+                    return Err(Fault::new(ReplyCode::PreconditionFailed, NACKED));
                 }
             }
         }

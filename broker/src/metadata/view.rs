@@ -578,6 +578,16 @@ impl Picture {
             .flat_map(|space| space.queues.values())
     }
 
+    /// The length of [`Picture::queues`], in constant time.
+    pub fn queue_count(&self, vhost: &str) -> usize {
+        self.vhosts.get(vhost).map_or(0, |space| space.queues.len())
+    }
+
+    /// The length of [`Picture::exchanges`], in constant time.
+    pub fn exchange_count(&self, vhost: &str) -> usize {
+        self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
+    }
+
     /// Every queue of the cluster by group.
     pub fn all_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
         self.groups.values()

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from common import check, equal
-from private_cluster import Cluster, make_certificate, node_name, run
+from private_cluster import Cluster, make_certificate, node_name, run, until
 
 # For each suite, the reasons why tests do not apply, with patterns of their names.
 LEFT_OUT = {
@@ -49,7 +49,8 @@ with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 
 
     def check_that_node_1_gets_no_leaders():
         cluster.api("PUT", "/queues/~fillers/probe", {"durable": True})
-        check(cluster.api("GET", "/queues/~fillers/probe")["leader"] != node_name(1), "another node leads a new queue")
+        others = (node_name(2), node_name(3))
+        until("another node leads a new queue", lambda: cluster.api("GET", "/queues/~fillers/probe").get("leader") in others)
         cluster.api("DELETE", "/queues/~fillers/probe")
 
     for vhost in ("~fillers", "rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):

@@ -134,6 +134,7 @@ impl Member {
             declared: NodeMemory::new(client_max),
             topology_bytes_max: client_max,
             group_size: config.cluster.group_size,
+            leader_locator: config.cluster.queue_leader_locator,
             members: shared.founders.clone(),
             loopback_users: config.users.loopback_users.clone(),
             anonymous: config.users.anonymous(),

@@ -11,6 +11,7 @@ use super::memory::NodeMemory;
 use super::trace::Traces;
 use crate::auth::{CertName, Credentials, Passwords};
 use crate::metadata::Kind;
+use crate::metadata::arguments::LeaderLocator;
 
 /// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
@@ -94,6 +95,8 @@ pub struct Limits {
     pub topology_bytes_max: usize,
     /// Number of replicas of a new durable queue whose arguments do not set it.
     pub group_size: usize,
+    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined yet.
     pub members: Vec<NodeId>,
     /// Users who may only connect through the loopback interface.
@@ -139,6 +142,7 @@ impl Default for Limits {
             declared: NodeMemory::new(1 << 30),
             topology_bytes_max: 1 << 30,
             group_size: 3,
+            leader_locator: LeaderLocator::ClientLocal,
             members: Vec::new(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,

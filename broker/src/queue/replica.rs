@@ -24,6 +24,7 @@ use super::outbox::Outbox;
 use super::pending::{Demand, PendingBatches};
 use super::placement::{PlacementPlan, TransferReason, Voter};
 use super::readers::{Readers, StreamLog};
+use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
 use crate::directory::{Directory, Inbound, SessionEvent, Tenure, leader_is};
@@ -90,6 +91,7 @@ pub struct QueueReplica {
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
+    tail: Tail,
 }
 
 impl QueueReplica {
@@ -160,6 +162,7 @@ impl QueueReplica {
             unreachable_nodes: UnreachableNodes::default(),
             utilisation: Utilisation::default(),
             reporter,
+            tail: Tail::default(),
         })
     }
 
@@ -222,7 +225,7 @@ impl QueueReplica {
                 return self.shell.retire(listener);
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes),
+            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::RunEnded { node, incarnation } => {
                 // A replica that becomes the leader later finds these sessions in `check_sessions`.
@@ -258,6 +261,12 @@ impl QueueReplica {
                     let mut log = Log::of(&mut self.shell);
                     drop(answer.send(browse(&mut log, from)));
                     log.end()?;
+                }
+                return Ok(());
+            }
+            Inbound::Tail { from, answer } => {
+                if self.role == Role::Leader {
+                    drop(answer.send(self.tail.read(from, now_ms)));
                 }
                 return Ok(());
             }
@@ -754,7 +763,7 @@ impl QueueReplica {
         })
     }
 
-    fn batch(&mut self, from: NodeId, bytes: Bytes) {
+    fn batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
         // An elected replica collects batches although it cannot propose yet, because sessions already send to it.
         if self.role == Role::Follower {
             self.tell_leader(from);
@@ -773,6 +782,7 @@ impl QueueReplica {
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;
         }
+        self.tail.sample(&bytes, || now_ms);
         self.pending.push(bytes);
     }
 

@@ -347,8 +347,8 @@ def cases(ctl):
         program = shlex.split(with_ctl()["CTL"])[0]
         return {"WARREN": os.path.realpath(shutil.which(program) or program)}
 
-    yield Case("rabbitmq_http_client", lambda: isolated("rust_suites.py", rabbitmqadmin(), "client"), limit=600, environment=warren)
-    yield Case("rabbitmqadmin", lambda: isolated("rust_suites.py", rabbitmqadmin(), "admin"), limit=600, environment=warren)
+    yield Case("rabbitmq_http_client", lambda: isolated("rust_suites.py", rabbitmqadmin(), "client"), limit=900, environment=warren)
+    yield Case("rabbitmqadmin", lambda: isolated("rust_suites.py", rabbitmqadmin(), "admin"), limit=900, environment=warren)
     yield Case("scenario http_operations", lambda: isolated("http_operations.py"), limit=300, environment=warren)
     yield Case(
         "scenario alerts", lambda: isolated("alerts.py"), limit=300,

@@ -55,6 +55,8 @@ with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 
 
     for vhost in ("~fillers", "rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):
         cluster.api("PUT", "/vhosts/" + vhost)
+    # A test of rabbitmqadmin deletes every virtual host that it can.
+    cluster.api("POST", "/vhosts/~fillers/deletion/protection")
     cluster.api("PUT", "/users/rust3", {"password": "rust3", "tags": ""})
     cluster.api("PUT", "/permissions/%2F/rust3", {"configure": ".*", "write": ".*", "read": ".*"})
     cluster.api("PUT", "/cluster-name", {"name": "rabbitmq@localhost"})

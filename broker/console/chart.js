@@ -15,7 +15,12 @@ export const toneOf = (kind) =>
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");
 const charts = new Set();
-const redraw = () => charts.forEach((chart) => chart.redraw(false));
+/** Resolved colours by name. Resolving one forces a style recalculation. */
+const colours = new Map();
+function redraw() {
+  colours.clear();
+  for (const chart of charts) chart.redraw(false);
+}
 dark.addEventListener("change", redraw);
 
 export function setTheme(name) {
@@ -28,9 +33,12 @@ export function setTheme(name) {
 
 /** A colour of the style sheet as a canvas takes it. */
 function colour(name, alpha = 1) {
-  const probe = document.getElementById("probe");
-  probe.style.color = `var(--${name})`;
-  const [red, green, blue] = getComputedStyle(probe).color.match(/[\d.]+/g);
+  if (!colours.has(name)) {
+    const probe = document.getElementById("probe");
+    probe.style.color = `var(--${name})`;
+    colours.set(name, getComputedStyle(probe).color.match(/[\d.]+/g));
+  }
+  const [red, green, blue] = colours.get(name);
   return `rgba(${red}, ${green}, ${blue}, ${alpha})`;
 }
 

@@ -1,5 +1,5 @@
 // All queues: searched, sorted and counted by the node, which sends one screen of them.
-import { html } from "../lib.js";
+import { html, useMemo } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
 import { bytes, count, many, rate, short } from "../format.js";
@@ -105,6 +105,18 @@ function Queues() {
   const vhosts = usePoll("vhosts?columns=name", 60_000);
   const type = (event) => adjust({ search: event.target.value, from: "" });
   const { data, error } = state.value;
+  // A keystroke does not render the old rows again while the new ones are being fetched.
+  const table = useMemo(() => data && html`<${Table}
+    caption="Queues"
+    columns=${COLUMNS}
+    rows=${data.items}
+    query=${state.value.where}
+    keyOf=${(queue) => `${queue.vhost}\n${queue.name}`}
+    sort=${sort}
+    isReversed=${reverse === "true"}
+    onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", from: "" })}
+    empty=${search || attention ? "No queue matches." : "There are no queues yet."}
+  />`, [data]);
   const number = data && many(data.matched, "queue");
   const isNew = Boolean(route.value.parameters.new);
   const aside = html`${number && html`<span class="muted" role="status">${number}</span>`}
@@ -126,17 +138,7 @@ function Queues() {
     ${!data
       ? html`<${Awaiting} state=${state} />`
       : html`<${Failure} error=${error} />
-          <${Table}
-            caption="Queues"
-            columns=${COLUMNS}
-            rows=${data.items}
-            query=${state.value.where}
-            keyOf=${(queue) => `${queue.vhost}\n${queue.name}`}
-            sort=${sort}
-            isReversed=${reverse === "true"}
-            onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", from: "" })}
-            empty=${search || attention ? "No queue matches." : "There are no queues yet."}
-          />
+          ${table}
           <${Pager} from=${data.from} shown=${data.items.length} matched=${data.matched} />`}
   <//>`;
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
@@ -26,6 +27,8 @@ use crate::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 /// Rows of one answer.
 const COUNT_MAX: usize = 500;
 const COUNT: usize = 100;
+/// Responses that are cached with a snapshot.
+const RESPONSES_MAX: usize = 16;
 /// Up to this many queues, collecting is cheap: a request waits for a new snapshot if the last is older than [`SMALL_AGE`].
 const SMALL: usize = 500;
 const SMALL_AGE: Duration = Duration::from_secs(1);
@@ -196,7 +199,12 @@ struct Lines {
     cost: Duration,
     /// The recent lengths of the queues that have been shown, by group.
     curves: Mutex<BTreeMap<u64, Vec<u64>>>,
+    /// Response bodies, so that pages with the same view do not each filter and sort the rows.
+    responses: RefCell<BTreeMap<ResponseKey, Bytes>>,
 }
+
+/// The query, and the virtual hosts that the user may see.
+type ResponseKey = (Vec<(String, String)>, Vec<String>);
 
 impl Lines {
     fn is_older_than(&self, age: Duration) -> bool {
@@ -269,6 +277,7 @@ async fn renew(api: &Api) -> Rc<Lines> {
         collected_at,
         cost: made.elapsed(),
         curves: Mutex::default(),
+        responses: RefCell::default(),
     });
     if generation == api.queue_table.generation.get() {
         *api.queue_table.lines.borrow_mut() = Some(lines.clone());
@@ -320,6 +329,14 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     let seen = picture.vhosts().filter(|known| may_see(user, &known.name, &picture));
     let seen: Vec<_> = seen.collect();
     let all = lines(&api).await;
+    let key: ResponseKey = (
+        call.query.clone(),
+        seen.iter().map(|known| known.name.to_string()).collect(),
+    );
+    let cached = all.responses.borrow().get(&key).cloned();
+    if let Some(body) = cached {
+        return Ok(Answer::text(body));
+    }
     let is_meant = |line: &&Line| {
         let has_words = |name: String| words.iter().all(|word| name.contains(word));
         vhost.is_none_or(|vhost| *line.queue.vhost == *vhost)
@@ -357,7 +374,7 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
         add_replicas(&api, &shown, &mut items).await;
     }
     let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &picture));
-    Ok(Answer::json(&json!({
+    let answer = Answer::json(&json!({
         "collected_at": all.collected_at,
         "total": total,
         "matched": matched,
@@ -366,7 +383,12 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
         "nodes": nodes,
         "bindings": bindings.map(|vhost| bindings_of(&picture, vhost, &shown)),
         "items": items,
-    })))
+    }));
+    let mut responses = all.responses.borrow_mut();
+    if responses.len() < RESPONSES_MAX {
+        responses.insert(key, answer.body.clone());
+    }
+    Ok(answer)
 }
 
 async fn add_curves(api: &Api, all: &Lines, shown: &[&Line], items: &mut [Value]) {

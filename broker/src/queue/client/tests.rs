@@ -251,7 +251,7 @@ fn deliveries_are_accepted_once_and_in_order() {
     receive(&mut client, &events, 2);
     assert_eq!(
         client.take_resync(Share::of(1), 2).expect("due").consumers,
-        [delivery_request(9, 1)]
+        [super::resync::delivery_request(9, 1)]
     );
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Deliver);
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);

@@ -21,7 +21,6 @@ mod readers;
 pub mod replica;
 pub(crate) mod report;
 pub mod supervisor;
-mod tail;
 mod timer;
 pub mod transient;
 mod unreachable;

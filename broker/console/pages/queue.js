@@ -1,4 +1,4 @@
-// One queue: diagnosis, charts, consumers, bindings, settings and replicas.
+// One queue: why it moves or does not, its past, and what belongs to it.
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
@@ -7,15 +7,13 @@ import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
-import { consumerKey, useConsumerColumns } from "./consumers.js";
-import { spans, useEvents } from "./overview.js";
-import { QueueTail } from "./tail.js";
+import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Named, Page } from "../ui.js";
+import { spans } from "./overview.js";
 
 const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
 
 function Findings({ state }) {
-  return html`<${Card} title="Diagnosis">
+  return html`<${Card} title="Why does it move, or not?" class="wide">
     ${state.value.data
       ? html`<ul class="findings">
           ${state.value.data.map(({ severity, finding, advice }) => {
@@ -29,6 +27,47 @@ function Findings({ state }) {
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }
+
+const CONSUMERS = [
+  {
+    name: "tag",
+    title: "Consumer",
+    value: (consumer) => consumer.consumer_tag,
+    cell: (consumer) => html`<span class="name">${consumer.consumer_tag}</span>`,
+  },
+  {
+    name: "connection",
+    title: "Connection",
+    value: (consumer) => consumer.channel_details.connection_name,
+    cell: ({ channel_details: channel }) => channel.connection_name ?? "–",
+  },
+  {
+    name: "held",
+    title: "Holds",
+    isNumber: true,
+    value: (consumer) => consumer.messages_unacknowledged,
+    cell: (consumer) => count(consumer.messages_unacknowledged),
+  },
+  {
+    name: "prefetch",
+    title: "Prefetch",
+    isNumber: true,
+    rank: 2,
+    value: (consumer) => consumer.prefetch_count,
+    cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : "no limit"),
+  },
+  {
+    name: "state",
+    title: "State",
+    rank: 2,
+    value: (consumer) => consumer.activity_status,
+    cell: ({ active, ack_required: acknowledges, prefetch_count: prefetch, messages_unacknowledged: held }) =>
+      !active ? html`<${Badge}>waits<//>`
+      : !acknowledges ? "gets all at once"
+      : prefetch > 0 && held >= prefetch ? html`<${Badge} tone="warn">busy<//>`
+      : html`<${Badge} tone="good">ready<//>`,
+  },
+];
 
 const unbind = (binding, queue) =>
   ask({
@@ -45,7 +84,7 @@ const bindings = (queue) => [
     name: "source",
     title: "From exchange",
     value: (binding) => binding.source,
-    cell: ({ source, vhost }) => (source ? html`<${Link} class="name" at=${["exchanges", vhost, source]}>${source}<//>` : html`<span class="muted">(default)</span>`),
+    cell: ({ source, vhost }) => (source ? html`<span class="name">${source}</span>` : html`<span class="muted">(default)</span>`),
   },
   {
     name: "key",
@@ -59,7 +98,6 @@ const bindings = (queue) => [
     title: html`<span class="hidden">Delete</span>`,
     cell: (binding) =>
       binding.source &&
-      may("read", binding.vhost, binding.source) &&
       may("write", binding.vhost, queue) &&
       html`<button type="button" class="quiet" onClick=${() => unbind(binding, queue)}>Delete</button>`,
   },
@@ -75,7 +113,7 @@ const SETTINGS = [
     cell: ({ source, policy, overruled }) =>
       html`${source}${policy && html` <span class="name">${policy}</span>`}
         ${overruled.map(
-          (other) => html`<small key=${other.source} class="muted"> overrides ${other.source} ${other.policy} (${String(other.value)})</small>`,
+          (other) => html`<small key=${other.source} class="muted"> overrules ${other.source} ${other.policy} (${String(other.value)})</small>`,
         )}`,
   },
 ];
@@ -84,8 +122,8 @@ function ReplicaActions({ replica: { "Node Name": node, place } }) {
   const [, vhost, name] = place;
   const lead = () =>
     ask({
-      title: `Move the leader of ${name} to ${node}?`,
-      text: "Clients see a pause of a few milliseconds.",
+      title: `Have ${node} lead ${name}?`,
+      text: "Clients see a pause of some milliseconds.",
       button: "Move the leader",
       request: ["PUT", path(["warren", ...place, "leader"]), { node }],
       ctl: ["-p", vhost, "transfer_leadership", name, node],
@@ -140,7 +178,7 @@ const REPLICAS = [
     title: html`<span class="hidden">Change</span>`,
     cell: (replica) => isAdministrator.value && replica["Raft State"] === "follower" && html`<${ReplicaActions} replica=${replica} />`,
   },
-  { name: "log", title: "Lag", isNumber: true, cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)) },
+  { name: "log", title: "Entries behind", isNumber: true, cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)) },
 ];
 
 function behind(replicas, place) {
@@ -161,8 +199,6 @@ export function Queue({ vhost, name }) {
   const replicas = usePoll(path(["queues", "quorum", vhost, name, "status"]));
   const nodes = usePoll(isAdministrator.value ? "nodes?columns=name,running" : null, 15_000);
   const { data: queue, error } = state.value;
-  const consumerColumns = useConsumerColumns(queue?.consumers > 0);
-  useEvents();
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}`;
   if (!queue) {
     return html`<${Page} title=${name} above=${above}>
@@ -172,7 +208,7 @@ export function Queue({ vhost, name }) {
   const purge = () =>
     ask({
       title: `Purge ${name}?`,
-      text: `All ${count(queue.messages_ready)} ready messages are deleted permanently. Unacknowledged messages stay.`,
+      text: `All ${count(queue.messages_ready)} ready messages are deleted for good. Those that consumers hold stay.`,
       button: "Delete the messages",
       isDangerous: true,
       typed: name,
@@ -183,7 +219,7 @@ export function Queue({ vhost, name }) {
   const remove = () =>
     ask({
       title: `Delete ${name}?`,
-      text: `This deletes the queue, its ${count(queue.messages)} messages and its bindings. Its ${count(queue.consumers)} consumers are cancelled.`,
+      text: `The queue goes with all its ${count(queue.messages)} messages and its bindings. Its ${count(queue.consumers)} consumers are cancelled.`,
       button: "Delete the queue",
       isDangerous: true,
       typed: name,
@@ -210,9 +246,9 @@ export function Queue({ vhost, name }) {
     ${may("configure", vhost, name) && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
   return html`<${Page} title=${name} above=${above} aside=${aside}>
     <${Failure} error=${error} />
-    <div class="charts">
+    <div class="columns">
       <${Findings} state=${findings} />
-      <${Card} title="Details">
+      <${Card} title="Now">
         <${Facts}
           of=${[
             ["Ready", count(queue.messages_ready)],
@@ -221,7 +257,7 @@ export function Queue({ vhost, name }) {
             ["Size", bytes(queue.message_bytes)],
             ["Memory", queue.memory && bytes(queue.memory)],
             ["Type", queue.type],
-            ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],
+            ["Lives", queue.exclusive ? "as long as its connection" : queue.durable ? "until deleted" : "until its node restarts"],
             ["Leader", queue.leader],
             ["Oldest message", queue.head_message_timestamp && `${duration(Date.now() - queue.head_message_timestamp * 1000)} old`],
           ].map(([label, value]) => [label, value === false ? "" : value])}
@@ -229,14 +265,13 @@ export function Queue({ vhost, name }) {
       <//>
     </div>
     <div class="charts">
-      <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No traffic yet.<//>`}</div>
-      <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>
+      <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No message has come or gone yet.<//>`}</div>
+      <div class="card"><${Chart} title="Messages that wait" ...${lengths} format=${short} /></div>
     </div>
     <${Card} title=${`Consumers (${count(queue.consumer_details.length)})`}>
-      <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
-        keyOf=${consumerKey} />
+      <${Table} caption="Consumers" columns=${CONSUMERS} rows=${queue.consumer_details} empty="Nobody consumes from this queue."
+        keyOf=${(consumer) => `${consumer.channel_details.name} ${consumer.consumer_tag}`} />
     <//>
-    ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
     <div class="columns">
       <${Card} title="Bindings">
         ${bound.value.data
@@ -244,7 +279,7 @@ export function Queue({ vhost, name }) {
               keyOf=${(binding) => `${binding.source}\n${binding.properties_key}`} />`
           : html`<${Awaiting} state=${bound} />`}
       <//>
-      <${Card} title="Effective settings">
+      <${Card} title="Settings in effect">
         ${settings.value.data
           ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
           : html`<${Awaiting} state=${settings} />`}

@@ -16,10 +16,9 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
-use warren_cluster::admission::{Eviction, Ticket};
 
 use super::counts::{ConnectionCounts, OtherNodes};
+use super::places::Place;
 use super::registry::Registry;
 use super::socket::{Gate, Readiness};
 use super::tls::Tls;
@@ -61,8 +60,6 @@ pub struct Shared {
     pub registry: Registry,
     /// The node's certificate for clients; `None`: without TLS.
     pub tls: Option<Credentials>,
-    /// Limits the sockets that stay open after their connections have closed.
-    pub lingering: Arc<Semaphore>,
     /// This node's counts of connections and channels.
     pub counts: Arc<ConnectionCounts>,
     /// Asks the other nodes for their counts.
@@ -106,7 +103,7 @@ pub struct ConnectionActor {
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
     /// Held until the client has logged in.
-    ticket: Option<Ticket>,
+    place: Option<Place>,
     /// The socket's send buffer is full, and a future waits until it has room.
     awaits_writable: bool,
     /// [`EndTurn`] is in the mailbox.
@@ -117,14 +114,14 @@ pub struct ConnectionActor {
 
 impl ConnectionActor {
     /// Starts the actor of an accepted connection on this thread. With `refusal`, connection.open is refused. The connection
-    /// drops its ticket when the client has logged in.
+    /// gives `place` back when the client has logged in.
     pub fn start_on(
         arbiter: &ArbiterHandle,
         shared: Shared,
         stream: std::net::TcpStream,
         peer: SocketAddr,
         refusal: Option<Fault>,
-        admitted: Option<(Ticket, Eviction)>,
+        place: Option<Place>,
     ) -> bool {
         arbiter.spawn_fn(move || {
             let local = stream.local_addr();
@@ -136,7 +133,7 @@ impl ConnectionActor {
             match socket {
                 Ok((local, socket, tls)) => {
                     let addresses = Addresses { peer, local };
-                    Self::create(|context| Self::new(shared, (socket, tls), addresses, refusal, admitted, context));
+                    Self::create(|context| Self::new(shared, (socket, tls), addresses, refusal, place, context));
                 }
                 Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
             }
@@ -148,18 +145,13 @@ impl ConnectionActor {
         (socket, tls): (TcpStream, Option<Tls>),
         addresses: Addresses,
         refusal: Option<Fault>,
-        admitted: Option<(Ticket, Eviction)>,
+        place: Option<Place>,
         context: &mut Context<Self>,
     ) -> Self {
         let id = shared.directory.open_session(context.address().recipient());
         shared.registry.insert(id, context.address());
-        let (ticket, eviction) = admitted.unzip();
-        if let Some(eviction) = eviction {
-            context.spawn(fut::wrap_future(eviction).map(|evicted, actor: &mut Self, context| {
-                if evicted.is_ok() && !actor.core.has_logged_in() {
-                    actor.begin(context).on_lost();
-                }
-            }));
+        if let Some(place) = &place {
+            place.connected(Arc::new(context.address().recipient()));
         }
         let name = format!("{} -> {}", addresses.peer, addresses.local);
         shared.directory.statistics().connection_opened(id, name);
@@ -193,7 +185,7 @@ impl ConnectionActor {
             leaders,
             started: Instant::now(),
             timer: None,
-            ticket,
+            place,
             awaits_writable: false,
             is_end_scheduled: false,
             reply_timers: FxHashMap::default(),
@@ -245,8 +237,8 @@ impl ConnectionActor {
         for group in self.leaders.end_turn() {
             self.begin(context).on_queue_gone(group);
         }
-        if self.ticket.is_some() && self.core.has_logged_in() {
-            self.ticket = None;
+        if self.place.is_some() && self.core.has_logged_in() {
+            self.place = None;
         }
         let is_over = self.core.is_over();
         if let Some(report) = self.core.take_report(is_over) {
@@ -256,11 +248,7 @@ impl ConnectionActor {
             if self.core.must_client_close()
                 && let Some(socket) = self.socket.take()
             {
-                actix_rt::spawn(linger::until_client_closes(
-                    socket,
-                    self.tls.take(),
-                    Arc::clone(&self.shared.lingering),
-                ));
+                actix_rt::spawn(linger::until_client_closes(socket, self.tls.take()));
             }
             self.hang_up();
             context.stop();
@@ -400,9 +388,7 @@ impl ConnectionActor {
         let Some(socket) = &self.socket else { return };
         let mut total = 0;
         let mut is_lost = false;
-        // Before the login, the buffer stays small.
-        let read_max = if self.core.has_logged_in() { READ_MAX } else { READ_MIN };
-        while total < read_max {
+        while total < READ_MAX {
             let read = match &mut self.tls {
                 None => {
                     self.input.reserve(self.read_len);
@@ -418,7 +404,7 @@ impl ConnectionActor {
                 Ok(read) => {
                     total += read;
                     if read >= self.read_len {
-                        self.read_len = (self.read_len * 2).min(read_max);
+                        self.read_len = (self.read_len * 2).min(READ_MAX);
                     } else if read < self.read_len / 4 {
                         self.read_len = (self.read_len / 2).max(READ_MIN);
                     }
@@ -448,8 +434,7 @@ impl ConnectionActor {
         if total > 0 {
             self.core.on_input(&mut self.input, total);
         }
-        // What the client sent before is handled first. The next read finds the socket closed again.
-        if is_lost && !self.core.has_input_left {
+        if is_lost {
             self.core.on_lost();
         }
     }
@@ -526,12 +511,7 @@ impl Handler<SessionEvent> for ConnectionActor {
 impl ConnectionActor {
     fn session_event(&mut self, event: SessionEvent, context: &mut Context<Self>) {
         match event {
-            SessionEvent::Events(events) => {
-                if self.begin(context).is_output_filling() {
-                    self.write(context);
-                }
-                self.core.on_events(&events);
-            }
+            SessionEvent::Events(events) => self.begin(context).on_events(&events),
             SessionEvent::Leader { group, leader } => {
                 self.leaders.moved(group, leader);
                 self.begin(context).on_leader(group);

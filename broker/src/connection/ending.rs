@@ -29,7 +29,6 @@ impl Connection {
         self.channels.clear();
         self.client.session.consumers.clear();
         self.client.unfinished_bytes = 0;
-        self.client.transaction_bytes = 0;
         self.counted = None;
         self.held_bytes = 0;
         if self.ending == Ending::No {
@@ -93,7 +92,10 @@ impl Connection {
 
     /// Whether the client has proved who it is.
     pub fn has_logged_in(&self) -> bool {
-        !self.mechanism.is_empty()
+        !matches!(
+            self.phase,
+            Phase::Header | Phase::Start | Phase::CheckingPassword | Phase::Refused { .. }
+        )
     }
 
     /// Whether the socket must be closed although the session has not ended yet.

@@ -1,4 +1,3 @@
-mod budgets;
 mod direct_reply;
 mod flow;
 mod fuzz;

@@ -414,8 +414,6 @@ pub struct Binding {
     pub target: Target,
     pub routing_key: RoutingKey,
     pub arguments: PackedTable,
-    /// Its estimated memory, see `memory.rs`.
-    pub(super) memory: usize,
 }
 
 /// A vhost's own facts; what it holds is listed by the view.

@@ -22,7 +22,6 @@ use super::machine::{Effect, LogRef, QueueMachine};
 use super::outbox::Outbox;
 use super::readers::StreamLog;
 use super::report::{ReplicaStats, report};
-use super::tail::Tail;
 use super::timer::{Deadline, HasTimer, QueueTimer};
 use super::utilisation::Utilisation;
 use crate::clock::now_ms;
@@ -60,7 +59,6 @@ pub struct TransientActor {
     timer: QueueTimer,
     utilisation: Utilisation,
     reporter: Reporter,
-    tail: Tail,
 }
 
 impl TransientActor {
@@ -95,7 +93,6 @@ impl TransientActor {
                 timer: QueueTimer::default(),
                 utilisation: Utilisation::begin(now_ms()),
                 reporter,
-                tail: Tail::default(),
             }
         });
     }
@@ -173,12 +170,10 @@ impl TransientActor {
             report(&self.machine, replica)
         });
         self.entries.end_round();
-        let resumes = self.outbox.is_pausing().then_some(now);
-        let looks = [resumes, self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
+        let looks = [self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
         let tick = looks.into_iter().flatten().min();
         self.timer.arm(ctx, due, tick, |actor, ctx| {
             actor.contained(ctx, |actor, ctx| {
-                actor.outbox.end_pause();
                 if actor.timer.needs_entry(now_ms()) {
                     actor.apply(system(&Command::Tick));
                 }
@@ -314,7 +309,6 @@ impl TransientActor {
                 if self.directory.has_ended(record::peek(&bytes).0) {
                     return;
                 }
-                self.tail.sample(&bytes, now_ms);
                 // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
                 // message could keep the whole buffer in memory.
                 let own = from == self.directory.node();
@@ -347,7 +341,6 @@ impl TransientActor {
                 self.entries.end_round();
                 return;
             }
-            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms()))),
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail))),
             Inbound::Stop { .. } => {
                 self.dead_letters.stop();

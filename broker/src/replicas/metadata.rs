@@ -767,7 +767,6 @@ impl MetadataReplica {
             }
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
-            | Inbound::Tail { .. }
             | Inbound::Resync(_)
             | Inbound::RunEnded { .. }
             | Inbound::LinkReset(_)

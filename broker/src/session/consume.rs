@@ -6,9 +6,7 @@ use std::sync::atomic::Ordering;
 use warren_proto::queue;
 use warren_proto::record::Command;
 
-use super::limits::CONSUMER_BYTES;
 use super::stream::StreamOptions;
-use super::topology::check_arguments;
 use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
 use crate::amqp::Table;
 use crate::metadata::{Access, Kind, Queue};
@@ -47,7 +45,6 @@ impl Session {
     pub(crate) fn check_consumer(&mut self, queue: &str, consume: Consume) -> Result<NewConsumer, Refusal> {
         self.allow(Access::Read, "queue", queue)?;
         let queue = self.readable(queue)?;
-        check_arguments(&consume.arguments)?;
         let stream = StreamOptions::of(&queue, &consume)?;
         let priority = match consume.arguments.get("x-priority") {
             None => 0,
@@ -108,12 +105,10 @@ impl Session {
             allowance,
             ..queue::Attach::default()
         };
-        // Every replica has the arguments in its state machine and in its log.
-        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
         let own = (consume.no_ack, prefetch, timeout_ms);
         let may_read_ahead = !consume.no_ack && queue.kind != Kind::Stream && allowance.is_none();
         self.consumers
-            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
+            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own));
         self.ask(queue.group, channel, Asked::Attach(id), &Command::Attach(attach));
         if may_read_ahead && self.supports_read_ahead() {
             let client = self.queues.client(queue.group);

@@ -3,13 +3,17 @@ FROM rust:1.95-bookworm AS build
 RUN apt-get update \
  && apt-get install -y --no-install-recommends clang libclang-dev protobuf-compiler \
  && rm -rf /var/lib/apt/lists/*
+# RabbitMQ's image has this client of the HTTP API, and scripts run it inside the container.
+RUN cargo install --locked --root /opt/rabbitmqadmin rabbitmqadmin@2.35.0
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked --workspace --bins
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 999 --create-home --home-dir /var/lib/warren warren
-COPY --from=build /src/target/release/warren /usr/local/bin/
+COPY --from=build /src/target/release/warren /opt/rabbitmqadmin/bin/rabbitmqadmin /usr/local/bin/
+# rabbitmqadmin loads the system's authorities even for plain HTTP.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # One program under several names: scripts written for RabbitMQ call its tools.
 RUN for name in warrenctl warren-perf rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins rabbitmq-queues \
       rabbitmq-streams rabbitmq-upgrade; do ln -s warren "/usr/local/bin/$name"; done

@@ -109,8 +109,13 @@ suite() {
   record "$name" "$status" "$log"
 }
 
+# The tests inside the crates. Optimizing a second copy of the broker for them would take longer than they run.
+crate_tests() {
+  cargo test --release --workspace --config profile.release.package.warren-broker.opt-level=0 --no-fail-fast --lib "$@"
+}
+
 unit() {
-  local targets=() target list
+  local targets=() target list status=0
   list=$(cargo metadata --no-deps --format-version 1 | python3 -c '
 import json, sys
 for package in json.load(sys.stdin)["packages"]:
@@ -120,7 +125,9 @@ for package in json.load(sys.stdin)["packages"]:
   for target in $list; do
     [[ " ${OWN[*]} " == *" $target "* ]] || targets+=(--test "$target")
   done
-  cargo test --release --workspace --no-fail-fast --lib --bins "${targets[@]}"
+  crate_tests || status=1
+  cargo test --release --workspace --no-fail-fast --bins "${targets[@]}" || status=1
+  return "$status"
 }
 
 fuzz() {
@@ -135,7 +142,7 @@ fuzz() {
   local runs; runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
   [ "${runs:-0}" -gt 0 ] || return
   echo "1 passed, 0 failed"
-  FUZZ_CASES=${FUZZ_CASES:-20000} cargo test --release --workspace --lib -- clients_can_send_anything
+  FUZZ_CASES=${FUZZ_CASES:-20000} crate_tests -- clients_can_send_anything
 }
 
 simulation() {
@@ -148,7 +155,7 @@ simulation() {
 conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
 durability() { cargo test --release --workspace --no-fail-fast --test durability; }
 interop() { python3 tests/interop/run.py; }
-hostile() { python3 tests/hostile/hostile.py; }
+hostile() { python3 -B tests/hostile/hostile.py; }
 console() {
   local modules=$WORK/console
   # shellcheck disable=SC2046 # a list of words
@@ -222,7 +229,7 @@ packages=$(missing python3 python3 openssl openssl)
 install $packages
 say "Building ..."
 status=0
-cargo build --release --workspace --bins --tests 2>&1 | tee "$WORK/build.log" || status=$?
+cargo build --release --workspace --bins --test '*' 2>&1 | tee "$WORK/build.log" || status=$?
 if [ "$status" -ne 0 ]; then
   say "The build failed"
   echo "0 passed, ${#wanted[@]} failed"
@@ -237,7 +244,8 @@ for name in "${wanted[@]}"; do
     hostile)
       # A cluster of its own, whose nodes can open few files.
       deploy/cluster.sh down >/dev/null 2>&1 || true
-      (ulimit -n 1024 && cluster_up) || true
+      # The limits are the default parts of 512 MiB.
+      (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true
       live "$name"
       deploy/cluster.sh down >/dev/null 2>&1 || true
       ;;

@@ -1,10 +1,10 @@
-// Requests to the node that serves this page, and data that stays fresh while somebody looks at it.
-import { signal, useEffect, useSignal } from "./lib.js";
+// Requests to the node that serves this page, and polling.
+import { signal, useLayoutEffect, useSignal } from "./lib.js";
 import { expire, session } from "./session.js";
 
 const PATIENCE_MS = 20_000;
 
-/** What the node refused, with the reason that it gave. */
+/** An error response, with the node's reason. */
 export class Refused extends Error {
   constructor(status, reason) {
     super(reason);
@@ -14,12 +14,12 @@ export class Refused extends Error {
 
 /** Whether the node answers at all. */
 export const isConnected = signal(true);
-/** Counts what this page has changed, so that what it shows is asked for anew. */
+/** Counts the changes made from this page. Each one makes all polls refetch. */
 export const changes = signal(0);
 /** The user has stopped the updates. */
 export const isPaused = signal(false);
 
-/** A path of names, each as one segment, and parameters without those that are empty. */
+/** Builds a path with escaped segments, leaving out empty query parameters. */
 export function path(segments, parameters = {}) {
   const given = Object.entries(parameters).filter(([, value]) => value !== "" && value !== undefined && value !== null);
   const query = new URLSearchParams(given).toString();
@@ -27,6 +27,8 @@ export function path(segments, parameters = {}) {
 }
 
 async function request(method, where, body, signal) {
+  // Browsers resolve these segments even when they are escaped, so the request would reach a different object.
+  if (/(^|\/)\.\.?(\/|\?|$)/.test(where)) throw new Error("A browser cannot address the names '.' and '..'. Use warrenctl.");
   const headers = { authorization: session.value?.authorization ?? "" };
   const limits = [AbortSignal.timeout(PATIENCE_MS), ...(signal ? [signal] : [])];
   let answer;
@@ -63,12 +65,12 @@ async function request(method, where, body, signal) {
 
 export const get = (where, signal) => request("GET", where, undefined, signal);
 
-/** Asks a question that has a body, or does what concerns nothing else on the page. */
+/** Requests that do not make the polls refetch. */
 export const consult = (where, body) => request("POST", where, body);
 export const replace = (where, body) => request("PUT", where, body);
 export const remove = (where) => request("DELETE", where);
 
-/** Changes something. */
+/** Sends a change, and makes all polls refetch. */
 export async function send(method, where, body) {
   const answer = await request(method, where, body);
   changes.value += 1;
@@ -76,14 +78,15 @@ export async function send(method, where, body) {
 }
 
 /**
- * What `api/WHERE` answers, asked for again and again while the page is visible: a signal of `{ data, error }`. The last data
- * stay until newer ones come. With `where` null nothing is asked.
+ * Polls `api/WHERE` while the page is visible, and returns a signal of `{ data, error, where }`. Old data stays until new data
+ * arrives; `where` is the path that it came from. A null path disables polling, and an interval of 0 fetches once.
  */
 export function usePoll(where, everyMs = 5000) {
   const state = useSignal({ data: undefined, error: undefined });
   const change = changes.value;
   const stops = isPaused.value;
-  useEffect(() => {
+  // A layout effect sends the request before the next paint instead of after it.
+  useLayoutEffect(() => {
     if (where === null) return undefined;
     const controller = new AbortController();
     let timer;
@@ -93,13 +96,13 @@ export function usePoll(where, everyMs = 5000) {
       if (isAsking) return;
       isAsking = true;
       try {
-        state.value = { data: await get(where, controller.signal), error: undefined };
+        state.value = { data: await get(where, controller.signal), error: undefined, where };
       } catch (error) {
         if (controller.signal.aborted) return;
-        state.value = { data: state.value.data, error };
+        state.value = { ...state.value, error };
       }
       isAsking = false;
-      if (!stops && !document.hidden && everyMs > 0) timer = setTimeout(ask, everyMs);
+      if (!stops && !document.hidden && everyMs > 0 && !controller.signal.aborted) timer = setTimeout(ask, everyMs);
     };
     const onVisible = () => {
       if (!document.hidden && !stops && everyMs > 0) ask();

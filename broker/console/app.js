@@ -1,10 +1,10 @@
-// The frame around all pages: who is signed in, where one can go, and what holds for everything that is shown.
-import { html, render, signal, useEffect, useId, useSignal } from "./lib.js";
+// The frame around all pages: sign-in, navigation and global controls.
+import { html, render, signal, useEffect, useId, useLayoutEffect, useSignal } from "./lib.js";
 import { isConnected, isPaused, usePoll } from "./api.js";
 import { setTheme, theme } from "./chart.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, RANGES, range, route, to } from "./route.js";
-import { farewell, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
+import { farewell, isAdministrator, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
 import { Failure, Notes, Question } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
@@ -19,20 +19,40 @@ const PLACES = {
   topology: { title: "Topology", load: () => import("./pages/topology.js") },
   connections: { title: "Connections", load: () => import("./pages/clients.js") },
   channels: { title: "Channels", load: () => import("./pages/channels.js") },
+  consumers: { title: "Consumers", load: () => import("./pages/consumers.js") },
   nodes: { title: "Nodes", load: () => import("./pages/nodes.js"), isFor: isMonitor },
   admin: { title: "Administration", load: () => import("./pages/admin.js"), isFor: isPolicymaker },
 };
 
 const visible = () => Object.entries(PLACES).filter(([, { isFor }]) => isFor?.value ?? true);
 
+/** What Ctrl-K offers besides the menu: name, address, parameters, and who sees it. */
+const SHORTCUTS = [
+  ["New queue", ["queues"], { new: true }],
+  ["New exchange", ["exchanges"], { new: true }],
+  ["Replay dead letters", ["dead-letters"]],
+  ["Rolling restart", ["nodes", "restart"], {}, isAdministrator],
+  ["Drain a node or rebalance leaders", ["nodes"], {}, isAdministrator],
+  ["Add users and set permissions", ["admin", "users"], {}, isAdministrator],
+  ["Add virtual hosts and set limits", ["admin", "vhosts"], {}, isAdministrator],
+  ["Set a policy", ["admin", "policies"], {}, isPolicymaker],
+  ["Export or import definitions", ["admin", "definitions"], {}, isAdministrator],
+  ["Enable feature flags", ["admin", "features"], {}, isAdministrator],
+];
+
+const destinations = () => [
+  ...visible().map(([name, { title }]) => ({ kind: "page", name: title, at: name ? [name] : [] })),
+  ...SHORTCUTS.filter(([, , , isFor]) => isFor?.value ?? true).map(([name, at, parameters]) => ({ kind: "action", name, at, parameters })),
+];
+
 const pages = signal({});
 
 function Place() {
   const [first = "", ...rest] = route.value.segments;
-  const place = PLACES[first];
+  const place = Object.hasOwn(PLACES, first) ? PLACES[first] : undefined;
   const page = place?.page ?? pages.value[first];
   const error = useSignal(null);
-  useEffect(() => {
+  useLayoutEffect(() => {
     error.value = null;
     if (!place?.load || pages.value[first]) return;
     place.load().then(
@@ -40,7 +60,7 @@ function Place() {
       () => (error.value = new Error("This page could not be loaded from the node. Load it again.")),
     );
   }, [first]);
-  if (!place) return html`<h1>Nothing is here</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
+  if (!place) return html`<h1>Page not found</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
   if (error.value) return html`<${Failure} error=${error.value} />`;
   return page && html`<${page} key=${route.value.segments.join("/")} names=${rest} />`;
 }
@@ -53,8 +73,8 @@ function Menu() {
   const [first = ""] = route.value.segments;
   return html`<nav aria-label="Pages">
     ${visible().map(
-      ([name, { title }]) =>
-        html`<a key=${name} href=${to(name ? [name] : [])} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
+      ([name, { title, load }]) =>
+        html`<a key=${name} href=${to(name ? [name] : [])} onPointerEnter=${() => isConnected.value && load?.().catch(() => {})} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
     )}
   </nav>`;
 }
@@ -76,7 +96,7 @@ function Top() {
         ${Object.entries(themes).map(([name, title]) => html`<option key=${name} value=${name}>${title}</option>`)}
       </select>
       <span class="user">${session.value.name}</span>
-      <button type="button" class="quiet" onClick=${signOut}>Sign out</button>
+      <button type="button" class="quiet sign-out" onClick=${signOut}>Sign out</button>
     </div>
   </header>`;
 }
@@ -97,7 +117,7 @@ function SignIn() {
       isBusy.value = false;
     }
   };
-  useEffect(() => {
+  useLayoutEffect(() => {
     document.title = "Sign in · Warren";
     document.getElementById("username").focus();
   }, []);
@@ -106,7 +126,7 @@ function SignIn() {
       <${Mark} />
       <h1 id=${title}>Sign in to Warren</h1>
       ${farewell.value && !error.value && html`<p class="awaiting" role="status">${farewell.value}</p>`}
-      <label>User<input id="username" name="username" autocomplete="username" required /></label>
+      <label>User<input id="username" name="username" defaultValue=${route.value.parameters.user} autocomplete="username" required /></label>
       <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
       <${Failure} error=${error.value} />
       <button class="main" disabled=${isBusy.value}>Sign in</button>
@@ -116,8 +136,6 @@ function SignIn() {
 
 function App() {
   useEffect(() => {
-    // Readers of the page begin with what is new.
-    document.querySelector("main h1")?.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [route.value.segments.join("/")]);
   if (!session.value) return html`<${SignIn} />`;
@@ -128,13 +146,13 @@ function App() {
     <${Top} />
     <${Menu} />
     ${!isConnected.value &&
-    html`<p class="lost" role="alert">This node does not answer. What you see is old; the page goes on by itself as soon as the node is back.</p>`}
+    html`<p class="lost" role="alert">This node is not responding, so the data is out of date. The page reconnects automatically; any other node serves the same console.</p>`}
     <main id="content" tabindex="-1">
       ${route.value.segments.length > 0 && isMonitor.value && html`<${Alarms} />`}
       <${Place} />
     </main>
     <${Question} />
-    <${Palette} pages=${visible().map(([name, { title }]) => ({ kind: "page", name: title, at: name ? [name] : [] }))} />
+    <${Palette} pages=${destinations()} />
     <${Notes} />`;
 }
 

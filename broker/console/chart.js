@@ -1,21 +1,26 @@
 // Charts over time. All of them have one range and one cursor.
 import { html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
-import { bytes } from "./format.js";
+import { bytes, rate } from "./format.js";
 
 /** The moment under the pointer, in seconds since 1970; null if it is nowhere. */
 export const pointed = signal(null);
 /** What happened, for marks on all charts: `{ at, kind, text }`, in milliseconds. */
 export const events = signal([]);
-/** Events that may be why a curve bends. */
-const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "leader", "drain", "revive", "policy"]);
+/** The kinds of events that are marked on charts. */
+const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "leader", "drain", "revive", "policy", "consumers_lost"]);
 /** Which kinds of events are bad news. */
 export const toneOf = (kind) =>
-  ({ node_down: "bad", alarm: "bad", node_up: "good", alarm_end: "good", revive: "good", drain: "warn" })[kind] ?? "";
+  ({ node_down: "bad", alarm: "bad", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", consumers_lost: "warn" })[kind] ?? "";
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");
 const charts = new Set();
-const redraw = () => charts.forEach((chart) => chart.redraw(false));
+/** Resolved colours by name. Resolving one forces a style recalculation. */
+const colours = new Map();
+function redraw() {
+  colours.clear();
+  for (const chart of charts) chart.redraw(false);
+}
 dark.addEventListener("change", redraw);
 
 export function setTheme(name) {
@@ -28,9 +33,12 @@ export function setTheme(name) {
 
 /** A colour of the style sheet as a canvas takes it. */
 function colour(name, alpha = 1) {
-  const probe = document.getElementById("probe");
-  probe.style.color = `var(--${name})`;
-  const [red, green, blue] = getComputedStyle(probe).color.match(/[\d.]+/g);
+  if (!colours.has(name)) {
+    const probe = document.getElementById("probe");
+    probe.style.color = `var(--${name})`;
+    colours.set(name, getComputedStyle(probe).color.match(/[\d.]+/g));
+  }
+  const [red, green, blue] = colours.get(name);
   return `rgba(${red}, ${green}, ${blue}, ${alpha})`;
 }
 
@@ -61,10 +69,11 @@ function drawEvents(chart) {
   ctx.restore();
 }
 
-/** Higher where there is room. */
+/** Charts are taller on wide screens. */
 const TALL = Math.min(300, Math.max(190, Math.round(innerWidth / 9)));
 /** Steps of an axis for sizes: powers of two. */
 const SIZES = [0, 1, 2, 3, 4].flatMap((power) => [1, 2, 4, 8, 16, 32, 64, 128, 256, 512].map((part) => part * 1024 ** power));
+const COUNTS = Array.from({ length: 13 }, (_, power) => [1, 2, 5].map((part) => part * 10 ** power)).flat();
 
 function options(element, series, format, height) {
   const axis = { stroke: () => colour("muted"), grid: { stroke: () => colour("line"), width: 1 }, ticks: { show: false } };
@@ -77,7 +86,7 @@ function options(element, series, format, height) {
     scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } },
     axes: [
       { ...axis, size: 28, space: 70, values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
-      { ...axis, size: format === bytes ? 64 : 52, space: 30, ...(format === bytes && { incrs: SIZES }), values: (_, splits) => splits.map((value) => format(value)) },
+      { ...axis, size: format === bytes ? 64 : 52, space: 30, ...(format === bytes && { incrs: SIZES }), ...(format !== bytes && format !== rate && { incrs: COUNTS }), values: (_, splits) => splits.map((value) => format(value)) },
     ],
     series: [
       {},
@@ -142,7 +151,7 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   </figure>`;
 }
 
-/** A curve as small as a word. */
+/** A sparkline. */
 export function Spark({ values, colour: name = "waiting" }) {
   if (!values?.length) return null;
   const max = Math.max(...values, 1);
@@ -167,7 +176,7 @@ export function gauges(object, names) {
   return { times, series };
 }
 
-/** The same for counters, whose changes are of interest: for each second. */
+/** The same for counters, converted to rates per second. */
 export function rates(object, names) {
   const counted = gauges(object, names);
   const change = (values) =>

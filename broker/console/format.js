@@ -20,7 +20,7 @@ export function short(number) {
   return size > 0 && size < 9.95 ? number.toFixed(1).replace(/\.0$/, "") : number.toFixed(0);
 }
 
-/** A rate; nothing moves is told from slowly. */
+/** A rate. Very low rates are distinguished from zero. */
 export const rate = (number) => (number > 0 && number < 0.05 ? "<0.1/s" : `${short(number ?? 0)}/s`);
 
 export function bytes(number) {

@@ -1,15 +1,16 @@
 // Ctrl-K: everything that has a name, from the keyboard.
-import { html, signal, useEffect, useId, useRef, useSignal } from "./lib.js";
-import { get, path } from "./api.js";
+import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
+import { get, path, usePoll } from "./api.js";
 import { go } from "./route.js";
+import { isPolicymaker } from "./session.js";
 
 export const isOpen = signal(false);
 
-const PLACES = { queue: "queues", exchange: "exchanges", vhost: "admin", user: "admin", node: "nodes" };
-const KINDS = { queue: "Queue", exchange: "Exchange", vhost: "Virtual host", user: "User", node: "Node", page: "Page" };
+const PLACES = { queue: "queues", exchange: "exchanges" };
+const KINDS = { queue: "Queue", exchange: "Exchange", vhost: "Virtual host", user: "User", node: "Node", page: "Page", action: "Action", connection: "Connection", policy: "Policy" };
 
 function target({ kind, vhost, name, at }) {
-  if (kind === "page") return at;
+  if (at) return at;
   if (kind === "node") return ["nodes"];
   if (kind === "vhost") return ["admin", "vhosts"];
   if (kind === "user") return ["admin", "users", name];
@@ -26,10 +27,19 @@ addEventListener("keydown", (event) => {
 export function Palette({ pages }) {
   const dialog = useRef();
   const text = useSignal("");
-  const found = useSignal([]);
+  const named = useSignal([]);
+  const connections = usePoll(isOpen.value ? "connections?columns=name,user_provided_name" : null, 0).value.data ?? [];
+  const policies = usePoll(isOpen.value && isPolicymaker.value ? "policies" : null, 0).value.data ?? [];
+  const wanted = text.value.trim().toLowerCase();
+  const matches = ({ name }) => name.toLowerCase().includes(wanted);
+  const others = [
+    ...policies.map(({ name, vhost }) => ({ kind: "policy", name, vhost, at: ["admin", "policies"] })),
+    ...connections.map(({ name, user_provided_name: own }) => ({ kind: "connection", name: own ? `${own} (${name})` : name, at: ["connections", name] })),
+  ];
+  const found = wanted ? [...[...pages, ...named.value].filter(matches), ...others.filter(matches).slice(0, 8)] : pages;
   const at = useSignal(0);
   const list = useId();
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (isOpen.value) {
       text.value = "";
       dialog.current.showModal();
@@ -37,48 +47,39 @@ export function Palette({ pages }) {
       dialog.current.close();
     }
   }, [isOpen.value]);
-  useEffect(() => {
-    const wanted = text.value.trim().toLowerCase();
-    const fitting = pages.filter(({ name }) => name.toLowerCase().includes(wanted));
+  useLayoutEffect(() => {
     at.value = 0;
-    found.value = fitting;
     if (!wanted || !isOpen.value) return undefined;
     const controller = new AbortController();
-    const timer = setTimeout(async () => {
-      const named = await get(path(["warren", "search"], { text: wanted }), controller.signal).catch(() => []);
-      if (!controller.signal.aborted) found.value = [...fitting, ...named];
-    }, 60);
-    return () => {
-      controller.abort();
-      clearTimeout(timer);
-    };
+    get(path(["warren", "search"], { text: wanted }), controller.signal).then((rows) => (named.value = rows), () => {});
+    return () => controller.abort();
   }, [text.value, isOpen.value]);
   const choose = (item) => {
     if (!item) return;
     isOpen.value = false;
-    go(target(item));
+    go(target(item), item.parameters);
   };
   const onKeyDown = (event) => {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (step) {
       event.preventDefault();
-      at.value = (at.value + step + found.value.length) % Math.max(found.value.length, 1);
+      at.value = (at.value + step + found.length) % Math.max(found.length, 1);
       document.getElementById(`${list}-${at.value}`)?.scrollIntoView({ block: "nearest" });
     }
     if (event.key === "Enter") {
       event.preventDefault();
-      choose(found.value[at.value]);
+      choose(found[at.value]);
     }
   };
-  const inner = () => html`<input value=${text.value} onInput=${(event) => (text.value = event.target.value)} onKeyDown=${onKeyDown} placeholder="Queue, exchange, user, node or page"
-      role="combobox" aria-expanded="true" aria-controls=${list} aria-activedescendant=${found.value.length > 0 ? `${list}-${at.value}` : undefined} aria-label="Name" autocomplete="off" />
-    <ul id=${list} role="listbox" aria-label="Found">
-      ${found.value.map(
+  const inner = () => html`<input value=${text.value} onInput=${(event) => (text.value = event.target.value)} onKeyDown=${onKeyDown} placeholder="Queue, exchange, connection, user or action"
+      role="combobox" aria-expanded="true" aria-controls=${list} aria-activedescendant=${found.length > 0 ? `${list}-${at.value}` : undefined} aria-label="Name" autocomplete="off" />
+    <ul id=${list} role="listbox" tabindex="0" aria-label="Found">
+      ${found.map(
         (item, place) => html`<li key=${`${item.kind} ${item.vhost} ${item.name}`} id=${`${list}-${place}`} role="option" aria-selected=${place === at.value} onClick=${() => choose(item)}>
           <span class="name">${item.name}</span><span class="muted">${item.vhost && item.vhost !== "/" ? `${item.vhost} · ` : ""}${KINDS[item.kind]}</span>
         </li>`,
       )}
     </ul>
-    ${found.value.length === 0 && html`<p class="empty" role="status">Nothing has such a name.</p>`}`;
-  return html`<dialog ref=${dialog} class="palette" aria-label="Go to" onClose=${() => (isOpen.value = false)}>${isOpen.value && inner()}</dialog>`;
+    ${found.length === 0 && html`<p class="empty" role="status">No matches.</p>`}`;
+  return html`<dialog ref=${dialog} class="palette" aria-label="Go to" onClose=${() => (isOpen.value = dialog.current.open)}>${isOpen.value && inner()}</dialog>`;
 }

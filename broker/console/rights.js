@@ -1,24 +1,40 @@
-// What the user may do, so that no button is there that would be refused.
-import { effect, signal } from "./lib.js";
-import { changes, get } from "./api.js";
+// The user's permissions, for hiding buttons that the node would refuse.
+import { computed, effect, signal } from "./lib.js";
+import { changes, get, isConnected } from "./api.js";
+import { route } from "./route.js";
 import { session } from "./session.js";
 
 /** By virtual host: `{ configure, write, read }`, expressions over names. */
 const rights = signal(new Map());
+const page = computed(() => route.value.segments.join("/"));
+let loaded = "";
 
 effect(() => {
-  // After each change, because it may have been one of rights.
+  // Permissions may have changed elsewhere, so they are reloaded on every change, navigation and reconnect.
+  page.value;
   changes.value;
-  if (!session.value) return;
+  isConnected.value;
+  if (!session.value) {
+    loaded = "";
+    rights.value = new Map();
+    return;
+  }
   get("warren/rights").then(
-    (rows) => (rights.value = new Map(rows.map((row) => [row.vhost, row]))),
+    (rows) => {
+      if (JSON.stringify(rows) === loaded) return;
+      loaded = JSON.stringify(rows);
+      rights.value = new Map(rows.map((row) => [row.vhost, row]));
+    },
     // Without an answer there are no buttons; the next change asks again.
     () => {},
   );
 });
 
+const hasAny = (access, vhost) => !["", "^$"].includes(rights.value.get(vhost)?.[access] ?? "");
+
 /** Whether the user may declare anything there, whatever its name. */
-export const canDeclare = (vhost) => (rights.value.get(vhost)?.configure ?? "") !== "";
+export const canDeclare = (vhost) => hasAny("configure", vhost);
+export const canWrite = (vhost) => hasAny("write", vhost);
 
 /** `access` is configure, write or read. The node has the last word: its expressions are those of Perl. */
 export function may(access, vhost, name) {

@@ -1,4 +1,4 @@
-// Where the user is: all of it stands after the `#`, so that it works behind any proxy, and can be kept and sent around.
+// Routing. All state is in the URL fragment, so it works behind any proxy and can be bookmarked.
 import { computed, signal } from "./lib.js";
 
 function read() {

@@ -17,7 +17,7 @@ function stored() {
 
 /** `{ authorization, name, tags, until }`, or null. */
 export const session = signal(stored());
-/** Why nobody is signed in any more. */
+/** Why the session ended. */
 export const farewell = signal("");
 
 effect(() => {
@@ -56,7 +56,7 @@ export async function signIn(name, password) {
   const body = await answer.json().catch(() => ({}));
   if (answer.status === 401) {
     const texts = {
-      Not_Authorized: "User name or password are wrong.",
+      Not_Authorized: "Wrong user name or password.",
       "Not management user": `The user ${name} may not use this console: it has none of the tags management, policymaker, monitoring or administrator.`,
       "User can only log in via localhost": `The user ${name} can only sign in from the machine that the node runs on.`,
     };

@@ -2,16 +2,21 @@
 import { html, useRef, useSignal } from "./lib.js";
 import { Empty } from "./ui.js";
 
+/** On a touch screen, `:hover` sticks to whatever was tapped last. */
+const IN_USE = matchMedia("(pointer: coarse)").matches ? ":has(:focus-visible)" : ":hover, :has(:focus-visible)";
+
 const compare = (one, other) =>
   typeof one === "number" && typeof other === "number" ? one - other : String(one ?? "").localeCompare(String(other ?? ""));
 
 /**
  * `columns`: `{ name, title, cell(row), value(row), isNumber, rank }`. Those of rank 2 and 3 are left out where there is no
  * room. With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
+ * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.
  */
-export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, empty = "There are none." }) {
+export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, query, empty = "There are none." }) {
   const own = useSignal({ sort: undefined, isReversed: false });
-  const held = useRef({ isPointed: false, rows: [] });
+  const held = useRef({ rows: [] });
+  const body = useRef();
   const by = onSort ? { sort, isReversed } : own.value;
 
   let shown = rows;
@@ -19,9 +24,9 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     const column = columns.find((known) => known.name === by.sort);
     shown = rows.toSorted((one, other) => compare(column.value(one), column.value(other)) * (by.isReversed ? -1 : 1));
   }
-  const order = `${by.sort} ${by.isReversed}`;
-  if (held.current.isPointed && held.current.order === order) {
-    // New figures, old places. What has gone stays until the pointer leaves, and can be told from the others.
+  const order = `${by.sort} ${by.isReversed} ${query}`;
+  if (body.current?.matches(IN_USE) && held.current.order === order) {
+    // Rows that have disappeared stay in place, marked, so that the rows below do not move.
     const fresh = new Map(shown.map((row) => [keyOf(row), row]));
     const known = held.current.rows.map((row) => {
       const now = fresh.get(keyOf(row));
@@ -30,18 +35,15 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     });
     shown = [...known, ...fresh.values()];
   }
-  held.current = { isPointed: held.current.isPointed, order, rows: shown };
+  held.current = { order, rows: shown };
 
   const choose = (column) => {
     const isSame = by.sort === column.name;
-    // Of numbers the highest are wanted first.
-    const next = isSame ? !by.isReversed : Boolean(column.isNumber);
+    // Numeric columns start in descending order.
+    const next = isSame ? !by.isReversed : Boolean(column.isNumber || column.isDescendingFirst);
     held.current.order = undefined;
     if (onSort) onSort(column.name, next);
     else own.value = { sort: column.name, isReversed: next };
-  };
-  const point = (isPointed) => () => {
-    held.current.isPointed = isPointed;
   };
   const classes = (column) => `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
   if (rows.length === 0) return html`<${Empty}>${empty}<//>`;
@@ -62,7 +64,7 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
           })}
         </tr>
       </thead>
-      <tbody onPointerEnter=${point(true)} onPointerLeave=${point(false)}>
+      <tbody ref=${body}>
         ${shown.map(
           (row) => html`<tr key=${keyOf(row)} class=${row.isGone ? "gone" : ""}>
             ${columns.map((column) => html`<td key=${column.name} class=${classes(column)}>${column.cell(row)}</td>`)}

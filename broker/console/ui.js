@@ -1,18 +1,23 @@
 // Pieces that pages are made of.
-import { html, signal, useEffect, useId, useRef, useSignal } from "./lib.js";
+import { html, signal, useEffect, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
 import { send } from "./api.js";
 import { session } from "./session.js";
 import { to } from "./route.js";
 
 /** A page with its one main heading. */
 export function Page({ title, above, aside, children }) {
+  const heading = useRef();
+  // Screen readers start at the new heading. The user may already have moved on to a field or a dialog.
+  useEffect(() => {
+    if (!document.activeElement?.closest("main, dialog[open]")) heading.current?.focus({ preventScroll: true });
+  }, []);
   useEffect(() => {
     document.title = `${title} · Warren`;
   }, [title]);
   return html`<header class="page-head">
       <div>
         ${above && html`<p class="above">${above}</p>`}
-        <h1 tabindex="-1">${title}</h1>
+        <h1 ref=${heading} tabindex="-1">${title}</h1>
       </div>
       <div class="actions">${aside}</div>
     </header>
@@ -36,7 +41,7 @@ export const Link = ({ at, with: parameters, class: name, title, children }) =>
 
 /** The name of a queue or exchange, and the virtual host unless that is the usual one. */
 export const Named = ({ kind, vhost, name }) =>
-  html`<span class="name"><${Link} at=${[kind, vhost, name]}>${name || "(default)"}<//>${
+  html`<span class="name"><${Link} at=${[kind, vhost, name]} title=${name.length > 30 ? name : undefined}>${name || "(default)"}<//>${
     vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
 
 export const Failure = ({ error }) => error && html`<p class="failure" role="alert">${error.message}</p>`;
@@ -91,19 +96,21 @@ export function curlLine([method, where, body]) {
   const address = new URL(`api/${where}`, location.href).href.split("#")[0];
   const words = ["curl", "-u", session.value?.name ?? "USER"];
   if (method !== "GET") words.push("-X", method);
-  if (body !== undefined) words.push("-d", typeof body === "string" ? body : JSON.stringify(body));
+  if (body !== undefined) words.push("-d", typeof body === "string" ? body : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body));
   return [...words, address].map(quoted).join(" ");
 }
 
 export function Copied({ text, label }) {
   const isCopied = useSignal(false);
+  const code = useRef();
   const copy = async () => {
-    await navigator.clipboard.writeText(text).catch(() => {});
-    isCopied.value = true;
+    // The clipboard API is missing on plain HTTP.
+    getSelection().selectAllChildren(code.current);
+    isCopied.value = await (navigator.clipboard?.writeText(text).then(() => true, () => false) ?? document.execCommand("copy"));
     setTimeout(() => (isCopied.value = false), 1500);
   };
   return html`<div class="command">
-    <code tabindex="0" aria-label=${label}>${text}</code>
+    <code ref=${code} tabindex="0" role="group" aria-label=${label}>${text}</code>
     <button type="button" class="quiet" onClick=${copy}>${isCopied.value ? "Copied" : "Copy"}</button>
   </div>`;
 }
@@ -111,7 +118,7 @@ export function Copied({ text, label }) {
 /** How to do the same without this page. `ctl` has the words after `warrenctl`. */
 export function Same({ request, ctl }) {
   return html`<details class="same">
-    <summary>The same as a command</summary>
+    <summary>Show as a command</summary>
     ${ctl && html`<${Copied} label="warrenctl" text=${["warrenctl", ...ctl].map(quoted).join(" ")} />`}
     ${request && html`<${Copied} label="curl" text=${curlLine(request)} />`}
   </details>`;
@@ -122,7 +129,7 @@ const asked = signal(null);
 /**
  * Asks before something is changed, and changes it: `{ title, text, content, button, isDangerous, typed, request, ctl, done,
  * then }`. `typed` is a name that the user has to type first; `request` is `[method, path, body]`. Where `content` has fields of
- * its own, `request` and `ctl` are functions of what they hold.
+ * its own, `request`, `ctl`, `button`, `isDangerous` and `typed` may be functions.
  */
 export function ask(action) {
   asked.value = action;
@@ -136,7 +143,7 @@ export function Question() {
   const action = asked.value;
   const now = (given) => (typeof given === "function" ? given() : given);
   const title = useId();
-  useEffect(() => {
+  useLayoutEffect(() => {
     typed.value = "";
     error.value = null;
     isBusy.value = false;
@@ -157,22 +164,23 @@ export function Question() {
       isBusy.value = false;
     }
   };
-  const isReady = !action?.typed || typed.value === action.typed;
-  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => (asked.value = null)}>
+  const expected = now(action?.typed);
+  const isReady = !expected || typed.value === expected;
+  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => dialog.current.open || (asked.value = null)}>
     ${action &&
     html`<form onSubmit=${perform}>
       <h2 id=${title}>${action.title}</h2>
       ${action.text && html`<p>${action.text}</p>`}
       ${action.content}
-      ${action.typed &&
-      html`<label>Type <strong>${action.typed}</strong> to confirm
+      ${expected &&
+      html`<label><span class="name">Type <strong>${expected}</strong> to confirm</span>
         <input value=${typed.value} onInput=${(event) => (typed.value = event.target.value)} autocomplete="off" />
       </label>`}
       <${Failure} error=${error.value} />
       <${Same} request=${now(action.request)} ctl=${now(action.ctl)} />
       <footer>
         <button type="button" class="quiet" onClick=${() => (asked.value = null)}>Cancel</button>
-        <button class=${action.isDangerous ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${action.button}</button>
+        <button class=${now(action.isDangerous) ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${now(action.button)}</button>
       </footer>
     </form>`}
   </dialog>`;

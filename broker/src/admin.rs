@@ -3,7 +3,8 @@
 //! What only one node knows (a queue's leader, a connection) every node is asked for, in one round; a node that does
 //! not answer in time is left out of listings.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -42,7 +43,7 @@ pub mod definitions;
 pub(crate) mod environment;
 mod events;
 mod explain;
-mod flags;
+pub(crate) mod flags;
 mod forecast;
 mod leaving;
 mod listings;
@@ -66,6 +67,16 @@ pub(crate) use api::NodeFacts;
 
 /// How long the other nodes are waited for.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    /// The nodes that have timed out during the current request.
+    static TIMED_OUT: RefCell<BTreeSet<NodeId>>;
+}
+
+/// Runs a request that may ask all nodes several times, and waits for a silent node only the first time.
+pub(crate) async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
+    TIMED_OUT.scope(RefCell::default(), request).await
+}
 
 /// What other nodes' questions and answers are handed to.
 pub trait Forwarded: Send + Sync {
@@ -387,6 +398,8 @@ impl Inner {
         let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
         let request = self.next.fetch_add(1, Ordering::Relaxed);
         let (answers_tx, mut answers) = mpsc::unbounded_channel();
+        // An HTTP client that disconnects cancels its round, which then cannot remove itself.
+        self.rounds().retain(|_, round| !round.is_closed());
         self.rounds().insert(request, answers_tx);
         let call = json(&question);
         for node in &others {
@@ -400,13 +413,20 @@ impl Inner {
         }
         let mut gathered = vec![(own, self.answer_locally(&question).await)];
         let deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
-        while gathered.len() <= others.len() {
+        let timed_out = TIMED_OUT.try_with(|nodes| nodes.borrow().clone()).unwrap_or_default();
+        let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();
+        while !awaited.is_empty() {
             match tokio::time::timeout_at(deadline, answers.recv()).await {
-                Ok(Some(answer)) => gathered.push(answer),
+                Ok(Some((node, rows))) => {
+                    awaited.remove(&node);
+                    gathered.push((node, rows));
+                }
                 Ok(None) | Err(_) => break,
             }
         }
         self.rounds().remove(&request);
+        // This fails outside of `with_one_timeout`, where there is nothing to remember.
+        let _ = TIMED_OUT.try_with(|nodes| nodes.borrow_mut().extend(awaited));
         gathered
     }
 

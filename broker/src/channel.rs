@@ -18,7 +18,6 @@ use warren_proto::record::{NumberRange, Outcome as Settlement};
 use crate::amqp::content::BASIC_CLASS;
 use crate::amqp::frame::{Frame, Kind};
 use crate::amqp::method::peek_id;
-use crate::amqp::output::SHARE_MIN;
 use crate::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
 use crate::name::QueueName;
 use crate::queue::client::ChannelId;
@@ -50,6 +49,8 @@ mod window;
 const BODY_SIZE_HARD_MAX: u64 = 512 << 20;
 /// Memory that a body frame's payload takes up in addition to its bytes.
 const PART_COST: usize = 64;
+/// Smaller slices of a read buffer are copied if they have to be kept, because a slice keeps the whole buffer in memory.
+const KEPT_SLICE_MIN: usize = 64 << 10;
 
 /// What the connection has to do after a frame was handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +187,8 @@ impl Channel {
         self.is_waiting() || !self.held.is_empty()
     }
 
-    fn is_waiting(&self) -> bool {
+    /// Whether the channel waits for an answer before it handles more frames.
+    pub(crate) fn is_waiting(&self) -> bool {
         self.waiting.is_some() || self.is_fanning_out || self.is_committing()
     }
 
@@ -195,13 +197,36 @@ impl Channel {
         self.is_fanning_out = false;
     }
 
-    pub(crate) fn hold(&mut self, frame: Frame) {
+    pub(crate) fn hold(&mut self, mut frame: Frame) {
+        frame.payload = for_keeping(frame.payload);
         self.held.push_back(frame);
     }
 
     /// The next held frame, unless the channel waits.
-    pub(crate) fn take_held(&mut self) -> Option<Frame> {
-        if self.is_waiting() { None } else { self.held.pop_front() }
+    pub(crate) fn next_held(&self) -> Option<Frame> {
+        self.held.front().filter(|_| !self.is_waiting()).cloned()
+    }
+
+    /// Removes the frame that [`Channel::next_held`] has returned.
+    pub(crate) fn remove_held(&mut self) {
+        self.held.pop_front();
+        if self.held.is_empty() {
+            self.held = VecDeque::new();
+        }
+    }
+
+    /// Copies the beginning of a partly received message out of the read buffer. Otherwise each of thousands of channels
+    /// could keep a buffer in memory.
+    pub(crate) fn release_read_buffer(&mut self) {
+        let address = match &mut self.assembly {
+            None => return,
+            Some(Assembly::Header(address)) => address,
+            Some(Assembly::Body { message, .. }) => {
+                message.properties = for_keeping(std::mem::take(&mut message.properties));
+                &mut message.address
+            }
+        };
+        (address.exchange, address.routing_key) = (address.exchange.detach(), address.routing_key.detach());
     }
 
     pub(crate) fn into_held(self) -> VecDeque<Frame> {
@@ -267,7 +292,7 @@ impl Channel {
             properties: header.properties,
             parts: std::mem::take(&mut client.parts),
         };
-        self.on_part(client, message, size, 0)
+        self.on_part(client, message, size, payload.len())
     }
 
     fn on_body(
@@ -288,11 +313,7 @@ impl Channel {
         };
         let cost = cost + part.len() + PART_COST;
         if !part.is_empty() {
-            // A small part is copied: a slice would keep the whole read buffer in memory.
-            let keep = missing > 0 && part.len() < SHARE_MIN;
-            message
-                .parts
-                .push(if keep { Bytes::copy_from_slice(&part) } else { part });
+            message.parts.push(if missing > 0 { for_keeping(part) } else { part });
         }
         self.on_part(client, message, missing, cost)
     }
@@ -579,5 +600,14 @@ impl Channel {
             global_prefetch_count: self.window.limit(),
             held_frames: self.held.len() as u64,
         }
+    }
+}
+
+/// See [`KEPT_SLICE_MIN`].
+fn for_keeping(bytes: Bytes) -> Bytes {
+    if bytes.len() < KEPT_SLICE_MIN {
+        Bytes::copy_from_slice(&bytes)
+    } else {
+        bytes
     }
 }

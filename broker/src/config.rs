@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::auth::{Algorithm, CertName, Credentials};
 use crate::files;
 use crate::metadata::Kind as QueueType;
+use crate::metadata::arguments::LeaderLocator;
 use warren_cluster::tls::{Callers, Files};
 
 mod options;
@@ -80,6 +81,8 @@ pub struct Cluster {
     pub silence_ms: u64,
     /// Replicas of a new durable queue; never more than there are nodes.
     pub group_size: usize,
+    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    pub queue_leader_locator: LeaderLocator,
     /// The newest version of the log's entries that this node agrees to; 0: all that it knows. With an older one, the
     /// cluster can go back to the older build.
     pub version_max: u16,
@@ -174,6 +177,8 @@ pub struct Limits {
     pub unapplied_bytes_max: u64,
     /// Bytes of recent log entries that one queue keeps in memory.
     pub queue_cached_bytes_max: u64,
+    /// Memory for unread deliveries, as much for channels and consumers, and as much for queues, exchanges and bindings.
+    pub client_memory_max: Watermark,
     /// Resident memory of this node above which publishers are held back, everywhere.
     pub memory_high_watermark: Watermark,
     /// Bytes free where `data_dir` is below which publishers are held back, everywhere.
@@ -216,6 +221,7 @@ impl Default for Cluster {
             tls_ca_file: None,
             silence_ms: 1_000,
             group_size: 3,
+            queue_leader_locator: LeaderLocator::ClientLocal,
             version_max: 0,
             queues_max: 0,
             exchanges_max: 0,
@@ -291,6 +297,7 @@ impl Default for Limits {
         Self {
             unapplied_bytes_max: 16 << 20,
             queue_cached_bytes_max: 2 << 20,
+            client_memory_max: Watermark::Part(150),
             memory_high_watermark: Watermark::Part(600),
             disk_free_limit: 50_000_000,
         }

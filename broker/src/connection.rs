@@ -21,9 +21,10 @@ use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use warren_proto::record::SessionId;
 
-use crate::amqp::frame::{self, FRAME_OVERHEAD, Frame, Kind};
+use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::method::peek_id;
-use crate::amqp::{Fault, Method, Output, ReplyCode, Table};
+use crate::amqp::table::PackedTable;
+use crate::amqp::{Fault, Method, Output, ReplyCode};
 use crate::channel::client::Client;
 use crate::channel::{Channel, ChannelInfo, Step};
 use crate::direct_reply::{Registry, RegistryHandle};
@@ -51,9 +52,10 @@ mod ending;
 mod events;
 mod handshake;
 mod linger;
-pub mod places;
+mod memory;
 pub mod registry;
 mod report;
+mod requests;
 mod socket;
 mod tls;
 
@@ -146,11 +148,22 @@ pub struct Connection {
     openings: u32,
     /// Size of the frames that channels hold.
     held_bytes: usize,
-    /// Everything that the node holds in memory for this client.
-    memory: HeldMemory,
+    /// This connection's part of [`Limits::buffers`].
+    buffers: HeldMemory,
+    /// This connection's part of [`Limits::declared`].
+    declared: HeldMemory,
+    /// This connection's part of [`Limits::unread`].
+    unread: HeldMemory,
+    /// When the output was last empty.
+    unread_since_ms: u64,
+    /// The memory of its channels and consumers after the last turn.
+    opened_bytes: usize,
+    requests: requests::Requests,
+    /// The channel of the last frame.
+    last_channel: u16,
     /// Channels that may handle their held frames at the end of the turn.
     resumable: Vec<u16>,
-    /// The last turn reached its limit of work before the end of the input.
+    /// The last turn stopped before the end of the input.
     has_input_left: bool,
     /// Buffer, to save allocations.
     notices: Vec<Notice>,
@@ -167,11 +180,11 @@ pub struct Connection {
     channel_max: u16,
     /// Whom the client says it is, while its password is being checked.
     identity: Option<handshake::Identity>,
-    /// The SASL mechanism of the login.
+    /// The SASL mechanism of the login; empty until it has succeeded.
     mechanism: &'static str,
     /// `None` without TLS and before the TLS handshake is complete.
     tls: Option<TlsInfo>,
-    client_properties: Table,
+    client_properties: PackedTable,
     /// Whether the shell reads the socket.
     reading: bool,
     /// When `reading` last changed.
@@ -202,7 +215,9 @@ impl Connection {
         now_ms: u64,
         unix_ms: u64,
     ) -> Self {
-        let memory = HeldMemory::new(limits.memory.clone());
+        let buffers = HeldMemory::new(limits.buffers.clone());
+        let unread = HeldMemory::new(limits.unread.clone());
+        let declared = HeldMemory::new(limits.declared.clone());
         let mut session = Session::new(limits, id, view, rng, now_ms);
         session.addresses = Some((addresses.peer, addresses.local));
         Self {
@@ -215,7 +230,13 @@ impl Connection {
             channels: FxHashMap::default(),
             openings: 0,
             held_bytes: 0,
-            memory,
+            buffers,
+            declared,
+            unread,
+            unread_since_ms: now_ms,
+            opened_bytes: 0,
+            requests: requests::Requests::default(),
+            last_channel: 0,
             resumable: Vec::new(),
             has_input_left: false,
             notices: Vec::new(),
@@ -228,7 +249,7 @@ impl Connection {
             identity: None,
             mechanism: "",
             tls: None,
-            client_properties: Table::new(),
+            client_properties: PackedTable::default(),
             reading: true,
             reading_changed_ms: now_ms,
             blocking: blocking::Blocking::default(),
@@ -291,7 +312,9 @@ impl Connection {
         self.received_ms = self.client.session.now_ms;
         self.counters.bytes_in += read as u64;
         loop {
-            self.has_input_left = self.client.session.work >= TURN_STEPS_MAX && !input.is_empty();
+            // Frames behind an unfinished fan-out wait too: a connection.close among them must not overtake publishes.
+            let must_pause = self.client.session.work >= TURN_STEPS_MAX || !self.client.session.has_fanned_out();
+            self.has_input_left = must_pause && !input.is_empty();
             if self.has_input_left {
                 return;
             }
@@ -350,15 +373,21 @@ impl Connection {
 
     fn on_channel_frame(&mut self, frame: Frame) {
         let number = frame.channel;
-        let Some(channel) = self.channels.get_mut(&number) else {
+        let previous = std::mem::replace(&mut self.last_channel, number);
+        if previous != number
+            && let Some(channel) = self.channels.get_mut(&previous)
+        {
+            channel.release_read_buffer();
+        }
+        let Some(channel) = self.channels.get(&number) else {
             return self.open_channel(&frame);
         };
-        if channel.must_hold_frames() {
+        if !channel.must_hold_frames() && self.may_start(&frame) {
+            self.run_channel(number, frame);
+        } else if let Some(channel) = self.channels.get_mut(&number) {
             self.held_bytes += held_len(&frame);
             channel.hold(frame);
-            return;
         }
-        self.run_channel(number, frame);
     }
 
     fn run_channel(&mut self, number: u16, frame: Frame) {
@@ -508,11 +537,13 @@ impl Connection {
     /// Ends a turn: handles held frames of channels that can continue, writes confirms, and sends batches to queues.
     pub fn end_turn(&mut self, sender: &mut impl BatchSender) {
         while self.client.session.work < TURN_STEPS_MAX
-            && let Some(number) = self.resumable.pop()
+            && let Some(number) = self.resumable.pop().or_else(|| self.next_waiting_request())
         {
-            while let Some(channel) = self.channels.get_mut(&number)
-                && let Some(frame) = channel.take_held()
+            while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held)
+                && self.may_start(&frame)
+                && let Some(channel) = self.channels.get_mut(&number)
             {
+                channel.remove_held();
                 self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
                 self.run_channel(number, frame);
                 if self.client.session.work >= TURN_STEPS_MAX {
@@ -547,36 +578,17 @@ impl Connection {
         self.check_memory();
     }
 
-    /// Counts what the node holds for this client. If that is too much, the connection is closed, unless it is enough to
-    /// stop reading.
-    fn check_memory(&mut self) {
-        let client = &self.client;
-        // Only more input can complete these.
-        let needs_input = client.unfinished_bytes + client.transaction_bytes;
-        let queues = &client.session.queues;
-        self.memory
-            .set(needs_input + self.held_bytes + client.output.len() + queues.unapplied_bytes() + queues.held_bytes());
-        if let Some(max) = self.memory.exceeded_limit()
-            && needs_input > self.memory.bytes() / 2
-            && self.phase == Phase::Running
-        {
-            let text = format!(
-                "unfinished messages and transactions hold {needs_input} bytes, and all connections of the node together \
-                 more than {max}"
-            );
-            self.fault(0, Fault::new(ReplyCode::ResourceError, text));
-        }
-    }
-
     /// Whether the last turn has stopped at its limit of work. Once other connections of the thread have had a turn,
     /// the shell calls [`Connection::on_input`] again.
     pub fn has_unfinished_work(&self) -> bool {
-        self.has_input_left || !self.resumable.is_empty()
+        (self.has_input_left && self.client.session.has_fanned_out())
+            || !self.resumable.is_empty()
+            || self.can_start_waiting_request()
     }
 
     /// Sends batches that were added after the turn's end.
     pub fn flush(&mut self, sender: &mut impl BatchSender) {
-        let unwritten = self.client.output.len();
+        let unwritten = self.unwritten();
         for id in self.client.session.flush(unwritten, sender) {
             if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
                 channel.fanned_out();
@@ -603,8 +615,9 @@ impl Connection {
                     && self.client.session.queues.unapplied_commands() < limits.unapplied_commands_max
                     && self.client.session.has_fanned_out()
                     && self.client.output.len() < limits.output_bytes_max
+                    && self.unread.exceeded_limit().is_none()
                     && self.held_bytes < limits.held_bytes_max
-                    && self.memory.exceeded_limit().is_none()
+                    && self.buffers.exceeded_limit().is_none()
             }
             Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits => false,
             _ => true,
@@ -640,7 +653,7 @@ impl Connection {
         } else if self.client.session.queues.is_holding() {
             Some(now_ms + HELD_TICK_MS)
         } else {
-            self.client.session.queues.needs_tick().then_some(now_ms + TICK_MS)
+            (self.client.session.queues.needs_tick() || self.requests.has_waiting()).then_some(now_ms + TICK_MS)
         };
         let phase = match self.phase {
             Phase::Header
@@ -660,7 +673,10 @@ impl Connection {
             Ending::No | Ending::Done => None,
         };
         let report = self.client.session.tally.pace.look_ms();
-        [queues, phase, ending, report].into_iter().flatten().min()
+        // Other connections can free or use up the node's memory, and this one is not told.
+        let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
+        let memory = depends_on_node.then_some(now_ms + TICK_MS);
+        [queues, phase, ending, report, memory].into_iter().flatten().min()
     }
 
     /// The effects that the shell has to perform.
@@ -681,6 +697,7 @@ impl Connection {
         self.counters.bytes_out += written as u64;
         self.counters.writes += 1;
         self.client.advance(written);
+        self.unread.set(self.client.output.len());
     }
 
     /// The state of the connection and its channels, for listings.
@@ -710,7 +727,7 @@ impl Connection {
                 timeout_s: (self.heartbeat_ms / 1_000) as u16,
                 frame_max: self.client.frame_max,
                 channel_max: self.channel_max,
-                client_properties: self.client_properties.clone(),
+                client_properties: self.client_properties.unpack(),
                 recv_oct: self.counters.bytes_in,
                 recv_cnt: self.counters.frames_in,
                 send_oct: self.counters.bytes_out,
@@ -718,7 +735,7 @@ impl Connection {
                 send_pend: self.client.output.len() as u64,
                 unapplied_bytes: self.client.session.queues.unapplied_bytes() as u64,
                 unapplied_commands: self.client.session.queues.unapplied_commands(),
-                memory: self.memory.bytes() as u64,
+                memory: (self.buffers.bytes() + self.unread.bytes() + self.declared.bytes()) as u64,
                 reading: self.reading,
                 connected_at_ms: self.counters.connected_at_ms,
             },
@@ -729,7 +746,7 @@ impl Connection {
 
 /// The size of a held frame, for the limit.
 fn held_len(frame: &Frame) -> usize {
-    frame.payload.len() + FRAME_OVERHEAD
+    frame.payload.len() + size_of::<Frame>()
 }
 
 impl Phase {

@@ -277,11 +277,11 @@ impl Matcher {
             Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
             Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.matches(out),
             Self::Topic(topic) => by_each_key(arrival, out, |key, out| topic.matches(key, &arrival.work, out)),
-            Self::Headers(rules) => rules.matches(arrival.headers, out),
+            Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
             Self::ConsistentHash(hash) => hash.matches(arrival, out),
             Self::ModulusHash(hash) => hash.matches(arrival, out),
             Self::Random(random) => random.matches(arrival, out),
-            Self::JmsTopic(topic) => topic.matches(arrival.headers, out),
+            Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
         }
     }
 

@@ -10,10 +10,51 @@ use std::path::Path;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
-/// For the store, which keeps up to 512 files open, the links to other nodes, and the node's own files.
-const RESERVED: u64 = 640;
+/// 512 for the store, 64 for unauthenticated connections to the cluster port, and the rest for the links to other nodes
+/// and the node's own files.
+const RESERVED: u64 = 672;
 /// Clients get at least this many, even if the limit is too low.
-const FOR_CLIENTS_MIN: u64 = 64;
+const FOR_CLIENTS_MIN: u64 = 128;
+
+/// How many sockets of each kind may be open, so that all together leave the reserved files alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sockets {
+    /// AMQP connections.
+    pub amqp: usize,
+    /// AMQP connections beyond their limit, which are only accepted to be told so.
+    pub refused: usize,
+    /// Closed AMQP connections whose clients have not closed their sockets yet.
+    pub lingering: usize,
+    /// HTTP connections that have not authenticated, which includes those for metrics.
+    pub http_anonymous: usize,
+    /// HTTP connections that have authenticated.
+    pub http: usize,
+    /// AMQP connections of the HTTP API to its own node. Each takes two files.
+    pub internal: usize,
+}
+
+impl Sockets {
+    /// For the file limit of this process.
+    pub fn of_process() -> Self {
+        Self::within(limit_now())
+    }
+
+    fn within(limit: u64) -> Self {
+        let files = limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
+        let files = usize::try_from(files).unwrap_or(usize::MAX);
+        let (refused, lingering) = ((files / 32).min(64), (files / 16).min(16_384));
+        let (http_anonymous, http) = ((files / 10).min(512), (files / 10).min(1_024));
+        let internal = (files / 24).min(256);
+        Self {
+            amqp: files - refused - lingering - http_anonymous - http - 2 * internal,
+            refused,
+            lingering,
+            http_anonymous,
+            http,
+            internal,
+        }
+    }
+}
 
 /// Raises the limit for this process as far as the system lets it. Returns the limit.
 pub fn raise_limit() -> u64 {
@@ -33,12 +74,6 @@ pub fn raise_limit() -> u64 {
         );
     }
     limit
-}
-
-/// The number of files that connections of clients may use.
-pub fn for_clients() -> usize {
-    let left = limit_now().saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
-    usize::try_from(left).unwrap_or(usize::MAX)
 }
 
 /// Free bytes on the file system of `path`, as available to this process.
@@ -83,8 +118,9 @@ mod tests {
     fn the_store_keeps_its_files_whatever_the_limit_is() {
         let limit = raise_limit();
         assert_eq!(Some(limit), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
-        let clients = for_clients() as u64;
-        assert_eq!(clients, limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN));
+        for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 58_698)] {
+            assert_eq!(Sockets::within(limit).amqp, amqp, "{limit}");
+        }
     }
 
     #[test]

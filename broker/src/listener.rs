@@ -7,24 +7,25 @@ use std::time::Duration;
 
 use actix::{Arbiter, ArbiterHandle};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::alarms::Alarms;
 use crate::amqp::{Fault, ReplyCode};
 use crate::connection::Limits;
 use crate::connection::actor::{ConnectionActor, Shared};
 use crate::connection::counts::{ConnectionCounts, OtherNodes};
-use crate::connection::places::Places;
 use crate::connection::registry::{Registry, Total};
 use crate::directory::Directory;
+use crate::files::Sockets;
 use crate::metadata::client::MetadataClient;
 use crate::session::catch_up::PublishCounts;
+use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
 
-/// Connections beyond the limit that are told so; any more are dropped unheard.
-const REFUSED_MAX: usize = 64;
+/// How long the HTTP API waits for a connection to its own node while all are in use.
+const INTERNAL_WAIT: Duration = Duration::from_secs(30);
 /// Waits after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
@@ -39,7 +40,9 @@ pub struct Service {
     /// How many there are.
     pub connections: Total,
     /// For connections without login.
-    pub places: Arc<Places>,
+    pub admission: Admission,
+    /// One permit for each socket that may stay open after its connection has closed.
+    pub lingering: Arc<Semaphore>,
     pub(crate) publish_counts: Arc<PublishCounts>,
     pub limits: Limits,
     /// Connections run on these, in turn; there is one or more.
@@ -61,6 +64,7 @@ impl Service {
             alarms: self.alarms,
             registry: Registry::new(self.connections),
             tls,
+            lingering: self.lingering,
             counts: self.counts,
             other_nodes: self.other_nodes,
             threads: self.arbiters.into(),
@@ -71,23 +75,34 @@ impl Service {
 
 /// Lets this process be a client of its own. Listings do not show these connections, but limits count them.
 #[derive(Clone)]
-pub struct Inside(Shared);
+pub struct Inside {
+    shared: Shared,
+    /// One for each connection.
+    permits: Arc<Semaphore>,
+}
 
 impl Inside {
     /// Connections of this process to the service.
     pub fn new(service: &Service) -> Self {
         let connections = Total::default();
-        Self(
-            Service {
-                connections,
-                ..service.clone()
-            }
-            .shared(None),
-        )
+        let service = Service {
+            connections,
+            ..service.clone()
+        };
+        Self {
+            shared: service.shared(None),
+            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+        }
     }
 
-    /// A connection that counts as one from `peer`, served by the current arbiter.
-    pub async fn connect(&self, peer: SocketAddr) -> io::Result<TcpStream> {
+    /// A connection that counts as one from `peer`, served by the current arbiter. The caller keeps the permit as long
+    /// as the socket.
+    pub async fn connect(&self, peer: SocketAddr) -> io::Result<(TcpStream, OwnedSemaphorePermit)> {
+        let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await else {
+            return Err(io::Error::other(
+                "too many requests are in progress for the node's limit of open files",
+            ));
+        };
         let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let client = TcpStream::connect(socket.local_addr()?).await?;
         let own = client.local_addr()?;
@@ -101,7 +116,7 @@ impl Inside {
         client.set_nodelay(true)?;
         if !ConnectionActor::start_on(
             &Arbiter::current(),
-            self.0.clone(),
+            self.shared.clone(),
             accepted.into_std()?,
             peer,
             None,
@@ -109,7 +124,7 @@ impl Inside {
         ) {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        Ok(client)
+        Ok((client, permit))
     }
 }
 
@@ -158,7 +173,7 @@ impl Listener {
     /// tokio runtime, which does the accepting.
     pub fn start(address: SocketAddr, tls: Option<Credentials>, service: Service) -> io::Result<Self> {
         let (connections_max, connections) = (service.connections_max, service.connections.clone());
-        let places = service.places.clone();
+        let admission = service.admission.clone();
         let arbiters = service.arbiters.clone();
         if arbiters.is_empty() {
             return Err(io::Error::new(
@@ -173,7 +188,8 @@ impl Listener {
         let (opened, is_open) = watch::channel(true);
         let accepting = Accepting {
             shared: shared.clone(),
-            places,
+            admission,
+            refused_max: Sockets::of_process().refused,
             connections_max,
             connections,
             arbiters,
@@ -254,7 +270,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 struct Accepting {
     shared: Shared,
-    places: Arc<Places>,
+    admission: Admission,
+    /// Connections beyond `connections_max` that are told so; any more are dropped.
+    refused_max: usize,
     connections_max: usize,
     connections: Total,
     arbiters: Vec<ArbiterHandle>,
@@ -309,24 +327,19 @@ impl Accepting {
 
     async fn start(&mut self, stream: std::net::TcpStream, peer: SocketAddr) {
         let (count, max) = (self.connections.count(), self.connections_max);
-        if count >= max + REFUSED_MAX {
+        if count >= max + self.refused_max {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
-        let place = loop {
-            match self.places.take(peer.ip().to_canonical(), std::time::Instant::now()) {
-                Some(place) => break place,
-                // Others are logging in. Further clients wait in the listener's backlog meanwhile.
-                None => sleep(STOP_POLL).await,
-            }
-        };
+        // Further clients wait in the listener's backlog meanwhile.
+        let admitted = self.admission.admit(peer.ip()).await;
         let refusal = (count >= max).then(|| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Fault::new(ReplyCode::NotAllowed, text)
         });
         let arbiter = &self.arbiters[self.next % self.arbiters.len()];
         self.next = self.next.wrapping_add(1);
-        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, peer, refusal, Some(place)) {
+        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, peer, refusal, Some(admitted)) {
             tracing::error!(%peer, "a connection was dropped: its thread has ended");
         }
     }

@@ -21,10 +21,11 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
 
+use self::cache::Cache;
 use self::client::Client;
 use self::request::Call;
-use crate::admin::Admin;
 use crate::admin::local::Replica;
+use crate::admin::{Admin, NodeFacts};
 use crate::amqp::{Fault, Method};
 use crate::config::Config;
 use crate::listener::Inside;
@@ -34,6 +35,7 @@ mod accounts;
 mod answer;
 mod bindings;
 mod body;
+mod cache;
 mod client;
 mod cluster;
 mod connections;
@@ -47,6 +49,7 @@ mod list;
 mod messages;
 mod metrics;
 mod objects;
+mod outage;
 mod policies;
 mod queues;
 mod replicas;
@@ -108,6 +111,12 @@ pub(crate) struct Api {
     inside: Inside,
     logins: access::Logins,
     path_prefix: String,
+    /// For the listeners in the overview. Nodes read several files in `/proc` to collect their facts.
+    node_facts: Look<Vec<NodeFacts>>,
+    queue_lists: Cache<queues::ListKey>,
+    scrapes: Cache<metrics::ScrapeKey>,
+    /// Held while a scrape of many queues is rendered: each takes memory, and scrapes need no credentials.
+    scraping: Mutex<()>,
     replicas: Look<Replicas>,
     leaders: Look<figures::Leaders>,
     /// The same as it was last, and when that was.
@@ -128,6 +137,10 @@ impl Api {
             inside,
             logins,
             path_prefix: config.management.path_prefix.clone(),
+            node_facts: Look::new(FIGURES_COUNT),
+            queue_lists: Cache::new(),
+            scrapes: Cache::new(),
+            scraping: Mutex::new(()),
             replicas: Look::new(Duration::ZERO),
             leaders: Look::new(FIGURES_COUNT),
             latest_leaders: RefCell::default(),
@@ -145,6 +158,7 @@ impl Api {
         self.replicas.forget().await;
         self.leaders.forget().await;
         self.latest_leaders.take();
+        self.queue_lists.clear();
         self.queue_table.forget();
     }
 

@@ -39,7 +39,7 @@ pub use self::facts::{
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
-pub use self::placement::{place, place_delays, place_replicas};
+pub use self::placement::{BulkPlacer, place, place_delays, place_replicas};
 pub use self::policy::{Applied, ApplyTo, Definition, Policy, SetPolicy};
 pub use self::refusal::{Reason, Refusal};
 pub use self::view::{Load, Picture, Unroutable, View};
@@ -53,6 +53,7 @@ pub mod client;
 mod edit;
 mod facts;
 mod limits;
+mod memory;
 mod moves;
 mod nodes;
 pub(crate) mod orphans;

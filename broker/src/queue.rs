@@ -21,6 +21,7 @@ mod readers;
 pub mod replica;
 pub(crate) mod report;
 pub mod supervisor;
+mod tail;
 mod timer;
 pub mod transient;
 mod unreachable;

@@ -45,7 +45,7 @@ use crate::statistics::SessionTally;
 pub use self::limits::Limits;
 pub(crate) use self::operation::{Answer, Operation, Progress};
 pub use self::queues::BatchSender;
-pub(crate) use self::queues::Queues;
+pub(crate) use self::queues::{Queues, Unwritten};
 pub use self::refusal::{Reason, Refusal};
 
 mod access;
@@ -55,7 +55,7 @@ pub(crate) mod content;
 pub(crate) mod fanout;
 mod history;
 pub mod leaders;
-mod limits;
+pub(crate) mod limits;
 pub mod memory;
 mod operation;
 pub(crate) mod publish;
@@ -116,10 +116,18 @@ pub(crate) struct Consumer {
     reported: u64,
     /// The size of the largest message sent to the client.
     largest: u64,
+    /// Its estimated memory.
+    bytes: usize,
 }
 
 impl Consumer {
-    fn new(channel: ChannelId, tag: String, queue: &Queue, (no_ack, prefetch, timeout_ms): (bool, u16, u64)) -> Self {
+    fn new(
+        channel: ChannelId,
+        tag: String,
+        queue: &Queue,
+        (no_ack, prefetch, timeout_ms): (bool, u16, u64),
+        bytes: usize,
+    ) -> Self {
         Self {
             channel,
             tag,
@@ -131,6 +139,7 @@ impl Consumer {
             sent: 0,
             reported: 0,
             largest: 0,
+            bytes,
         }
     }
 
@@ -147,6 +156,41 @@ impl Consumer {
     }
 }
 
+/// The consumers of a session by their ids, which the session assigns.
+#[derive(Debug, Default)]
+pub(crate) struct Consumers {
+    by_id: FxHashMap<u32, Consumer>,
+    bytes: usize,
+}
+
+impl Consumers {
+    pub(crate) fn get(&self, id: &u32) -> Option<&Consumer> {
+        self.by_id.get(id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&u32, &Consumer)> {
+        self.by_id.iter()
+    }
+
+    /// The estimated memory of all of them.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn insert(&mut self, id: u32, consumer: Consumer) {
+        self.bytes += consumer.bytes;
+        self.by_id.insert(id, consumer);
+    }
+
+    pub(crate) fn remove(&mut self, id: &u32) -> Option<Consumer> {
+        self.by_id.remove(id).inspect(|consumer| self.bytes -= consumer.bytes)
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
 /// One client's use of the broker. See the module's documentation.
 pub struct Session {
     pub(crate) limits: Arc<Limits>,
@@ -155,8 +199,7 @@ pub struct Session {
     pub(crate) user: UserName,
     pub(crate) vhost: VhostName,
     pub(crate) queues: Queues,
-    /// By consumer id, which the session assigns.
-    pub(crate) consumers: FxHashMap<u32, Consumer>,
+    pub(crate) consumers: Consumers,
     pub(crate) effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     pub(crate) submitted: u32,
@@ -174,11 +217,15 @@ pub struct Session {
     pub(crate) tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     fanouts: Fanouts,
+    /// The size of all copies of messages with several queues since the last flush.
+    copied_bytes: usize,
     routes: Routes,
     view: View,
     picture: Option<Arc<Picture>>,
     rng: StdRng,
     next_consumer: u32,
+    /// The number of queues, exchanges and bindings that the session has created. Large ones count several times.
+    declarations: usize,
     permission: Option<Arc<Permission>>,
     /// Whether `permission` and `topics` were read from the metadata in this turn.
     has_read_permission: bool,
@@ -198,7 +245,8 @@ impl Session {
             user: UserName::default(),
             vhost: VhostName::default(),
             queues: Queues::new(id),
-            consumers: FxHashMap::default(),
+            consumers: Consumers::default(),
+            declarations: 0,
             effects: Vec::new(),
             submitted: 0,
             replies: RegistryHandle::default(),
@@ -208,6 +256,7 @@ impl Session {
             is_traced: false,
             tally: SessionTally::default(),
             fanouts: Fanouts::new(),
+            copied_bytes: 0,
             routes: Routes::default(),
             view,
             picture: None,
@@ -233,6 +282,11 @@ impl Session {
     pub(crate) fn end_turn(&mut self) {
         self.picture = None;
         self.work = 0;
+    }
+
+    /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.
+    pub(crate) fn trim_route_cache(&mut self, bytes_max: usize) -> usize {
+        self.routes.trim(bytes_max)
     }
 
     /// The snapshot of the metadata that this turn uses.
@@ -283,7 +337,7 @@ impl Session {
         {
             client.settle(Outcome::Ack, message, consumer, self.now_ms);
         }
-        let Some(known) = self.consumers.get_mut(&consumer) else {
+        let Some(known) = self.consumers.by_id.get_mut(&consumer) else {
             return;
         };
         if known.kind == Kind::Stream {

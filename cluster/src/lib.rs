@@ -3,6 +3,7 @@
 //! This crate knows nothing of AMQP, queues or exchanges: a group replicates opaque bytes into a
 //! [`machine::Machine`], and envelopes carry opaque bytes to mailboxes.
 
+pub mod admission;
 pub mod group;
 pub mod liveness;
 pub mod log;

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# What it costs to look at a cluster with many queues over HTTP, and what that takes from its clients.
+# What monitoring over HTTP costs a cluster with many queues, and how much throughput it takes from a saturated queue.
 #   http.sh --out DIR [--queues N] [--rounds N] [--seconds S]
-# Default: 10,000 queues, 3 rounds of 10 s. Writes DIR/http.md, and each result to DIR/runs.
-# A RabbitMQ that runs already is asked the same if WARREN_BENCH_RABBITMQ_HTTP says where its HTTP API is (HOST:PORT); it gets
-# a virtual host of its own, http-bench, which is deleted afterwards. The environment else: see brokers.sh.
+# Default: 10,000 queues, 2 rounds of 10 s. Writes DIR/http.md, and each result to DIR/runs.
+# WARREN_BENCH_RABBITMQ_HTTP (HOST:PORT): the HTTP API of a running RabbitMQ node, which is then measured too, for one round.
+#   Its AMQP port is WARREN_BENCH_RABBITMQ_BASE. It gets the virtual host http-bench, which is deleted afterwards.
+# WARREN_BENCH_RABBITMQ_METRICS (HOST:PORT): its Prometheus endpoint, if it has one.
+# For the other variables see brokers.sh.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -12,7 +14,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
 
-out='' queues=10000 rounds=3 seconds=10 nodes=3 spread=0
+out='' queues=10000 rounds=2 seconds=10 nodes=3 spread=0
 while [ $# -gt 0 ]; do
   case $1 in
     --out) out=${2:?} ;;
@@ -26,59 +28,77 @@ while [ $# -gt 0 ]; do
 done
 [[ -n $out && $queues$rounds$seconds =~ ^[1-9][0-9]*$ ]] || { usage >&2; exit 64; }
 
-VHOST="http-bench"
 PEER=${WARREN_BENCH_RABBITMQ_HTTP:-}
 export WARREN_HTTP_BASE=${WARREN_HTTP_BASE:-$((WARREN_AMQP_BASE + 70))}
 export WARREN_METRICS_BASE=${WARREN_METRICS_BASE:-$((WARREN_HTTP_BASE + 20))}
-asks() { python3 "$TOP/tests/bench/http_requests.py" "$@"; }
+REQUESTS=$TOP/tests/bench/http_requests.py
+load=(--size 1024 --confirm 1000 --persistent --seconds "$seconds" --warmup 2 --delete)
+pollers=''
+
+# Creates the queues in $broker and measures each request.
+requests() {
+  mapfile -t pids < <(pids_of "$broker")
+  say "-- $broker: $queues queues"
+  python3 "$REQUESTS" fill "$http" "$queues" >"$out/runs/$broker-queues.json" || return
+  say "-- $broker: requests"
+  python3 "$REQUESTS" ask "$http" "$metrics" "${pids[@]}" >"$out/runs/$broker-requests.json"
+}
+
+alone() { perf "$out/runs/$broker-$1-alone" "${load[@]}" --queue-prefix "alone-$1"; }
+
+polled() {
+  python3 "$REQUESTS" poll "$http" "$metrics" &
+  pollers=$!
+  perf "$out/runs/$broker-$1-polled" "${load[@]}" --queue-prefix "polled-$1"
+  kill "$pollers" || true
+  wait "$pollers" || failed=1
+  pollers=''
+}
+
+# throughput ROUNDS. The order alternates, so that a drift of the machine's speed does not count for one side.
+throughput() {
+  local round
+  for round in $(seq "$1"); do
+    say "-- $broker, round $round: a saturated queue, with and without ten pollers"
+    if ((round % 2)); then alone "$round"; polled "$round"; else polled "$round"; alone "$round"; fi
+  done
+}
+
+# Profiles the nodes under load. `command perf` is Linux's profiler, `perf` the function of brokers.sh.
+profile() {
+  local profiler
+  say "-- $broker: a profile of the saturated queue"
+  command perf record -q -N -e cpu-clock -F 499 --call-graph dwarf,4096 -o "$BENCH/profile" \
+    -p "$(IFS=,; echo "${pids[*]}")" -- sleep "$seconds" &
+  profiler=$!
+  perf "$out/runs/$broker-profiled" "${load[@]}" --queue-prefix profiled
+  wait "$profiler" &&
+    python3 "$TOP/tests/bench/statistics_share.py" "$BENCH/profile" "$WARREN_BIN/warren" >"$out/runs/$broker-statistics.json"
+}
+
+report() { python3 "$TOP/tests/bench/http_report.py" "$out/runs" >"$out/http.md"; }
 
 prepare warren
+trap '[ -z "$pollers" ] || kill "$pollers"; exit 130' INT TERM
 facts >"$out/runs/facts"
 start warren
-broker=warren
-http=127.0.0.1:$WARREN_HTTP_BASE metrics=127.0.0.1:$WARREN_METRICS_BASE
-say "-- $queues queues"
-asks fill "$http" "$VHOST" "$queues"
-asks ask "$http" "$metrics" "$VHOST" "$(pids_of warren | head -n 1)" >"$out/runs/warren-http.json"
-load=(--size 1024 --confirm 1000 --persistent --seconds "$seconds" --warmup 2 --delete)
-for round in $(seq "$rounds"); do
-  say "-- round $round: a saturated queue, alone and while ten clients look"
-  perf "$out/runs/$round-alone" "${load[@]}" --queue-prefix "alone-$round"
-  asks poll "$http" "$metrics" "$VHOST" $((seconds + 2)) &
-  beside=$!
-  perf "$out/runs/$round-looked-at" "${load[@]}" --queue-prefix "looked-at-$round"
-  wait "$beside"
-done
+broker=warren http=127.0.0.1:$WARREN_HTTP_BASE metrics=127.0.0.1:$WARREN_METRICS_BASE
+requests
+say "-- $broker: the CPU time for ten pollers"
+python3 "$REQUESTS" cost "$http" "$metrics" "${pids[@]}" >"$out/runs/$broker-cost.json"
+# This also warms the nodes up for the rounds.
+profile || say "The cost of statistics is NOT MEASURED: that needs Linux's perf, and binutils."
+rm -f "$BENCH/profile"
+throughput "$rounds"
 stop warren
+report
 
 if [ -n "$PEER" ]; then
-  say "-- the same number of queues in RabbitMQ"
-  pid=$(ss -Hltnp "sport = :${PEER##*:}" | grep -oP 'pid=\K[0-9]+' | head -n 1)
-  asks fill "$PEER" "$VHOST" "$queues"
-  asks ask "$PEER" none "$VHOST" "$pid" >"$out/runs/rabbitmq-http.json"
-  curl -fsS -u guest:guest -X DELETE "http://$PEER/api/vhosts/$VHOST"
+  broker=rabbitmq http=$PEER metrics=${WARREN_BENCH_RABBITMQ_METRICS:-none}
+  if requests; then throughput 1; else failed=1; fi
+  report
+  curl -fsS -m 10 -u guest:guest -X DELETE "http://$PEER/api/vhosts/http-bench" ||
+    say "RabbitMQ has not finished deleting the virtual host http-bench."
 fi
-
-python3 - "$out" "$rounds" <<'PYTHON' | tee "$out/http.md"
-import json, pathlib, sys
-out, rounds = pathlib.Path(sys.argv[1]) / "runs", int(sys.argv[2])
-read = lambda name: json.loads((out / (name + ".json")).read_text())
-sides = {"Warren": read("warren-http")}
-if (out / "rabbitmq-http.json").exists():
-    sides["RabbitMQ"] = read("rabbitmq-http")
-print("| request | " + " | ".join("%s: p50 / p99, CPU, more memory" % side for side in sides) + " |")
-print("|---" * (1 + len(sides)) + "|")
-for name in sides["Warren"]:
-    cells = []
-    for found in sides.values():
-        row = found.get(name)
-        cells.append(row and "%(p50_ms).1f / %(p99_ms).1f ms, %(cpu_ms).1f ms, %(more_memory_mib).0f MiB" % row or "not served")
-    print("| %s | %s |" % (name, " | ".join(cells)))
-def median(kind):
-    rates = sorted(read("%d-%s" % (number, kind))["consumed"]["per_s"] for number in range(1, rounds + 1))
-    return rates[len(rates) // 2]
-alone, looked_at = median("alone"), median("looked-at")
-print("\nA saturated queue: %.0f messages/s alone, %.0f/s while ten clients ask all of this every 5 s: %.1f %% less" % (
-    alone, looked_at, 100 * (1 - looked_at / alone)))
-PYTHON
+cat "$out/http.md"
 exit "$failed"

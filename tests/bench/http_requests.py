@@ -1,130 +1,151 @@
 #!/usr/bin/env python3
-"""Asks a broker's HTTP API as monitors do, and tells how long that takes and what it costs. For http.sh.
+"""Sends the requests of monitoring tools to a broker, and measures their latency and cost. For http.sh.
 
-    http_requests.py fill HOST:PORT VHOST QUEUES        declares so many queues, some of them with messages
-    http_requests.py ask HOST:PORT METRICS VHOST PID    a line of JSON: latencies, sizes, processor time, memory
-    http_requests.py poll HOST:PORT METRICS VHOST S     asks all of it every 5 s from ten clients, for so many seconds
+    http_requests.py fill API QUEUES           creates the queues, a few of them with a message; prints how many there are
+    http_requests.py ask API METRICS PID...    prints JSON: latency, CPU time of all nodes, memory of the first one
+    http_requests.py poll API METRICS          ten clients send all requests every 5 s, until SIGTERM
+    http_requests.py cost API METRICS PID...   prints JSON: the CPU time that such clients cost the nodes
+
+API and METRICS are HOST:PORT; METRICS may be `none`. Clients accept gzip, as Prometheus and most HTTP libraries do.
 """
 
 import http.client
+import itertools
 import json
 import os
+import signal
 import sys
-import threading
 import time
-from urllib.parse import quote
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
-GUEST = {"authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "content-type": "application/json"}
+VHOST = "http-bench"
+QUEUES = "/api/queues/" + VHOST
+# Name, path and number of samples.
+REQUESTS = [
+    ("overview", "/api/overview", 500),
+    ("100 queues, sorted by rate", QUEUES + "?page=1&page_size=100&sort=messages_details.rate", 300),
+    ("all queues", QUEUES, 10),
+    ("/metrics", "/metrics", 200),
+    ("/metrics/per-object", "/metrics/per-object", 10),
+]
+HEADERS = {"authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "content-type": "application/json"}
 CLIENTS = 10
-FILLERS = 8
-EVERY_S = 5
-TICKS_S = os.sysconf("SC_CLK_TCK")
+POLL_INTERVAL_S = 5
+IMPORT_BATCH = 250
+# A slow broker gets fewer queues and fewer samples, so that the run ends in time.
+FILL_MAX_S = 75
+SAMPLING_MAX_S = 5
 
 
-class Api:
-    def __init__(self, address):
+class Client:
+    def __init__(self, address, encoding="identity"):
         self.connection = http.client.HTTPConnection(address, timeout=120)
+        self.headers = {"accept-encoding": encoding, **HEADERS}
 
-    def ask(self, method, path, body=None):
-        """The body and the seconds until its last byte."""
-        began = time.perf_counter()
-        self.connection.request(method, path, body, GUEST)
-        answer = self.connection.getresponse()
-        text = answer.read()
-        if answer.status >= 300:
-            raise SystemExit("%s %s: %d %s" % (method, path, answer.status, text[:300]))
-        return text, time.perf_counter() - began
-
-
-def requests(vhost):
-    """What is asked: its name, the path, how often, and whether it is of the metrics."""
-    queues = "/api/queues/%s" % quote(vhost, safe="")
-    return [
-        ("overview", "/api/overview", 200, False),
-        ("page", queues + "?page=1&page_size=100&sort=messages_details.rate", 100, False),
-        ("all", queues, 5, False),
-        ("metrics", "/metrics", 50, True),
-        ("per_object", "/metrics/per-object", 5, True),
-    ]
+    def request(self, method, path, body=None):
+        """The response body, not decompressed."""
+        self.connection.request(method, path, body and json.dumps(body), self.headers)
+        response = self.connection.getresponse()
+        text = response.read()
+        if response.status >= 300:
+            raise SystemExit("%s %s: %d %s" % (method, path, response.status, text[:300]))
+        return text
 
 
-def fill(address, vhost, count):
-    path = quote(vhost, safe="")
-    Api(address).ask("PUT", "/api/vhosts/" + path)
-
-    def declare(first):
-        api = Api(address)
-        message = {"properties": {}, "payload": "x", "payload_encoding": "string"}
-        for number in range(first, count, FILLERS):
-            name = "queue.%05d" % number
-            api.ask("PUT", "/api/queues/%s/%s" % (path, name), '{"durable": true}')
-            if number % 100 == 0:
-                api.ask("POST", "/api/exchanges/%s/amq.default/publish" % path, json.dumps({"routing_key": name, **message}))
-
-    together(FILLERS, declare)
+def served(api, metrics):
+    """REQUESTS with the address of each."""
+    for name, path, samples in REQUESTS:
+        address = api if path.startswith("/api") else metrics
+        if address != "none":
+            yield name, address, path, samples
 
 
-def together(count, work):
-    threads = [threading.Thread(target=work, args=(number,)) for number in range(count)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+def fill(api, count):
+    client, created, deadline = Client(api), 0, time.monotonic() + FILL_MAX_S
+    client.request("PUT", "/api/vhosts/" + VHOST)
+    while created < int(count) and time.monotonic() < deadline:
+        names = ["queue.%05d" % number for number in range(created, min(int(count), created + IMPORT_BATCH))]
+        queues = [{"name": name, "durable": True, "auto_delete": False, "arguments": {}} for name in names]
+        client.request("POST", "/api/definitions/" + VHOST, {"queues": queues})
+        for name in names[::-100]:
+            message = {"routing_key": name, "properties": {}, "payload": "x", "payload_encoding": "string"}
+            client.request("POST", "/api/exchanges/%s/amq.default/publish" % VHOST, message)
+        created += len(names)
+    deadline = time.monotonic() + 20
+    while missing := sum("messages" not in row for row in json.loads(client.request("GET", QUEUES + "?columns=name,messages"))):
+        if time.monotonic() > deadline:
+            print("%d queues have no statistics yet" % missing, file=sys.stderr)
+            break
+        time.sleep(1)
+    print(created)
 
 
-def processor_s(pid):
-    fields = open("/proc/%s/stat" % pid).read().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_S
+def cpu_s(pids):
+    stats = (Path("/proc/%s/stat" % pid).read_text().rpartition(")")[2].split() for pid in pids)
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_kib(pid, what):
-    return next(int(line.split()[1]) for line in open("/proc/%s/status" % pid) if line.startswith(what + ":"))
+    lines = Path("/proc/%s/status" % pid).read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(what + ":"))
 
 
-def measure(address, metrics, vhost, pid):
-    found = {}
-    for name, path, times, is_metrics in requests(vhost):
-        if is_metrics and metrics == "none":
-            continue
-        api = Api(metrics if is_metrics else address)
-        api.ask("GET", path)
-        # The peak begins anew.
-        open("/proc/%s/clear_refs" % pid, "w").write("5")
-        before, busy = memory_kib(pid, "VmRSS"), processor_s(pid)
-        answers = [api.ask("GET", path) for _ in range(times)]
-        seconds = sorted(seconds for _, seconds in answers)
-        found[name] = {
-            "p50_ms": 1000 * seconds[len(seconds) // 2],
-            "p99_ms": 1000 * seconds[min(len(seconds) - 1, len(seconds) * 99 // 100)],
-            "bytes": len(answers[-1][0]),
-            "cpu_ms": 1000 * (processor_s(pid) - busy) / times,
-            "more_memory_mib": (memory_kib(pid, "VmHWM") - before) / 1024,
+def ask(api, metrics, *pids):
+    results = {}
+    for name, address, path, samples in served(api, metrics):
+        client, seconds = Client(address, "gzip"), []
+        # Resets the peak of resident memory.
+        Path("/proc/%s/clear_refs" % pids[0]).write_text("5")
+        memory, cpu, deadline = memory_kib(pids[0], "VmRSS"), cpu_s(pids), time.monotonic() + SAMPLING_MAX_S
+        while len(seconds) < samples and (began := time.monotonic()) < deadline:
+            # The extra parameter keeps the response from coming out of a cache.
+            client.request("GET", "%s%ssample=%d" % (path, "&" if "?" in path else "?", len(seconds)))
+            seconds.append(time.monotonic() - began)
+        ordered = sorted(seconds)
+        results[name] = {
+            "samples": len(seconds),
+            "first_ms": 1000 * seconds[0],
+            "p50_ms": 1000 * ordered[len(ordered) // 2],
+            "p99_ms": 1000 * ordered[len(ordered) * 99 // 100],
+            "cpu_ms": 1000 * (cpu_s(pids) - cpu) / len(seconds),
+            "more_memory_mib": max(0, memory_kib(pids[0], "VmHWM") - memory) / 1024,
         }
-    print(json.dumps(found))
+    print(json.dumps(results))
 
 
-def poll(address, metrics, vhost, seconds):
-    until = time.monotonic() + seconds
+def poll(api, metrics, encoding="gzip", rounds=None):
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    start = time.monotonic()
 
-    def client(number):
-        time.sleep(EVERY_S * number / CLIENTS)
-        while time.monotonic() < until:
-            began = time.monotonic()
-            for _, path, _, is_metrics in requests(vhost):
-                if not is_metrics or metrics != "none":
-                    Api(metrics if is_metrics else address).ask("GET", path)
-            time.sleep(max(0, min(until, began + EVERY_S) - time.monotonic()))
+    def poller(number):
+        for done in range(rounds) if rounds else itertools.count():
+            time.sleep(max(0, start + POLL_INTERVAL_S * (done + number / CLIENTS) - time.monotonic()))
+            for _, address, path, _ in served(api, metrics):
+                try:
+                    Client(address, encoding).request("GET", path)
+                except (OSError, http.client.HTTPException, SystemExit) as error:
+                    print("a poller has failed: %s" % error, file=sys.stderr, flush=True)
+                    os._exit(1)
 
-    together(CLIENTS, client)
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        list(pool.map(poller, range(CLIENTS)))
+
+
+def cost(api, metrics, *pids):
+    def cores(work):
+        cpu, began = cpu_s(pids), time.monotonic()
+        work()
+        time.sleep(max(0, began + 2 * POLL_INTERVAL_S - time.monotonic()))
+        return (cpu_s(pids) - cpu) / (time.monotonic() - began)
+
+    idle = cores(lambda: None)
+    polled = {encoding: cores(lambda: poll(api, metrics, encoding, rounds=2)) - idle for encoding in ("gzip", "identity")}
+    print(json.dumps({"idle": idle, **polled}))
 
 
 if __name__ == "__main__":
-    command, *arguments = sys.argv[1:]
-    if command == "fill":
-        fill(arguments[0], arguments[1], int(arguments[2]))
-    elif command == "ask":
-        measure(*arguments)
-    elif command == "poll":
-        poll(*arguments[:3], float(arguments[3]))
-    else:
+    commands = {"fill": fill, "ask": ask, "poll": poll, "cost": cost}
+    if len(sys.argv) < 4 or sys.argv[1] not in commands:
         raise SystemExit(__doc__)
+    commands[sys.argv[1]](*sys.argv[2:])

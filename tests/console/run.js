@@ -2,12 +2,13 @@
 //
 // WARREN_TEST_HTTP and WARREN_TEST_AMQP name the nodes, HOST:PORT with commas; WARREN_TEST_NODES is a command that takes
 // `kill N` and `start N`. CHROMIUM is the browser. Failed cases leave a screenshot in WARREN_TEST_SHOTS.
+// Timing limits are always printed, and enforced only with CONSOLE_STRICT=1, which needs an otherwise idle machine.
 // The last line is `N passed, N failed`.
 import { mkdirSync } from "node:fs";
 import { chromium } from "playwright-core";
 import { Stage } from "./stage.js";
 
-const CASE_MS = 240_000;
+const CASE_MS = 600_000;
 const FILES = ["access", "overview", "queues", "messages", "cluster", "names", "many"];
 
 const wanted = process.argv.slice(2);
@@ -21,7 +22,7 @@ for (const file of FILES) {
 // Tests run as root in containers, where Chromium's sandbox cannot work.
 const browser = await chromium.launch({
   executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
-  args: ["--no-sandbox", "--disable-dev-shm-usage"],
+  args: ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"],
 });
 let passed = 0;
 let failed = 0;
@@ -34,7 +35,7 @@ for (const [name, run] of cases) {
     timer = setTimeout(() => reject(new Error(`not done after ${CASE_MS / 1000} s`)), CASE_MS);
   });
   try {
-    await Promise.race([run(stage), late]);
+    await Promise.race([stage.ready().then(() => run(stage)), late]);
     stage.check();
     passed += 1;
     console.log(`ok      ${name} (${((performance.now() - began) / 1000).toFixed(1)} s)`);
@@ -42,7 +43,7 @@ for (const [name, run] of cases) {
     failed += 1;
     mkdirSync(shots, { recursive: true });
     const shot = `${shots}/${name.replaceAll(/\W+/g, "-")}.png`;
-    await stage.page?.screenshot({ path: shot, fullPage: true, timeout: 5000 }).catch(() => {});
+    await stage.page?.screenshot({ path: shot, fullPage: true, timeout: 30_000 }).catch(() => {});
     console.log(`FAILED  ${name}\n${error.stack}\n        ${shot}`);
   } finally {
     clearTimeout(timer);

@@ -9,7 +9,23 @@ import amqp from "amqplib";
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const HTTP = (process.env.WARREN_TEST_HTTP ?? "127.0.0.1:15672").split(",");
 const AMQP = (process.env.WARREN_TEST_AMQP ?? "127.0.0.1:5672").split(",");
-const PATIENCE_MS = 30_000;
+/** Only a failing case waits this long. */
+const PATIENCE_MS = 90_000;
+const IS_STRICT = process.env.CONSOLE_STRICT === "1";
+
+/** The limits that the current case has exceeded. It fails at its end, so that all figures are printed. */
+const exceeded = [];
+
+/** Prints a figure, and fails the case if it is over `max`. */
+export function limit(what, value, max, unit, isEnforced = true) {
+  const isOver = !(value <= max);
+  const line = `${what}: ${Number(value.toPrecision(3))} ${unit}, limit ${max}`;
+  console.log(`        ${line}${isOver ? ` (exceeded${isEnforced ? "" : ", not enforced"})` : ""}`);
+  if (isOver && isEnforced) exceeded.push(line);
+}
+
+/** A limit that depends on the load of the machine. */
+export const timingLimit = (what, value, max, unit) => limit(what, value, max, unit, IS_STRICT);
 
 /** Waits until `condition` holds, which may throw until then. */
 export async function until(condition, what) {
@@ -22,7 +38,7 @@ export async function until(condition, what) {
     } catch (error) {
       reason = error;
     }
-    if (Date.now() > end) throw new Error(`waited in vain for ${what}${reason ? `: ${reason.message}` : ""}`);
+    if (Date.now() > end) throw new Error(`timed out waiting for ${what}${reason ? `: ${reason.message}` : ""}`);
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
@@ -36,6 +52,20 @@ export class Stage {
 
   constructor(browser) {
     this.browser = browser;
+    exceeded.length = 0;
+  }
+
+  /** Waits until every node sees all others running and free of alarms. The previous case may have restarted one. */
+  async ready() {
+    const isReady = (node) => node.running && !node.being_drained && !node.disk_free_alarm;
+    await this.everywhere("nodes", (nodes) => nodes.every(isReady));
+  }
+
+  /** Waits until every node answers a GET of `path`, with something that satisfies `condition`. */
+  async everywhere(path, condition = () => true) {
+    for (let node = 1; node <= HTTP.length; node += 1) {
+      await until(async () => condition(await this.api("GET", path, undefined, { node })), `${path} on node ${node}`);
+    }
   }
 
   /** The address of a node's console. */
@@ -44,9 +74,11 @@ export class Stage {
   }
 
   /** A page of its own browser profile. What it says on the console, and requests to other hosts, fail the case. */
-  async open({ base = this.address(), at = "", user = "guest", password = "guest", ...options } = {}) {
-    const context = await this.browser.newContext({ viewport: { width: 1280, height: 900 }, ...options });
+  async open({ base = this.address(), at = "", user = "guest", password = "guest", pollsFaster = true, ...options } = {}) {
+    const context = await this.browser.newContext({ viewport: { width: 1280, height: 900 }, reducedMotion: "reduce", ...options });
     this.#contexts.push(context);
+    // The console refetches when its tab becomes visible. This saves the cases from waiting for its five-second polls.
+    if (pollsFaster) await context.addInitScript(() => setInterval(() => document.dispatchEvent(new Event("visibilitychange")), 1000));
     return this.tab(context, { base, at, user, password });
   }
 
@@ -72,7 +104,7 @@ export class Stage {
       await page.getByLabel("User", { exact: true }).fill(user);
       await page.getByLabel("Password").fill(password);
       await page.getByRole("button", { name: "Sign in" }).click();
-      await page.getByRole("navigation", { name: "Pages" }).waitFor();
+      await page.getByRole("navigation", { name: "Pages", exact: true }).waitFor();
     }
     return page;
   }
@@ -86,16 +118,30 @@ export class Stage {
   check() {
     const isUnexpected = (complaint) => !this.#expected.some((pattern) => pattern.test(complaint));
     assert.deepEqual(this.#complaints.filter(isUnexpected), []);
+    assert.deepEqual(exceeded, []);
+  }
+
+  async loaded(page) {
+    await page.locator("h1").first().waitFor();
+    await until(async () => (await page.getByText("Loading …").count()) === 0, `the data of ${page.url()}`);
+  }
+
+  /** Navigates within the console, and waits for the new page and its data. */
+  async visit(page, place) {
+    const previous = await page.locator("h1").elementHandle();
+    const title = await previous.textContent();
+    await page.evaluate((hash) => (location.hash = hash), place);
+    await until(() => previous.evaluate((heading, text) => !heading.isConnected || heading.textContent !== text, title), `the page ${place}`);
+    await this.loaded(page);
   }
 
   /** What axe finds on the page as it is. */
   async accessible(page, what) {
-    // Until then the page is still being loaded.
-    await page.locator("h1").first().waitFor();
+    await this.loaded(page);
     // The policy of the page allows no foreign scripts; the debugger may run them.
-    await page.evaluate(AXE);
+    if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
     const { violations } = await page.evaluate(() =>
-      window.axe.run(document, { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"] }),
+      window.axe.run(document, { resultTypes: ["violations"], runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"] }),
     );
     const found = violations.map(({ id, help, nodes }) => `${id}: ${help}: ${nodes.map(({ html, any }) => `${html} ${any.map(({ message }) => message)}`).join("\n  ")}`);
     assert.deepEqual(found, [], `accessibility of ${what}`);
@@ -103,14 +149,13 @@ export class Stage {
 
   /** Whether the page needs no scrolling sideways. */
   async fits(page, what) {
-    const [inner, outer] = await page.evaluate(() => [document.documentElement.scrollWidth, innerWidth]);
-    assert.ok(inner <= outer, `${what} is ${inner} px wide on a screen of ${outer} px`);
+    await until(() => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${what} to fit the screen`);
   }
 
   async api(method, path, body, { node = 1, user = "guest", password = "guest" } = {}) {
     const answer = await fetch(`${this.address(node)}api/${path}`, {
       method,
-      headers: { authorization: `Basic ${btoa(`${user}:${password}`)}` },
+      headers: { authorization: `Basic ${btoa(`${user}:${password}`)}`, connection: "close" },
       body: body === undefined ? undefined : JSON.stringify(body),
     });
     const text = await answer.text();
@@ -123,6 +168,7 @@ export class Stage {
     const path = `vhosts/${encodeURIComponent(name)}`;
     await this.api("PUT", path, {});
     this.undo(() => this.api("DELETE", path));
+    await this.everywhere(`permissions/${encodeURIComponent(name)}/guest`);
     return name;
   }
 

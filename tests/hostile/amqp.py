@@ -5,6 +5,21 @@ import struct
 
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
 FRAME_MAX = 131_072
+PROTOCOL = b"AMQP\0\0\x09\x01"
+# Where this process connects from. Attackers have an address of their own, as on a real network.
+source = "127.0.0.1"
+# Everything that a case declares is deleted with it.
+VHOST = "hostile"
+
+
+def connect(port, timeout):
+    new = socket.socket()
+    # IP_BIND_ADDRESS_NO_PORT: without it, closed sockets would soon occupy all ports.
+    new.setsockopt(socket.IPPROTO_IP, 24, 1)
+    new.bind((source, 0))
+    new.settimeout(timeout)
+    new.connect(("127.0.0.1", port))
+    return new
 
 
 def short(text):
@@ -43,6 +58,14 @@ def method(channel, class_id, method_id, arguments=b""):
     return frame(METHOD, channel, struct.pack(">HH", class_id, method_id) + arguments)
 
 
+def login(user, password, properties):
+    return method(0, 10, 11, table(properties) + short("PLAIN") + long(f"\0{user}\0{password}") + short("en_US"))
+
+
+def consume(channel, queue, arguments=None, no_ack=False):
+    return method(channel, 60, 20, b"\0\0" + short(queue) + short("") + bytes([2 * no_ack]) + table(arguments or {}))
+
+
 def declare(channel, queue, durable=True, exclusive=False, arguments=None):
     flags = 2 * durable + 4 * exclusive
     return method(channel, 50, 10, b"\0\0" + short(queue) + bytes([flags]) + table(arguments or {}))
@@ -57,13 +80,16 @@ def exchange(channel, name, kind):
     return method(channel, 40, 10, b"\0\0" + short(name) + short(kind) + b"\2" + table({}))
 
 
-def publish(channel, key, body, exchange="", headers=None, expiration=None):
+def publish(channel, key, body, exchange="", headers=None, expiration=None, reply_to=None):
     flags, properties = 0, b""
     if headers is not None:
         flags |= 1 << 13
         properties += table(headers)
     flags |= 1 << 12
     properties += b"\2"
+    if reply_to is not None:
+        flags |= 1 << 9
+        properties += short(reply_to)
     if expiration is not None:
         flags |= 1 << 8
         properties += short(expiration)
@@ -82,16 +108,15 @@ class Connection:
     """A logged-in connection with one open channel."""
 
     def __init__(self, port, user="guest", password="guest", properties=None, timeout=20):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout)
+        self.socket = connect(port, timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer = b""
-        self.send(b"AMQP\0\0\x09\x01")
+        self.send(PROTOCOL)
         self.expect(10, 10)
-        login = table(properties or {}) + short("PLAIN") + long(f"\0{user}\0{password}") + short("en_US")
-        self.send(method(0, 10, 11, login))
+        self.send(login(user, password, properties or {}))
         self.expect(10, 30)
         self.send(method(0, 10, 31, struct.pack(">HIH", 2047, FRAME_MAX, 0)))
-        self.send(method(0, 10, 40, short("/") + b"\0\0"))
+        self.send(method(0, 10, 40, short(VHOST) + b"\0\0"))
         self.expect(10, 41)
         self.open(1)
 
@@ -140,8 +165,7 @@ class Connection:
 
     def consume(self, queue, prefetch, no_ack=False):
         self.call(method(1, 60, 10, struct.pack(">IHB", 0, prefetch, 0)), 60, 11)
-        request = b"\0\0" + short(queue) + short("") + bytes([2 * no_ack]) + table({})
-        self.call(method(1, 60, 20, request), 60, 21)
+        self.call(consume(1, queue, no_ack=no_ack), 60, 21)
 
     def close(self):
         self.socket.close()

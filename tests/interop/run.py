@@ -15,7 +15,9 @@ WARREN_TEST_NODES is a command that takes `kill N` and `start N`, for what kills
 
 import argparse
 import hashlib
+import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -30,6 +32,9 @@ HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "warren-interop"
 BUILD_LIMIT = 900
 ANSIBLE = "ansible==12.3.0"
+# Crates whose own tests are run: name, version and SHA-256.
+RABBITMQADMIN = ("rabbitmqadmin", "2.35.0", "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a")
+HTTP_CLIENT = ("rabbitmq_http_client", "0.92.0", "192e5766214e54f9da22528e204858817675b47409de0033a325c224a76998d5")
 
 
 class CannotBuild(Exception):
@@ -182,6 +187,52 @@ def lapin():
     return cached("lapin", files("lapin"), build) / "target" / "debug" / "interop-lapin"
 
 
+def unpack_crate(crate, target):
+    """Downloads a crate with cargo, which knows the mirrors, and unpacks its sources and tests."""
+    name, version, checksum = crate
+    target.mkdir(exist_ok=True)
+    call("cargo", "info", "%s@%s" % (name, version), cwd=CACHE)
+    stem = "%s-%s" % (name, version)
+    home = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo")
+    for archive in home.glob("registry/cache/*/%s.crate" % stem):
+        if hashlib.sha256(archive.read_bytes()).hexdigest() == checksum:
+            call("tar", "-xzf", archive, "--strip-components=1", "--no-same-owner", stem + "/src", stem + "/tests", cwd=target)
+            return
+    raise CannotBuild("cargo has not downloaded %s with the expected checksum" % stem)
+
+
+def rabbitmqadmin():
+    """A directory with the test programs of rabbitmqadmin and of its client library: bin/admin and bin/client."""
+
+    def build(target):
+        packages(("cargo", "cargo"), ("pkg-config", "pkg-config"))
+        if subprocess.run(["pkg-config", "--exists", "openssl"]).returncode:
+            packages(("/no/such/command", "libssl-dev"))
+        unpack_crate(RABBITMQADMIN, target)
+        unpack_crate(HTTP_CLIENT, target / "client")
+        # The only change to their code; Cargo.toml says why.
+        main = target / "src" / "main.rs"
+        main.write_text(main.read_text().replace("crypto::aws_lc_rs::", "crypto::ring::"))
+        output = call(
+            "cargo", "build", "--locked", "--test", "admin", "--test", "client", "--message-format=json-render-diagnostics",
+            cwd=copied("rabbitmqadmin", target), env={"CARGO_TARGET_DIR": str(target / "target"), "RUSTFLAGS": ""},
+        )
+        (target / "bin").mkdir()
+        for artifact in (json.loads(line) for line in output.splitlines() if line.startswith("{")):
+            if artifact.get("executable"):
+                (target / "bin" / artifact["target"]["name"]).symlink_to(artifact["executable"])
+
+    return cached("rabbitmqadmin", files("rabbitmqadmin"), build)
+
+
+def isolated(scenario, *arguments):
+    """The command line of a scenario that starts a cluster of its own, in a new network namespace."""
+    packages(("unshare", "util-linux"), ("ip", "iproute2"), ("openssl", "openssl"))
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    call(*unshare, "true")
+    return [*unshare, new_python(), HERE / "scenarios" / scenario, *arguments]
+
+
 def amqp_tools():
     packages(("amqp-publish", "amqp-tools"))
     return new_python()
@@ -291,6 +342,18 @@ def cases(ctl):
         return {"PROMETHEUS": str(prometheus())}
 
     yield Case("scenario prometheus", script("scenarios/prometheus.py"), environment=metrics)
+
+    def warren():
+        program = shlex.split(with_ctl()["CTL"])[0]
+        return {"WARREN": os.path.realpath(shutil.which(program) or program)}
+
+    yield Case("rabbitmq_http_client", lambda: isolated("rust_suites.py", rabbitmqadmin(), "client"), limit=900, environment=warren)
+    yield Case("rabbitmqadmin", lambda: isolated("rust_suites.py", rabbitmqadmin(), "admin"), limit=900, environment=warren)
+    yield Case("scenario http_operations", lambda: isolated("http_operations.py"), limit=300, environment=warren)
+    yield Case(
+        "scenario alerts", lambda: isolated("alerts.py"), limit=300,
+        environment=lambda: dict(warren(), PROMETHEUS=str(prometheus())),
+    )
 
     def apart(variables, command):
         return lambda: [new_python(), HERE / "scenarios" / "apart.py", *variables, "--", *command()]

@@ -1,9 +1,9 @@
-// Who may do what, and what holds for everybody: virtual hosts, users, policies, definitions, features.
+// Administration: virtual hosts, users, policies, definitions, features.
 import { html } from "../lib.js";
 import { to } from "../route.js";
 import { isAdministrator, isPolicymaker } from "../session.js";
 import { Page } from "../ui.js";
-import { Definitions } from "./definitions.js";
+import { Definitions, Features } from "./definitions.js";
 import { Policies } from "./policies.js";
 import { User, Users, Vhosts } from "./users.js";
 
@@ -12,11 +12,12 @@ const PARTS = {
   vhosts: ["Virtual hosts", Vhosts, isAdministrator],
   policies: ["Policies", Policies, isPolicymaker],
   definitions: ["Definitions", Definitions, isAdministrator],
+  features: ["Feature flags", Features, isAdministrator],
 };
 
 export default function Admin({ names: [chosen, name] }) {
   const parts = Object.entries(PARTS).filter(([, [, , isFor]]) => isFor.value);
-  const part = PARTS[chosen] ? chosen : parts[0]?.[0];
+  const part = parts.some(([key]) => key === chosen) ? chosen : parts[0]?.[0];
   if (!part) return html`<${Page} title="Administration"><p class="empty">Your user has none of the tags policymaker and administrator.</p><//>`;
   if (part === "users" && name !== undefined) return html`<${User} name=${name} />`;
   const [title, View] = PARTS[part];

@@ -6,14 +6,14 @@ import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
 import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
 
-const SCREEN = 100;
+const SCREEN = 50;
 const STATES = { running: "good", flow: "warn", blocked: "bad", blocking: "warn" };
 
 const State = ({ state }) => html`<${Badge} tone=${STATES[state] ?? ""}>${state}<//>`;
 
-/** What people call it, and what the node does. */
+/** The client's own name for the connection, and its addresses. */
 const Client = ({ connection }) =>
-  html`<${Link} at=${["connections", connection.name]}>${connection.user_provided_name || connection.name}<//>
+  html`<${Link} at=${["connections", connection.name]}>${String(connection.user_provided_name || connection.name)}<//>
     ${connection.user_provided_name && html`<small class="muted">${connection.name}</small>`}`;
 
 const CONNECTIONS = [
@@ -30,32 +30,32 @@ const CONNECTIONS = [
 ];
 
 const CHANNELS = [
-  { name: "name", title: "Channel", cell: ({ name }) => html`<span class="name">${name}</span>` },
+  { name: "name", title: "Channel", cell: (row) => html`<${Link} class="name" at=${["connections", row.connection_details.name]}>${row.name}<//>` },
   { name: "consumer_count", title: "Consumers", isNumber: true, value: (row) => row.consumer_count, cell: (row) => count(row.consumer_count) },
   { name: "messages_unacknowledged", title: "Unacked", isNumber: true, value: (row) => row.messages_unacknowledged, cell: (row) => count(row.messages_unacknowledged) },
   { name: "prefetch_count", title: "Prefetch", rank: 2, isNumber: true, value: (row) => row.prefetch_count, cell: (row) => (row.prefetch_count ? count(row.prefetch_count) : "no limit") },
   { name: "messages_unconfirmed", title: "Unconfirmed", rank: 2, isNumber: true, value: (row) => row.messages_unconfirmed, cell: (row) => (row.confirm ? count(row.messages_unconfirmed) : "–") },
   { name: "message_stats.publish_details.rate", title: "Publishes", rank: 2, isNumber: true, value: (row) => row.message_stats?.publish_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.publish_details?.rate) },
-  { name: "message_stats.deliver_get_details.rate", title: "Gets", rank: 2, isNumber: true, value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.deliver_get_details?.rate) },
+  { name: "message_stats.deliver_get_details.rate", title: "Deliveries", rank: 2, isNumber: true, value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.deliver_get_details?.rate) },
 ];
 
 /** A list that the node searches, sorts and cuts into pages. */
-function Listed({ title, of, columns, one }) {
-  const { search = "", sort = "", reverse = "", page = "1" } = route.value.parameters;
+export function Listed({ title, of, columns, one, hint = "Address or port", keyOf = (row) => row.name, defaults }) {
+  const { search = "", sort = "", reverse = "", page = "1" } = { ...defaults, ...route.value.parameters };
   const state = usePoll(path([of], { page, page_size: SCREEN, name: search, sort, sort_reverse: reverse }));
   const { data, error } = state.value;
   const turn = (by) => () => adjust({ page: Number(page) + by });
   return html`<${Page} title=${title} aside=${data && html`<span class="muted" role="status">${many(data.filtered_count, one)}</span>`}>
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
-      <input type="search" value=${search} placeholder="Part of the name" aria-label=${`Search ${title.toLowerCase()}`}
+      <input type="search" value=${search} placeholder=${hint} aria-label=${`Search ${title.toLowerCase()}`}
         onInput=${(event) => adjust({ search: event.target.value, page: "" })} />
     </form>
     <${Failure} error=${error} />
     ${!data
       ? !error && html`<${Awaiting} state=${state} />`
-      : html`<${Table} caption=${title} columns=${columns} rows=${data.items} keyOf=${(row) => row.name} sort=${sort} isReversed=${reverse === "true"}
-            onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", page: "" })}
-            empty=${search ? `No ${one} fits.` : "No client is connected."} />
+      : html`<${Table} caption=${title} columns=${columns} rows=${data.items} query=${state.value.where} keyOf=${keyOf} sort=${sort} isReversed=${reverse === "true"}
+            onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed, page: "" })}
+            empty=${search ? `No ${one} matches.` : `There are no ${one}s.`} />
           ${data.page_count > 1 &&
           html`<nav class="pager" aria-label="Pages of the list">
             <button type="button" disabled=${data.page <= 1} onClick=${turn(-1)}>Previous</button>
@@ -78,7 +78,7 @@ function Connection({ name }) {
   const close = () =>
     ask({
       title: "Close this connection?",
-      text: "What it has not acknowledged goes back to its queues. Most clients connect again by themselves.",
+      text: "Its unacknowledged messages are requeued. Most clients reconnect automatically.",
       button: "Close the connection",
       isDangerous: true,
       request: ["DELETE", path(["connections", name])],
@@ -87,7 +87,7 @@ function Connection({ name }) {
     });
   const { capabilities, ...properties } = connection.client_properties;
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));
-  return html`<${Page} title=${connection.user_provided_name || name} above=${above}
+  return html`<${Page} title=${String(connection.user_provided_name || name)} above=${above}
     aside=${html`<button type="button" class="danger" onClick=${close}>Close</button>`}>
     <div class="columns">
       <${Card} title="Connection">
@@ -104,7 +104,7 @@ function Connection({ name }) {
           ["Receives", `${bytes(connection.send_oct_details.rate)}/s, ${bytes(connection.send_oct)} in all`],
         ]} />
       <//>
-      <${Card} title="What the client says of itself">
+      <${Card} title="Client properties">
         <${Facts} of=${Object.entries(properties).map(([key, value]) => [key, text(value)])} />
       <//>
     </div>

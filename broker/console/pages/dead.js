@@ -1,20 +1,19 @@
-// Dead letters: where they lie, why they died, and how they get back.
-import { html, useSignal, useEffect } from "../lib.js";
-import { changes, get, path, usePoll } from "../api.js";
+// Dead letters, grouped by reason and origin.
+import { html, useEffect, useRef, useSignal } from "../lib.js";
+import { usePoll } from "../api.js";
 import { count, date, many } from "../format.js";
+import { may } from "../rights.js";
 import { to } from "../route.js";
 import { Awaiting, Card, Empty, Failure, Named, Page } from "../ui.js";
-import { NoDeadLetters, replay, Replays } from "./replay.js";
+import { endedReplays, mayReplay, replay, Replays, sameOrigin, scanOrigins } from "./replay.js";
 
 const REASONS = {
   rejected: "Rejected by a consumer",
   expired: "Expired",
   maxlen: "Pushed out of a full queue",
-  delivery_limit: "Failed too often",
-  "": "Never died: published here",
+  delivery_limit: "Delivery limit exceeded",
+  "": "Not dead-lettered: published here",
 };
-
-const sameOrigin = (one, other) => one.reason === other.reason && one.queue === other.queue && one.exchange === other.exchange;
 
 function merged(groups, more) {
   const all = [...groups];
@@ -35,38 +34,47 @@ function merged(groups, more) {
   return all;
 }
 
-/** Goes through a whole queue, part by part. */
+/** Groups a queue's messages by origin. It scans again when the length has changed, but finishes a running scan first. */
 function useGroups(vhost, name, messages) {
   const state = useSignal({ groups: undefined, scanned: 0, isDone: false, error: null });
-  const change = changes.value;
+  const version = `${messages} ${endedReplays.value}`;
+  const latest = useRef();
+  latest.current = version;
   useEffect(() => {
     const controller = new AbortController();
+    let timer;
+    let scannedVersion;
     const scan = async () => {
+      const [began, current] = [Date.now(), latest.current];
       let groups = [];
       let scanned = 0;
-      let from = 0;
       try {
-        do {
-          const part = await get(path(["warren", "queues", vhost, name, "dead-letters"], { from }), controller.signal);
+        for await (const part of current === scannedVersion ? [] : scanOrigins(vhost, name, controller.signal)) {
           groups = merged(groups, part.groups);
           scanned += part.scanned;
-          from = part.next;
-          state.value = { groups, scanned, isDone: from === null, error: null };
-        } while (from !== null);
+          const isDone = part.next === null;
+          if (isDone || !state.value.isDone) state.value = { groups, scanned, isDone, error: null };
+        }
+        scannedVersion = current;
       } catch (error) {
-        if (!controller.signal.aborted) state.value = { ...state.value, error };
+        state.value = { ...state.value, error };
       }
+      // The longer a scan takes, the less often it runs.
+      if (!controller.signal.aborted) timer = setTimeout(scan, 1000 + 4 * (Date.now() - began));
     };
     scan();
-    return () => controller.abort();
-  }, [vhost, name, messages, change]);
+    return () => {
+      controller.abort();
+      clearTimeout(timer);
+    };
+  }, [vhost, name]);
   return state;
 }
 
 function Group({ vhost, name, group }) {
   const { origin, count: number, oldest, newest, routing_keys: keys } = group;
   const filter = { reason: origin.reason, died_in: origin.queue, exchange: origin.exchange };
-  const move = () => replay({ vhost, queue: name, number, diedIn: [origin.queue], chosen: { origin } });
+  const move = () => replay({ vhost, queue: name, chosen: { origin } });
   return html`<li>
     <b class="number">${count(number)}</b>
     <div>
@@ -77,37 +85,41 @@ function Group({ vhost, name, group }) {
       </p>
     </div>
     <div class="actions">
-      ${origin.reason && html`<a class="button" href=${to(["queues", vhost, name, "messages"], filter)}>Look</a>`}
-      <button type="button" onClick=${move}>Replay …</button>
+      ${origin.reason && html`<a class="button" href=${to(["queues", vhost, name, "messages"], filter)}>Browse</a>`}
+      ${mayReplay(vhost, name) && html`<button type="button" onClick=${move}>Replay …</button>`}
     </div>
   </li>`;
 }
 
-function DeadLetters({ queue: { vhost, name, messages, sources } }) {
+function DeadLetters({ queue: { vhost, name, messages, sources, source_count: sourceCount } }) {
   const state = useGroups(vhost, name, messages);
   const { groups, scanned, isDone, error } = state.value;
   const title = html`<${Named} kind="queues" vhost=${vhost} name=${name} />`;
-  const from = sources.length > 4 ? many(sources.length, "queue") : sources.join(", ");
-  return html`<${Card} title=${title} aside=${html`<span class="muted">from ${from}</span>`}>
+  const from = sourceCount > sources.length ? many(sourceCount, "queue") : sources.join(", ");
+  const aside = html`<div class="actions">
+    <span class="muted name">from ${from}</span>
+    ${groups?.length > 1 && mayReplay(vhost, name) && html`<button type="button" onClick=${() => replay({ vhost, queue: name })}>Replay all …</button>`}
+  </div>`;
+  return html`<${Card} title=${title} aside=${aside}>
     <${Failure} error=${error} />
     ${groups?.length > 0 &&
     html`<ul class="groups">
       ${groups.toSorted((one, other) => other.count - one.count).map((group) => html`<${Group} key=${JSON.stringify(group.origin)} vhost=${vhost} name=${name} group=${group} />`)}
     </ul>`}
-    ${groups && !isDone && html`<p class="muted" role="status">Looked at ${many(scanned, "message")} so far …</p>`}
+    ${groups && !isDone && html`<p class="muted" role="status">Scanned ${many(scanned, "message")} so far …</p>`}
     ${isDone && groups.length === 0 && html`<${Empty}>Empty.<//>`}
   <//>`;
 }
 
 export default function Dead() {
   const state = usePoll("warren/dead-letters");
-  const queues = (state.value.data ?? []).toSorted((one, other) => other.messages - one.messages);
+  const queues = (state.value.data ?? []).filter(({ vhost, name }) => may("read", vhost, name)).sort((one, other) => other.messages - one.messages);
   return html`<${Page} title="Dead letters">
     <${Replays} />
     ${!state.value.data
       ? html`<${Awaiting} state=${state} />`
       : queues.length === 0
-        ? html`<${NoDeadLetters} />`
+        ? html`<${Empty}>There are no dead-letter queues that you can read. Set dead-letter-exchange on a queue or in a policy to keep messages that expire, overflow or are rejected.<//>`
         : queues.slice(0, 50).map((queue) => html`<${DeadLetters} key=${`${queue.vhost}\n${queue.name}`} queue=${queue} />`)}
   <//>`;
 }

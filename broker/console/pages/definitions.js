@@ -2,11 +2,26 @@
 import { html, useSignal } from "../lib.js";
 import { get, path, send, usePoll } from "../api.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Failure, Same, tell } from "../ui.js";
+import { ask, Awaiting, Badge, Card, Failure, Same, tell } from "../ui.js";
+
+const enable = (name) =>
+  ask({
+    title: `Enable ${name}?`,
+    text: "A feature flag cannot be disabled again.",
+    button: "Enable",
+    request: ["PUT", path(["feature-flags", name, "enable"]), {}],
+    ctl: ["enable_feature_flag", name],
+    done: `${name} was enabled.`,
+  });
 
 const FLAGS = [
   { name: "name", title: "Feature", value: ({ name }) => name, cell: ({ name, desc }) => html`<span class="name">${name}</span><small class="muted">${desc}</small>` },
   { name: "state", title: "State", value: ({ state }) => state, cell: ({ state }) => html`<${Badge} tone=${state === "enabled" ? "good" : "warn"}>${state}<//>` },
+  {
+    name: "enable",
+    title: html`<span class="hidden">Enable</span>`,
+    cell: ({ name, state }) => state === "disabled" && html`<button type="button" class="quiet" onClick=${() => enable(name)}>Enable</button>`,
+  },
 ];
 
 function Download({ vhosts }) {
@@ -26,14 +41,14 @@ function Download({ vhosts }) {
       error.value = failure;
     }
   };
-  return html`<${Card} title="Save definitions">
+  return html`<${Card} title="Export definitions">
     <p>Users, virtual hosts, permissions, policies, queues, exchanges and bindings; no messages.</p>
-    <label>Of<select value=${vhost.value} onChange=${(event) => (vhost.value = event.target.value)}>
+    <label>Scope<select value=${vhost.value} onChange=${(event) => (vhost.value = event.target.value)}>
       <option value="">the whole cluster</option>
       ${vhosts.map(({ name }) => html`<option key=${name} value=${name}>${name}</option>`)}
     </select></label>
     <${Failure} error=${error.value} />
-    <${Same} request=${["GET", where]} ctl=${vhost.value ? undefined : ["export_definitions", "definitions.json"]} />
+    <${Same} request=${["GET", where]} ctl=${[...(vhost.value ? ["-p", vhost.value] : []), "export_definitions", "definitions.json", ...(vhost.value ? ["--only-vhost"] : [])]} />
     <div class="actions"><button type="button" class="main" onClick=${save}>Save as a file</button></div>
   <//>`;
 }
@@ -52,23 +67,25 @@ function Upload() {
     }
   };
   return html`<${Card} title="Import definitions">
-    <p>What the file names is created or changed; everything else stays as it is. A file of RabbitMQ will do.</p>
+    <p>Objects in the file are created or updated; nothing is deleted. RabbitMQ's files work too.</p>
     <form onSubmit=${submit} class="form">
       <label class="wide">File<input type="file" accept=".json,application/json" required onChange=${(event) => (file.value = event.target.files[0])} /></label>
       <${Failure} error=${error.value} />
-      <footer><${Same} ctl=${["import_definitions", file.value?.name ?? "definitions.json"]} /><button class="main">Import</button></footer>
+      <footer><${Same} request=${["POST", "definitions", `@${file.value?.name ?? "definitions.json"}`]} ctl=${["import_definitions", file.value?.name ?? "definitions.json"]} /><button class="main">Import</button></footer>
     </form>
   <//>`;
 }
 
 export function Definitions() {
   const vhosts = usePoll("vhosts?columns=name", 60_000);
-  const flags = usePoll("feature-flags", 60_000);
   return html`<div class="columns">
-      <${Download} vhosts=${vhosts.value.data ?? []} />
-      <${Upload} />
-    </div>
-    <${Card} title="Features that all nodes agree on">
-      ${flags.value.data ? html`<${Table} caption="Features" columns=${FLAGS} rows=${flags.value.data} keyOf=${({ name }) => name} />` : html`<${Awaiting} state=${flags} />`}
-    <//>`;
+    <${Download} vhosts=${vhosts.value.data ?? []} />
+    <${Upload} />
+  </div>`;
+}
+
+export function Features() {
+  const flags = usePoll("feature-flags", 60_000);
+  if (!flags.value.data) return html`<${Awaiting} state=${flags} />`;
+  return html`<${Table} caption="Feature flags" columns=${FLAGS} rows=${flags.value.data} keyOf=${({ name }) => name} />`;
 }

@@ -2,13 +2,13 @@
 import { html, useSignal } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { many, rate } from "../format.js";
-import { canDeclare, may } from "../rights.js";
+import { canDeclare, canWrite, may } from "../rights.js";
 import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
 import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Named, Page } from "../ui.js";
 import { Form, settingsFrom } from "./forms.js";
 import { Publisher } from "./messages.js";
-import { Tail } from "./tail.js";
+import { ExchangeTail } from "./tail.js";
 
 const flow = (name) => (row) => row.message_stats?.[`${name}_details`]?.rate ?? 0;
 const unroutable = (row) => flow("return_unroutable")(row) + flow("drop_unroutable")(row);
@@ -43,7 +43,7 @@ function New({ vhosts }) {
       { name: "name", label: "Name", isRequired: true },
       { name: "vhost", label: "Virtual host", options: names.map((name) => [name, name]) },
       { name: "type", label: "Type", options: TYPES.map((type) => [type, type]) },
-      { name: "settings", label: "Arguments, one a line", type: "lines", isWide: true, hint: "alternate-exchange: unrouted" },
+      { name: "settings", label: "Arguments, one per line", type: "lines", isWide: true, hint: "alternate-exchange: unrouted" },
     ]}
     request=${({ name, vhost, type, settings }) => ["PUT", path(["exchanges", vhost, name]), { type, durable: true, arguments: settingsFrom(settings) }]}
   />`;
@@ -51,23 +51,24 @@ function New({ vhosts }) {
 
 function Exchanges() {
   const { search = "", sort = "", reverse = "", page = "1" } = route.value.parameters;
-  const state = usePoll(path(["exchanges"], { page, page_size: 200, name: search, sort, sort_reverse: reverse }));
+  const state = usePoll(path(["exchanges"], { page, page_size: 100, name: search, sort, sort_reverse: reverse }));
   const { data, error } = state.value;
   const vhosts = usePoll("vhosts?columns=name", 60_000);
-  const isNew = useSignal(false);
+  const isNew = Boolean(route.value.parameters.new);
   const aside = html`${data && html`<span class="muted" role="status">${many(data.filtered_count, "exchange")}</span>`}
-    <button type="button" aria-expanded=${isNew.value} onClick=${() => (isNew.value = !isNew.value)}>New exchange</button>`;
+    ${vhosts.value.data?.some(({ name }) => canDeclare(name)) &&
+    html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New exchange</button>`}`;
   return html`<${Page} title="Exchanges" aside=${aside}>
-    ${isNew.value && vhosts.value.data && html`<${New} vhosts=${vhosts.value.data.map(({ name }) => name)} />`}
+    ${isNew && vhosts.value.data && html`<${New} vhosts=${vhosts.value.data.map(({ name }) => name)} />`}
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
       <input type="search" value=${search} placeholder="Part of the name" aria-label="Search exchanges"
         onInput=${(event) => adjust({ search: event.target.value, page: "" })} />
     </form>
     <${Failure} error=${error} />
     ${data
-      ? html`<${Table} caption="Exchanges" columns=${EXCHANGES} rows=${data.items} keyOf=${(row) => `${row.vhost}\n${row.name}`} sort=${sort}
+      ? html`<${Table} caption="Exchanges" columns=${EXCHANGES} rows=${data.items} query=${state.value.where} keyOf=${(row) => `${row.vhost}\n${row.name}`} sort=${sort}
           isReversed=${reverse === "true"} onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", page: "" })}
-          empty="No exchange fits." />
+          empty="No exchange matches." />
         ${data.page_count > 1 &&
         html`<nav class="pager" aria-label="Pages of the list">
           <button type="button" disabled=${data.page <= 1} onClick=${() => adjust({ page: data.page - 1 })}>Previous</button>
@@ -107,7 +108,7 @@ const BINDINGS = [
           request: ["DELETE", path(["bindings", row.vhost, "e", row.source, kind, row.destination, row.properties_key])],
           done: "The binding was deleted.",
         });
-      return row.source && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
+      return row.source && may("read", row.vhost, row.source) && may("write", row.vhost, row.destination) && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
     },
   },
 ];
@@ -137,7 +138,7 @@ function Exchange({ vhost, name }) {
   // The default exchange has an empty name, which a path cannot have at its end.
   const place = ["exchanges", vhost, name || "amq.default"];
   const state = usePoll(path(place));
-  const bound = usePoll(path([...place, "bindings", "source"]), 15_000);
+  const bound = usePoll(name ? path([...place, "bindings", "source"]) : null, 15_000);
   const { data: exchange, error } = state.value;
   const above = html`<${Link} at=${["exchanges"]}>Exchanges<//> in ${vhost}`;
   const title = name || "Default exchange";
@@ -149,7 +150,7 @@ function Exchange({ vhost, name }) {
   const remove = () =>
     ask({
       title: `Delete ${name}?`,
-      text: "The exchange goes with all its bindings. Who publishes to it is refused from then on.",
+      text: "This deletes the exchange and its bindings. Publishing to it will fail.",
       button: "Delete the exchange",
       isDangerous: true,
       typed: name,
@@ -160,26 +161,28 @@ function Exchange({ vhost, name }) {
   const isOwn = name && !name.startsWith("amq.") && may("configure", vhost, name);
   return html`<${Page} title=${title} above=${above} aside=${isOwn && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}>
     <div class="columns">
-      <${Card} title="Now">
+      <${Card} title="Details">
         <${Facts} of=${[
           ["Type", exchange.type],
           ["In", rate(flow("publish_in")(exchange))],
           ["Out to queues", rate(flow("publish_out")(exchange))],
           ["Unroutable", rate(unroutable(exchange))],
-          ["Lives", exchange.durable ? "until deleted" : "until the cluster restarts"],
+          ["Durability", exchange.durable ? "durable" : "transient"],
           ["Policy", exchange.policy],
           ["Arguments", Object.keys(exchange.arguments).length > 0 && html`<code>${JSON.stringify(exchange.arguments)}</code>`],
         ].map(([label, value]) => [label, value === false ? "" : value])} />
       <//>
-      <${Card} title="Where its messages go" class="wide">
-        ${name && may("read", vhost, name) && html`<${Bind} vhost=${vhost} name=${name} />`}
-        ${bound.value.data
+      <${Card} title="Bindings" class="wide">
+        ${name && may("read", vhost, name) && canWrite(vhost) && html`<${Bind} vhost=${vhost} name=${name} />`}
+        ${bound.value.data?.length > 500 && html`<p class="muted">The first 500 of ${many(bound.value.data.length, "binding")}.</p>`}
+        ${!name ? html`<${Empty}>The default exchange routes each message to the queue that its routing key names.<//>`
+          : bound.value.data
           ? html`<${Table} caption="Bindings" columns=${BINDINGS} rows=${bound.value.data.slice(0, 500)} keyOf=${(row) => `${row.destination}\n${row.properties_key}`}
               empty="Nothing is bound: what is published here is dropped." />`
           : html`<${Awaiting} state=${bound} />`}
       <//>
     </div>
-    ${name && may("read", vhost, name) && html`<${Tail} vhost=${vhost} exchange=${name} type=${exchange.type} />`}
+    ${name && may("read", vhost, name) && html`<${ExchangeTail} exchange=${exchange} />`}
     ${!exchange.internal && may("write", vhost, name || "amq.default") && html`<${Publisher} vhost=${vhost} exchange=${name} />`}
   <//>`;
 }

@@ -54,7 +54,7 @@ export function settingsFrom(text) {
   const pairs = text.split("\n").filter((line) => line.trim()).map((line) => {
     const [name, ...rest] = line.split(":");
     const value = rest.join(":").trim();
-    if (rest.length === 0) throw new Error(`'${line.trim()}' is no setting: write name: value`);
+    if (rest.length === 0) throw new Error(`'${line.trim()}' is not a setting: write name: value`);
     return [name.trim(), /^-?\d{1,15}$/.test(value) ? Number(value) : value];
   });
   return Object.fromEntries(pairs);

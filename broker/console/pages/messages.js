@@ -4,16 +4,19 @@ import { consult, get, path, send, usePoll } from "../api.js";
 import { bytes, count, date, many, time } from "../format.js";
 import { may } from "../rights.js";
 import { route, to } from "../route.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page, Same, tell } from "../ui.js";
-import { replay } from "./replay.js";
+import { Badge, Card, Empty, Facts, Failure, Link, Page, Same, tell } from "../ui.js";
+import { endedReplays, mayReplay, replay, Replays } from "./replay.js";
 
 const SCREEN = 50;
 /** How far back a search from the end goes. */
 const BACK = 20_000;
 
+/** Keeps numbers as they were written: a 64-bit id would otherwise be rounded. */
+const keepDigits = (_, value, context) => (typeof value === "number" && context ? JSON.rawJSON(context.source) : value);
+
 function parsed(text) {
   try {
-    const value = JSON.parse(text);
+    const value = JSON.parse(text, keepDigits);
     return typeof value === "object" ? value : undefined;
   } catch {
     return undefined;
@@ -63,9 +66,9 @@ function Body({ message }) {
       ${forms.map(
         (name) => html`<button key=${name} type="button" class="quiet" aria-pressed=${name === form.value} onClick=${() => (form.value = name)}>${name}</button>`,
       )}
-      <span class="muted">${bytes(message.payload_bytes)}${isCut && ", of which this is the beginning"}</span>
+      <span class="muted">${bytes(message.payload_bytes)}${isCut && ", truncated"}</span>
     </div>
-    <pre tabindex="0" aria-label="Body">${FORMS[form.value](message)}</pre>
+    <pre tabindex="0" role="group" aria-label="Body">${FORMS[form.value](message)}</pre>
     <${Facts}
       of=${[
         ["Exchange", message.exchange || "(default)"],
@@ -78,20 +81,20 @@ function Body({ message }) {
     />
     ${Object.keys(headers).length > 0 &&
     html`<h3>Headers</h3>
-      <${Facts} of=${Object.entries(headers).map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : String(value)])} />`}
+      <${Facts} of=${Object.entries(headers).map(([name, value]) => [name, typeof value === "object" ? html`<code>${JSON.stringify(value)}</code>` : String(value)])} />`}
   </div>`;
 }
 
 const TONES = { ready: "", unacked: "warn", delayed: "warn" };
 
-export function Message({ message, isChosen, choose }) {
+export function Message({ message, isChosen, choose, isSample }) {
   const isOpen = useSignal(false);
   const first = message.payload_encoding === "base64" ? "binary" : message.payload.slice(0, 200);
   return html`<li>
     <div class="row">
-      ${choose && html`<input type="checkbox" aria-label=${`Choose message ${message.number}`} checked=${isChosen} disabled=${message.state !== "ready"} onChange=${choose} />`}
+      ${choose && html`<input type="checkbox" aria-label=${`Select message ${message.number}`} checked=${isChosen} disabled=${message.state !== "ready"} onChange=${choose} />`}
       <button type="button" class="open" aria-expanded=${isOpen.value} onClick=${() => (isOpen.value = !isOpen.value)}>
-        <span class="number muted">${count(message.number)}</span>
+        ${!isSample && html`<span class="number muted">${count(message.number)}</span>`}
         <span class="when muted">${message.published_at > 0 ? time(message.published_at) : ""}</span>
         <b>${message.routing_key}</b>
         <code>${first}</code>
@@ -109,6 +112,7 @@ export function Browser({ vhost, name }) {
   const { reason = "", died_in = "", exchange = "" } = route.value.parameters;
   const search = useSignal("");
   const side = useSignal("oldest");
+  const start = useSignal("");
   const found = useSignal(START);
   const chosen = useSignal(new Set());
   const run = useRef(0);
@@ -121,13 +125,14 @@ export function Browser({ vhost, name }) {
     const isNewest = side.value === "newest";
     let state = isMore ? found.value : START;
     const wanted = state.messages.length + SCREEN;
-    let from = isMore ? state.next : isNewest ? undefined : 0;
+    let from = isMore ? state.next : isNewest ? undefined : side.value === "position" ? Number(start.value) : 0;
+    const since = side.value === "time" && start.value ? new Date(start.value).getTime() : undefined;
     found.value = { ...state, isBusy: true, error: null };
     try {
       do {
         const last = from === undefined ? (search.value || reason ? BACK : SCREEN) : undefined;
         const number = isNewest ? 500 : wanted - state.messages.length;
-        const parameters = { search: search.value, from, last, count: number, reason, died_in, exchange };
+        const parameters = { search: search.value, from, last, since, count: number, reason, died_in, exchange };
         const part = await get(path(["warren", "queues", vhost, name, "messages"], parameters));
         if (own !== run.current) return;
         const messages = [...state.messages, ...part.messages];
@@ -151,9 +156,12 @@ export function Browser({ vhost, name }) {
   useEffect(() => {
     look(false);
     return () => (run.current += 1);
-  }, [vhost, name, reason, died_in, exchange, side.value]);
+  }, [vhost, name, reason, died_in, exchange, side.value, endedReplays.value]);
 
   const { messages, scanned, next, isBusy, error } = found.value;
+  const setStart = (event) => (start.value = event.target.value);
+  // Transient queues do not record publish times.
+  const hasTimes = !messages.some((message) => message.published_at === 0);
   const shown = side.value === "newest" ? messages.toReversed() : messages;
   const choose = (message) => () => {
     const now = new Set(chosen.value);
@@ -164,39 +172,44 @@ export function Browser({ vhost, name }) {
     replay({
       vhost,
       queue: name,
-      number: chosen.value.size,
-      diedIn: [...new Set(messages.filter(({ number }) => chosen.value.has(number)).map(({ properties }) => properties.headers?.["x-first-death-queue"]))],
+      diedIn: messages.filter(({ number }) => chosen.value.has(number)).map(({ properties }) => properties.headers?.["x-first-death-queue"]),
       chosen: { digests: messages.filter(({ number }) => chosen.value.has(number)).map(({ digest }) => digest) },
-      then: () => look(false),
     });
   return html`<${Card} title="Messages" class="messages"
-    aside=${html`<span class="muted" role="status">${isBusy ? "Looking …" : ""} ${many(messages.length, "message")} of ${count(scanned)} looked at</span>`}>
+    aside=${html`<span class="muted" role="status">${isBusy ? "Scanning …" : ""} ${many(messages.length, "message")} of ${count(scanned)} scanned</span>`}>
     <form class="filters" role="search" onSubmit=${(event) => {
       event.preventDefault();
       look(false);
     }}>
       <input type="search" value=${search.value} onInput=${(event) => (search.value = event.target.value)}
         placeholder="In the key, headers or body" aria-label="Search messages" />
-      <button class="main">Look</button>
-      ${isBusy && html`<button type="button" onClick=${stop}>Stop</button>`}
-      <select aria-label="Where to begin" value=${side.value} onChange=${(event) => (side.value = event.target.value)}>
+      <select aria-label="Where to start" value=${side.value} onChange=${(event) => {
+        start.value = "";
+        side.value = event.target.value;
+      }}>
         <option value="oldest">Oldest first</option>
         <option value="newest">Newest first</option>
+        <option value="position">From a position</option>
+        ${hasTimes && html`<option value="time">From a time</option>`}
       </select>
+      ${side.value === "position" && html`<input type="number" min="0" aria-label="Position" value=${start.value} onInput=${setStart} />`}
+      ${side.value === "time" && html`<input type="datetime-local" step="1" aria-label="Time" value=${start.value} onInput=${setStart} />`}
+      <button class="main">Search</button>
+      ${isBusy && html`<button type="button" onClick=${stop}>Stop</button>`}
       ${reason && html`<${Badge} tone="warn">${reason} in ${died_in}<//> <a href=${to(["queues", vhost, name, "messages"])}>Show all</a>`}
       ${chosen.value.size > 0 && html`<button type="button" onClick=${move}>Move ${many(chosen.value.size, "message")} …</button>`}
     </form>
     <${Failure} error=${error} />
-    ${messages.length === 0 && !isBusy && !error && html`<${Empty}>${search.value || reason ? "No message fits." : "There are no messages."}<//>`}
+    ${messages.length === 0 && !isBusy && !error && html`<${Empty}>${search.value || reason ? "No message matches." : "There are no messages."}<//>`}
     <ol>
-      ${shown.map((message) => html`<${Message} key=${message.number} message=${message} isChosen=${chosen.value.has(message.number)} choose=${choose(message)} />`)}
+      ${shown.map((message) => html`<${Message} key=${message.number} message=${message} isChosen=${chosen.value.has(message.number)} choose=${mayReplay(vhost, name) && choose(message)} />`)}
     </ol>
-    ${next !== null && !isBusy && messages.length > 0 && side.value === "oldest" && html`<button type="button" onClick=${() => look(true)}>Show more</button>`}
+    ${next !== null && !isBusy && scanned > 0 && side.value !== "newest" && html`<button type="button" onClick=${() => look(true)}>Show more</button>`}
   <//>`;
 }
 
 /** One header a line: `name: value`. Numbers and booleans are what they look like. */
-function headersFrom(text) {
+export function headersFrom(text) {
   const lines = text.split("\n").filter((line) => line.trim());
   return Object.fromEntries(
     lines.map((line) => {
@@ -218,16 +231,21 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   };
   const { exchange: chosen, key, headers, type, body, isPersistent } = form.value;
   useEffect(() => {
-    // The node needs to hear only what the user stops at.
+    // Waits until the user stops typing.
+    let isCurrent = true;
     const timer = setTimeout(async () => {
       try {
         const where = path(["warren", "exchanges", vhost, chosen || "amq.default", "route"]);
-        goes.value = { queues: await consult(where, { routing_key: key, headers: headersFrom(headers) }), error: null };
+        const queues = await consult(where, { routing_key: key, headers: headersFrom(headers) });
+        if (isCurrent) goes.value = { queues, error: null };
       } catch (failure) {
-        goes.value = { queues: undefined, error: failure };
+        if (isCurrent) goes.value = { queues: undefined, error: failure };
       }
     }, 150);
-    return () => clearTimeout(timer);
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+    };
   }, [vhost, chosen, key, headers]);
   const request = [
     "POST",
@@ -248,7 +266,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
     error.value = null;
     try {
       const { routed } = await send(...request);
-      tell(routed ? "The message was published." : "The message was dropped: no queue wanted it.", routed ? "good" : "warn");
+      tell(routed ? "The message was published." : "The message was dropped: it matched no queue.", routed ? "good" : "warn");
     } catch (failure) {
       error.value = failure;
     }
@@ -259,7 +277,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
       <label>Exchange
         <select value=${chosen} onChange=${set("exchange")}>
           ${(exchanges.value.data ?? [{ name: chosen, type: "" }])
-            .filter(({ internal }) => !internal)
+            .filter(({ name, internal }) => !internal && may("write", vhost, name || "amq.default"))
             .map(({ name, type: kind }) => html`<option key=${name} value=${name}>${name || "(default)"} ${kind && `· ${kind}`}</option>`)}
         </select>
       </label>
@@ -273,7 +291,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
       </p>
       <label class="wide">Body<textarea class="code" rows="6" value=${body} onInput=${set("body")} spellcheck=${false}></textarea></label>
       <label>Content type<input value=${type} onInput=${set("type")} /></label>
-      <label>Headers, one a line<textarea rows="2" value=${headers} onInput=${set("headers")} placeholder="name: value" spellcheck=${false}></textarea></label>
+      <label>Headers, one per line<textarea rows="2" value=${headers} onInput=${set("headers")} placeholder="name: value" spellcheck=${false}></textarea></label>
       <label class="check"><input type="checkbox" checked=${isPersistent} onChange=${set("isPersistent")} /> Persistent</label>
       <${Failure} error=${error.value} />
       <footer><${Same} request=${request} /><button class="main">Publish</button></footer>
@@ -284,6 +302,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
 export function Messages({ vhost, name }) {
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}, <${Link} at=${["queues", vhost, name]}>${name}<//>`;
   return html`<${Page} title=${`Messages in ${name}`} above=${above}>
+    <${Replays} vhost=${vhost} name=${name} />
     <${Browser} vhost=${vhost} name=${name} />
     ${may("write", vhost, "amq.default") && html`<${Publisher} vhost=${vhost} routingKey=${name} />`}
   <//>`;

@@ -5,8 +5,9 @@ import { Chart, gauges } from "../chart.js";
 import { bytes, count, duration, many } from "../format.js";
 import { to } from "../route.js";
 import { isAdministrator } from "../session.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Page } from "../ui.js";
-import { spans } from "./overview.js";
+import { Table } from "../table.js";
+import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page } from "../ui.js";
+import { spans, useEvents } from "./overview.js";
 import { Restart } from "./restart.js";
 
 const Names = ({ queues, all }) =>
@@ -22,12 +23,13 @@ const Names = ({ queues, all }) =>
 export function Loss({ loss }) {
   const successors = Object.entries(loss.successors).map(([node]) => node);
   const lines = [
-    [loss.stopping, "bad", html`${many(loss.stopping, "queue")} would stand still until a majority of the replicas is back. <${Names} queues=${loss.stopping_queues} all=${loss.stopping} />`],
-    [loss.lost, "bad", html`${many(loss.lost, "queue")} would be lost, because they are not durable and live here only. <${Names} queues=${loss.lost_queues} all=${loss.lost} />`],
-    [loss.moving, "", `${many(loss.moving, "queue")} would elect another leader within a moment: on ${successors.join(" or ")}.`],
-    [loss.unaffected, "good", `${many(loss.unaffected, "queue")} would not notice.`],
+    [loss.stopping, "bad", html`${many(loss.stopping, "queue")} would be unavailable until a majority of the replicas is back. <${Names} queues=${loss.stopping_queues} all=${loss.stopping} />`],
+    [loss.lost, "bad", html`${many(loss.lost, "queue")} would be lost (transient, only on this node). <${Names} queues=${loss.lost_queues} all=${loss.lost} />`],
+    [loss.moving, "", `${many(loss.moving, "queue")} would elect a new leader on ${successors.join(" or ")}.`],
+    [loss.unaffected, "good", `${many(loss.unaffected, "queue")} would be unaffected.`],
     [loss.connections, "", `${many(loss.connections, "client")} would have to connect elsewhere.`],
   ];
+  if (lines.every(([number]) => number === 0)) return html`<${Empty}>No queue or client would be affected.<//>`;
   return html`<ul class="loss">${lines.filter(([number]) => number > 0).map(([, tone, text], at) => html`<li key=${at} class=${tone}>${text}</li>`)}</ul>`;
 }
 
@@ -50,7 +52,7 @@ function WhatIf({ name }) {
 
 export const drain = (name) => ({
   title: `Drain ${name}?`,
-  text: "Its leaders move to other nodes, and its clients have to connect elsewhere. It takes no new ones until you let it take part again.",
+  text: "Its leaders move to other nodes, and its clients have to connect elsewhere. It accepts no new ones until you revive it.",
   button: "Drain the node",
   request: ["PUT", path(["warren", "nodes", name, "drain"])],
   ctl: ["--node", name, "drain"],
@@ -58,12 +60,12 @@ export const drain = (name) => ({
 });
 
 export const revive = (name) => ({
-  title: `Let ${name} take part again?`,
+  title: `Revive ${name}?`,
   text: "It accepts clients, and leads queues again.",
   button: "Revive the node",
   request: ["DELETE", path(["warren", "nodes", name, "drain"])],
   ctl: ["--node", name, "revive"],
-  done: `${name} takes part again.`,
+  done: `${name} is back in service.`,
 });
 
 /** Puts replicas of many queues on a node, or takes all away. */
@@ -79,7 +81,7 @@ function Replicas({ name }) {
     });
   const shrink = () =>
     ask({
-      title: `Take all replicas from ${name}?`,
+      title: `Remove all replicas from ${name}?`,
       text: "Their queues go on with the replicas on other nodes, and survive the loss of fewer nodes.",
       button: "Remove the replicas",
       isDangerous: true,
@@ -93,14 +95,15 @@ function Replicas({ name }) {
   </div>`;
 }
 
-function Node({ node, leads }) {
+function Node({ node, placed }) {
   const title = html`${node.name} ${
     !node.running ? html`<${Badge} tone="bad">down<//>`
     : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
-    : html`<${Badge} tone="good">runs<//>`}`;
+    : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">${node.mem_alarm ? "memory" : "disk"} alarm<//>`
+    : html`<${Badge} tone="good">running<//>`}`;
   if (!node.running) {
     return html`<${Card} title=${title}>
-      <${Empty}>This node does not answer. Queues with replicas on a majority of the other nodes go on without it.<//>
+      <${Empty}>This node is not responding. Queues with replicas on a majority of the other nodes stay available.<//>
     <//>`;
   }
   const memory = gauges(node, [["mem_used", "Memory", "in", true]]);
@@ -117,12 +120,12 @@ function Node({ node, leads }) {
     <${Facts}
       of=${[
         ["Free disk", html`${bytes(node.disk_free)} <small class="muted">alarm below ${bytes(node.disk_free_limit)}</small>`],
-        ["Leads", leads !== undefined && many(leads, "queue")],
+        ["Leaders", count(placed?.leaders)],
+        ["Replicas", count(placed?.replicas)],
         ["Up for", duration(node.uptime)],
         ["Processors", count(node.processors)],
         ["Process", node.os_pid],
-        ["Data", html`<code>${node.db_dir}</code>`],
-      ].map(([label, value]) => [label, value === false ? "" : value])}
+      ]}
     />
     <${WhatIf} name=${node.name} />
     ${isAdministrator.value && html`<${Replicas} name=${node.name} />`}
@@ -131,11 +134,37 @@ function Node({ node, leads }) {
   <//>`;
 }
 
+function Role({ role, lag }) {
+  if (!role) return html`<span class="muted">–</span>`;
+  const tone = { leader: "good", down: "bad", crashed: "bad" }[role];
+  return html`<${Badge} tone=${tone}>${role}<//> ${role !== "leader" && lag !== null && html`<span class="muted number">lag ${count(lag)}</span>`}`;
+}
+
+/** Queues by nodes: where the leaders and replicas are, and how many log entries each replica lags behind. */
+function Placement({ nodes }) {
+  const search = useSignal("");
+  const state = usePoll(path(["warren", "queues"], { search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
+  const { data, where } = state.value;
+  const columns = [
+    { name: "", title: "Queue", cell: ({ vhost, name }) => html`<${Named} kind="queues" vhost=${vhost} name=${name} />` },
+    ...nodes.map(({ name }) => ({ name, title: name, cell: ({ replicas }) => html`<${Role} ...${replicas[name]} />` })),
+  ];
+  return html`<${Card} title="Leaders and replicas">
+    <div class="filters">
+      <input type="search" value=${search.value} onInput=${(event) => (search.value = event.target.value)} placeholder="Part of the name" aria-label="Search queues by name" />
+      <span class="muted">${data?.matched > data?.items.length && `The ${data.items.length} busiest of ${count(data.matched)} queues. `}Lag is counted in log entries.</span>
+    </div>
+    ${data
+      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
+      : html`<${Awaiting} state=${state} />`}
+  <//>`;
+}
+
 const rebalance = () =>
   ask({
-    title: "Spread the leaders?",
-    text: "Queues get leaders so that each node leads about as many. Clients see a pause of some milliseconds.",
-    button: "Spread the leaders",
+    title: "Rebalance the leaders?",
+    text: "Leaders move until each node has about the same number. Clients see a pause of a few milliseconds.",
+    button: "Rebalance the leaders",
     request: ["POST", "rebalance/queues"],
     ctl: ["rebalance", "all"],
     done: "The leaders are moving.",
@@ -143,16 +172,17 @@ const rebalance = () =>
 
 export default function Nodes({ names }) {
   const state = usePoll(path(["nodes"], spans("node_stats")));
-  const queues = usePoll("warren/queues?count=0");
-  const leaders = queues.value.data?.leaders;
+  const queues = usePoll(path(["warren", "queues"], { count: 0, replicas: true }));
+  useEvents();
   const nodes = state.value.data;
   if (names[0] === "restart") return html`<${Restart} nodes=${nodes} />`;
   const aside =
     isAdministrator.value &&
-    html`<a class="button" href=${to(["nodes", "restart"])}>Rolling restart</a><button type="button" onClick=${rebalance}>Spread leaders …</button>`;
+    html`<a class="button" href=${to(["nodes", "restart"])}>Rolling restart</a><button type="button" onClick=${rebalance}>Rebalance leaders …</button>`;
   return html`<${Page} title="Nodes" aside=${aside}>
     ${nodes
-      ? html`<${Failure} error=${state.value.error} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} leads=${leaders && (leaders[node.name] ?? 0)} />`)}</div>`
+      ? html`<${Failure} error=${state.value.error} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${queues.value.data?.nodes[node.name]} />`)}</div>
+          <${Placement} nodes=${nodes} />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }

@@ -1,4 +1,4 @@
-// What flows, what waits, and what needs somebody.
+// The overview: rates, backlog, problems and events.
 import { html, useEffect } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, events, gauges, pointed, rates, Spark, toneOf } from "../chart.js";
@@ -9,14 +9,15 @@ import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page } from "../ui.js
 
 /** What queues can need attention for: by the name in the API, what to say of one and of many. */
 export const ATTENTION = {
-  unavailable: ["bad", "Without a leader", "queue has no leader", "queues have no leader"],
-  no_consumers: ["warn", "Nobody consumes", "queue has messages and no consumer", "queues have messages and no consumer"],
-  stuck: ["warn", "Not moving", "queue has consumers that take nothing", "queues have consumers that take nothing"],
+  unavailable: ["bad", "No leader", "queue has no leader", "queues have no leader"],
+  degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],
+  no_consumers: ["warn", "No consumers", "queue has messages and no consumer", "queues have messages and no consumer"],
+  stuck: ["warn", "Not moving", "queue has stalled consumers", "queues have stalled consumers"],
   growing: ["warn", "Growing", "queue is growing", "queues are growing"],
   nearly_full: ["warn", "Nearly full", "queue is nearly full", "queues are nearly full"],
 };
 
-/** Parameters that ask for the past of these groups of figures. */
+/** Query parameters that request the history of these groups of statistics. */
 export function spans(...groups) {
   const [, age, step] = RANGES[range.value];
   return Object.fromEntries(groups.flatMap((group) => [[`${group}_age`, age], [`${group}_incr`, step]]));
@@ -30,12 +31,13 @@ const Tile = ({ label, value, colour, note }) =>
 
 const problem = ([tone, text], place) => html`<li key=${place} class=${tone}><i></i>${text}</li>`;
 
-/** What blocks publishers. */
+/** Nodes that are down or block publishers. */
 function alarms(nodes) {
   const found = [];
   for (const node of nodes ?? []) {
     const add = (what) =>
       found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is short of ${what}: publishers are blocked</a>`]);
+    if (!node.running) found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is down</a>`]);
     if (node.mem_alarm) add("memory");
     if (node.disk_free_alarm) add("disk space");
   }
@@ -44,16 +46,15 @@ function alarms(nodes) {
 
 /** The alarms, for every page but the overview, which has them among other things. */
 export function Alarms() {
-  const found = alarms(usePoll(path(["nodes"], { columns: "name,mem_alarm,disk_free_alarm" })).value.data);
-  return found.length > 0 && html`<ul class="health" role="status">${found.map(problem)}</ul>`;
+  const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm" })).value.data);
+  return found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;
 }
 
-/** Everything that needs somebody, in sentences that lead there. */
+/** Current problems, each linked to its details. */
 function Health({ nodes, attention }) {
   const problems = alarms(nodes);
   for (const node of nodes ?? []) {
     const link = (text) => html`<a href=${to(["nodes"])}>${text}</a>`;
-    if (!node.running) problems.push(["bad", link(`Node ${node.name} is down`)]);
     if (node.being_drained) problems.push(["warn", link(`Node ${node.name} is drained for maintenance`)]);
   }
   for (const [name, [tone, , one, more]] of Object.entries(ATTENTION)) {
@@ -61,18 +62,18 @@ function Health({ nodes, attention }) {
     if (number) problems.push([tone, html`<a href=${to(["queues"], { attention: name })}>${many(number, one, more)}</a>`]);
   }
   if (!attention) return null;
-  if (problems.length === 0) return html`<p class="health good"><i></i>All is well: every node runs, and no queue needs attention.</p>`;
+  if (problems.length === 0) return html`<p class="health good"><i></i>${nodes ? "All nodes are running, and no" : "No"} queue needs attention.</p>`;
   return html`<ul class="health">${problems.map(problem)}</ul>`;
 }
 
 function EventLine({ state }) {
   const shown = (state.value.data ?? []).slice(-60).reverse();
   const near = (event) => pointed.value !== null && Math.abs(event.at / 1000 - pointed.value) < RANGES[range.value][2];
-  return html`<${Card} title="What happened" class="events">
+  return html`<${Card} title="Events" class="events">
     ${state.value.data === undefined
       ? html`<${Awaiting} state=${state} />`
       : shown.length === 0
-        ? html`<${Empty}>Nothing since the nodes started: no leader moved, no alarm, no change of policies.<//>`
+        ? html`<${Empty}>No events since the nodes started.<//>`
         : html`<ol tabindex="0" aria-label="Events, the newest first">
             ${shown.map(
               (event) => html`<li key=${`${event.at} ${event.text}`} class=${`${toneOf(event.kind)} ${near(event) ? "near" : ""}`}>
@@ -88,11 +89,11 @@ const NodeCard = ({ node }) =>
     <h3><${Link} at=${["nodes"]}>${node.name}<//> ${
       !node.running ? html`<${Badge} tone="bad">down<//>`
       : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
+      : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">alarm<//>`
       : html`<${Badge} tone="good">up ${duration(node.uptime)}<//>`}</h3>
     ${node.running &&
     html`<${Meter} label="Memory" value=${node.mem_used} max=${node.mem_limit} text=${bytes(node.mem_used)} />
-      <${Meter} label="Connections" value=${node.sockets_used} max=${node.sockets_total} text=${count(node.sockets_used)} />
-      <p class="muted">${bytes(node.disk_free)} of disk free</p>`}
+      <p class="muted">${bytes(node.disk_free)} of disk free · ${many(node.sockets_used, "connection")}</p>`}
   </li>`;
 
 function Longest({ state }) {
@@ -113,14 +114,20 @@ function Longest({ state }) {
   <//>`;
 }
 
+/** Polls the cluster's events, which charts draw as marks. */
+export function useEvents() {
+  const state = usePoll(isMonitor.value ? "warren/events" : null);
+  useEffect(() => {
+    events.value = state.value.data ?? [];
+  }, [state.value.data]);
+  return state;
+}
+
 export function Overview() {
   const overview = usePoll(path(["overview"], spans("msg_rates", "lengths")));
   const nodes = usePoll(isMonitor.value ? "nodes" : null);
   const longest = usePoll("warren/queues?sort=messages&reverse=true&count=8&curves=true");
-  const happened = usePoll(isMonitor.value ? "warren/events" : null);
-  useEffect(() => {
-    events.value = happened.value.data ?? [];
-  }, [happened.value.data]);
+  const happened = useEvents();
   const data = overview.value.data;
   if (!data) return html`<${Page} title="Overview"><${Awaiting} state=${overview} /><//>`;
   const { message_stats: stats, queue_totals: totals, object_totals: objects } = data;
@@ -148,7 +155,7 @@ export function Overview() {
     </dl>
     <div class="charts">
       <div class="card"><${Chart} title="Messages per second" ...${flow} format=${rate} /></div>
-      <div class="card"><${Chart} title="Messages that wait" ...${lengths} format=${short} /></div>
+      <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>
     </div>
     <div class="columns">
       ${nodes.value.data &&

@@ -10,12 +10,12 @@ import { Form, settingsFrom } from "./forms.js";
 const POLICIES = [
   { name: "name", title: "Policy", value: ({ name }) => name, cell: ({ name, isOperators }) => html`<span class="name">${name}</span>${isOperators && html` <${Badge}>operator<//>`}` },
   { name: "vhost", title: "Virtual host", rank: 2, value: ({ vhost }) => vhost, cell: ({ vhost }) => vhost },
-  { name: "pattern", title: "Names with", cell: ({ pattern }) => html`<code>${pattern}</code>` },
+  { name: "pattern", title: "Pattern", cell: ({ pattern }) => html`<code>${pattern}</code>` },
   { name: "applies", title: "Applies to", rank: 3, cell: (policy) => policy["apply-to"].replaceAll("_", " ") },
   { name: "priority", title: "Priority", rank: 2, isNumber: true, value: ({ priority }) => priority, cell: ({ priority }) => priority },
   {
     name: "definition",
-    title: "Sets",
+    title: "Definition",
     cell: ({ definition }) => html`<code>${Object.entries(definition).map(([key, value]) => `${key} ${typeof value === "object" ? JSON.stringify(value) : value}`).join(", ")}</code>`,
   },
   {
@@ -25,20 +25,20 @@ const POLICIES = [
       const remove = () =>
         ask({
           title: `Delete the policy ${name}?`,
-          text: "Queues and exchanges that it applied to lose its settings at once, or get those of the next policy that fits.",
+          text: "Queues and exchanges that it applied to lose its settings at once, or get those of the next matching policy.",
           button: "Delete the policy",
           isDangerous: true,
           request: ["DELETE", path([isOperators ? "operator-policies" : "policies", vhost, name])],
           ctl: ["-p", vhost, isOperators ? "clear_operator_policy" : "clear_policy", name],
           done: `${name} was deleted.`,
         });
-      return html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
+      return (!isOperators || isAdministrator.value) && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
     },
   },
 ];
 
 /** What the policy would apply to, before it is saved. */
-function Fitting({ vhost, pattern }) {
+function Matches({ vhost, pattern, kind }) {
   const found = useSignal(null);
   useEffect(() => {
     if (!pattern) {
@@ -49,7 +49,7 @@ function Fitting({ vhost, pattern }) {
     const timer = setTimeout(async () => {
       const query = { page: 1, page_size: 6, use_regex: true, name: pattern, columns: "name", disable_stats: true };
       try {
-        found.value = await get(path(["queues", vhost], query), controller.signal);
+        found.value = await get(path([`${kind}s`, vhost], query), controller.signal);
       } catch (error) {
         if (!controller.signal.aborted) found.value = { error };
       }
@@ -58,13 +58,13 @@ function Fitting({ vhost, pattern }) {
       controller.abort();
       clearTimeout(timer);
     };
-  }, [vhost, pattern]);
+  }, [vhost, pattern, kind]);
   const state = found.value;
   if (!state) return html`<p class="goes"> </p>`;
   if (state.error) return html`<p class="goes" role="status">${state.error.message}</p>`;
   const { filtered_count: all, items } = state;
   return html`<p class="goes" role="status">
-    It fits ${many(all, "queue")}${all > 0 && ": "}${items.map(({ name }, at) => html`${at > 0 && ", "}<${Link} at=${["queues", vhost, name]}>${name}<//>`)}${all > items.length && " …"}
+    The pattern matches ${many(all, kind)}${all > 0 && ": "}${items.map(({ name }, at) => html`${at > 0 && ", "}<${Link} at=${[`${kind}s`, vhost, name]}>${name}<//>`)}${all > items.length && " …"}
   </p>`;
 }
 
@@ -75,20 +75,20 @@ export function Policies() {
   if (!own.value.data || !operators.value.data || !vhosts.value.data) return html`<${Awaiting} state=${own} />`;
   const rows = [...own.value.data, ...operators.value.data.map((policy) => ({ ...policy, isOperators: true }))];
   const of = ({ kind }) => (kind === "operator" ? "operator-policies" : "policies");
-  return html`<${Table} caption="Policies" columns=${POLICIES} rows=${rows} keyOf=${({ vhost, name, isOperators }) => `${vhost}\n${name}\n${isOperators}`} empty="There are no policies: queues obey their arguments only." />
+  return html`<${Table} caption="Policies" columns=${POLICIES} rows=${rows} keyOf=${({ vhost, name, isOperators }) => `${vhost}\n${name}\n${isOperators}`} empty="There are no policies." />
     <${Form}
       title="Set a policy"
       button="Set the policy"
-      done="The policy holds from now on."
+      done="The policy was set."
       start=${{ vhost: vhosts.value.data[0]?.name, applies: "queues", priority: "0", kind: "user" }}
       fields=${[
         { name: "name", label: "Name", isRequired: true },
         { name: "vhost", label: "Virtual host", options: vhosts.value.data.map(({ name }) => [name, name]) },
-        { name: "pattern", label: "For names that fit this regular expression", isRequired: true, hint: "^orders\\." },
+        { name: "pattern", label: "Name pattern (regular expression)", isRequired: true, hint: "^orders\\." },
         { name: "applies", label: "Applies to", options: [["queues", "queues"], ["exchanges", "exchanges"], ["all", "both"], ["classic_queues", "classic queues"], ["quorum_queues", "quorum queues"], ["streams", "streams"]] },
         { name: "priority", label: "Priority", type: "number" },
         ...(isAdministrator.value ? [{ name: "kind", label: "Set by", options: [["user", "users"], ["operator", "the operator: users cannot exceed it"]] }] : []),
-        { name: "definition", label: "Settings, one a line", type: "lines", isWide: true, isRequired: true, hint: "max-length: 100000\noverflow: reject-publish\ndead-letter-exchange: dead" },
+        { name: "definition", label: "Settings, one per line", type: "lines", isWide: true, isRequired: true, hint: "max-length: 100000\noverflow: reject-publish\ndead-letter-exchange: dead" },
       ]}
       request=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
         "PUT",
@@ -100,6 +100,6 @@ export function Policies() {
         "--priority", priority || "0", "--apply-to", applies, name, pattern, JSON.stringify(settingsFrom(definition)),
       ]}
     >
-      ${({ vhost, pattern }) => html`<${Fitting} vhost=${vhost} pattern=${pattern} />`}
+      ${({ vhost, pattern, applies }) => html`<${Matches} kind=${applies === "exchanges" ? "exchange" : "queue"} vhost=${vhost} pattern=${pattern} />`}
     <//>`;
 }

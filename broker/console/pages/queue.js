@@ -1,4 +1,4 @@
-// One queue: why it moves or does not, its past, and what belongs to it.
+// One queue: diagnosis, charts, consumers, bindings, settings and replicas.
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
@@ -7,13 +7,15 @@ import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Named, Page } from "../ui.js";
-import { spans } from "./overview.js";
+import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { consumerKey, useConsumerColumns } from "./consumers.js";
+import { spans, useEvents } from "./overview.js";
+import { QueueTail } from "./tail.js";
 
 const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
 
 function Findings({ state }) {
-  return html`<${Card} title="Why does it move, or not?" class="wide">
+  return html`<${Card} title="Diagnosis">
     ${state.value.data
       ? html`<ul class="findings">
           ${state.value.data.map(({ severity, finding, advice }) => {
@@ -27,47 +29,6 @@ function Findings({ state }) {
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }
-
-const CONSUMERS = [
-  {
-    name: "tag",
-    title: "Consumer",
-    value: (consumer) => consumer.consumer_tag,
-    cell: (consumer) => html`<span class="name">${consumer.consumer_tag}</span>`,
-  },
-  {
-    name: "connection",
-    title: "Connection",
-    value: (consumer) => consumer.channel_details.connection_name,
-    cell: ({ channel_details: channel }) => channel.connection_name ?? "–",
-  },
-  {
-    name: "held",
-    title: "Holds",
-    isNumber: true,
-    value: (consumer) => consumer.messages_unacknowledged,
-    cell: (consumer) => count(consumer.messages_unacknowledged),
-  },
-  {
-    name: "prefetch",
-    title: "Prefetch",
-    isNumber: true,
-    rank: 2,
-    value: (consumer) => consumer.prefetch_count,
-    cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : "no limit"),
-  },
-  {
-    name: "state",
-    title: "State",
-    rank: 2,
-    value: (consumer) => consumer.activity_status,
-    cell: ({ active, ack_required: acknowledges, prefetch_count: prefetch, messages_unacknowledged: held }) =>
-      !active ? html`<${Badge}>waits<//>`
-      : !acknowledges ? "gets all at once"
-      : prefetch > 0 && held >= prefetch ? html`<${Badge} tone="warn">busy<//>`
-      : html`<${Badge} tone="good">ready<//>`,
-  },
-];
 
 const unbind = (binding, queue) =>
   ask({
@@ -84,7 +45,7 @@ const bindings = (queue) => [
     name: "source",
     title: "From exchange",
     value: (binding) => binding.source,
-    cell: ({ source, vhost }) => (source ? html`<span class="name">${source}</span>` : html`<span class="muted">(default)</span>`),
+    cell: ({ source, vhost }) => (source ? html`<${Link} class="name" at=${["exchanges", vhost, source]}>${source}<//>` : html`<span class="muted">(default)</span>`),
   },
   {
     name: "key",
@@ -98,6 +59,7 @@ const bindings = (queue) => [
     title: html`<span class="hidden">Delete</span>`,
     cell: (binding) =>
       binding.source &&
+      may("read", binding.vhost, binding.source) &&
       may("write", binding.vhost, queue) &&
       html`<button type="button" class="quiet" onClick=${() => unbind(binding, queue)}>Delete</button>`,
   },
@@ -113,7 +75,7 @@ const SETTINGS = [
     cell: ({ source, policy, overruled }) =>
       html`${source}${policy && html` <span class="name">${policy}</span>`}
         ${overruled.map(
-          (other) => html`<small key=${other.source} class="muted"> overrules ${other.source} ${other.policy} (${String(other.value)})</small>`,
+          (other) => html`<small key=${other.source} class="muted"> overrides ${other.source} ${other.policy} (${String(other.value)})</small>`,
         )}`,
   },
 ];
@@ -122,8 +84,8 @@ function ReplicaActions({ replica: { "Node Name": node, place } }) {
   const [, vhost, name] = place;
   const lead = () =>
     ask({
-      title: `Have ${node} lead ${name}?`,
-      text: "Clients see a pause of some milliseconds.",
+      title: `Move the leader of ${name} to ${node}?`,
+      text: "Clients see a pause of a few milliseconds.",
       button: "Move the leader",
       request: ["PUT", path(["warren", ...place, "leader"]), { node }],
       ctl: ["-p", vhost, "transfer_leadership", name, node],
@@ -178,7 +140,7 @@ const REPLICAS = [
     title: html`<span class="hidden">Change</span>`,
     cell: (replica) => isAdministrator.value && replica["Raft State"] === "follower" && html`<${ReplicaActions} replica=${replica} />`,
   },
-  { name: "log", title: "Entries behind", isNumber: true, cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)) },
+  { name: "log", title: "Lag", isNumber: true, cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)) },
 ];
 
 function behind(replicas, place) {
@@ -199,6 +161,8 @@ export function Queue({ vhost, name }) {
   const replicas = usePoll(path(["queues", "quorum", vhost, name, "status"]));
   const nodes = usePoll(isAdministrator.value ? "nodes?columns=name,running" : null, 15_000);
   const { data: queue, error } = state.value;
+  const consumerColumns = useConsumerColumns(queue?.consumers > 0);
+  useEvents();
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}`;
   if (!queue) {
     return html`<${Page} title=${name} above=${above}>
@@ -208,7 +172,7 @@ export function Queue({ vhost, name }) {
   const purge = () =>
     ask({
       title: `Purge ${name}?`,
-      text: `All ${count(queue.messages_ready)} ready messages are deleted for good. Those that consumers hold stay.`,
+      text: `All ${count(queue.messages_ready)} ready messages are deleted permanently. Unacknowledged messages stay.`,
       button: "Delete the messages",
       isDangerous: true,
       typed: name,
@@ -219,7 +183,7 @@ export function Queue({ vhost, name }) {
   const remove = () =>
     ask({
       title: `Delete ${name}?`,
-      text: `The queue goes with all its ${count(queue.messages)} messages and its bindings. Its ${count(queue.consumers)} consumers are cancelled.`,
+      text: `This deletes the queue, its ${count(queue.messages)} messages and its bindings. Its ${count(queue.consumers)} consumers are cancelled.`,
       button: "Delete the queue",
       isDangerous: true,
       typed: name,
@@ -246,9 +210,9 @@ export function Queue({ vhost, name }) {
     ${may("configure", vhost, name) && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
   return html`<${Page} title=${name} above=${above} aside=${aside}>
     <${Failure} error=${error} />
-    <div class="columns">
+    <div class="charts">
       <${Findings} state=${findings} />
-      <${Card} title="Now">
+      <${Card} title="Details">
         <${Facts}
           of=${[
             ["Ready", count(queue.messages_ready)],
@@ -257,7 +221,7 @@ export function Queue({ vhost, name }) {
             ["Size", bytes(queue.message_bytes)],
             ["Memory", queue.memory && bytes(queue.memory)],
             ["Type", queue.type],
-            ["Lives", queue.exclusive ? "as long as its connection" : queue.durable ? "until deleted" : "until its node restarts"],
+            ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],
             ["Leader", queue.leader],
             ["Oldest message", queue.head_message_timestamp && `${duration(Date.now() - queue.head_message_timestamp * 1000)} old`],
           ].map(([label, value]) => [label, value === false ? "" : value])}
@@ -265,13 +229,14 @@ export function Queue({ vhost, name }) {
       <//>
     </div>
     <div class="charts">
-      <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No message has come or gone yet.<//>`}</div>
-      <div class="card"><${Chart} title="Messages that wait" ...${lengths} format=${short} /></div>
+      <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No traffic yet.<//>`}</div>
+      <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>
     </div>
     <${Card} title=${`Consumers (${count(queue.consumer_details.length)})`}>
-      <${Table} caption="Consumers" columns=${CONSUMERS} rows=${queue.consumer_details} empty="Nobody consumes from this queue."
-        keyOf=${(consumer) => `${consumer.channel_details.name} ${consumer.consumer_tag}`} />
+      <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
+        keyOf=${consumerKey} />
     <//>
+    ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
     <div class="columns">
       <${Card} title="Bindings">
         ${bound.value.data
@@ -279,7 +244,7 @@ export function Queue({ vhost, name }) {
               keyOf=${(binding) => `${binding.source}\n${binding.properties_key}`} />`
           : html`<${Awaiting} state=${bound} />`}
       <//>
-      <${Card} title="Settings in effect">
+      <${Card} title="Effective settings">
         ${settings.value.data
           ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
           : html`<${Awaiting} state=${settings} />`}

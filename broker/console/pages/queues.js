@@ -1,5 +1,5 @@
 // All queues: searched, sorted and counted by the node, which sends one screen of them.
-import { html, useRef, useSignal } from "../lib.js";
+import { html, useMemo } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
 import { bytes, count, many, rate, short } from "../format.js";
@@ -12,7 +12,13 @@ import { Form, settingsFrom } from "./forms.js";
 import { Messages } from "./messages.js";
 import { Queue } from "./queue.js";
 
-const SCREEN = 100;
+const SCREEN = 50;
+
+/** One badge for the most serious state, so that the row keeps its height. */
+function Attention({ names }) {
+  const titles = names.map((name) => ATTENTION[name][1]);
+  return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
+}
 
 const COLUMNS = [
   {
@@ -24,12 +30,12 @@ const COLUMNS = [
   {
     name: "attention",
     title: "State",
-    isSortable: false,
+    isDescendingFirst: true,
     rank: 2,
-    cell: ({ attention, messages }) =>
+    cell: ({ attention, messages, rate_in: incoming }) =>
       attention.length > 0
-        ? attention.map((name) => html`<${Badge} key=${name} tone=${ATTENTION[name]?.[0]}>${ATTENTION[name]?.[1] ?? name}<//> `)
-        : html`<span class="muted">${messages > 0 ? "flows" : "empty"}</span>`,
+        ? html`<${Attention} names=${attention} />`
+        : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
   },
   { name: "messages_ready", title: "Ready", isNumber: true, cell: (queue) => count(queue.messages_ready) },
   {
@@ -67,7 +73,7 @@ function Pager({ from, shown, matched }) {
   </nav>`;
 }
 
-const LIVES = [["durable", "on several nodes, until it is deleted"], ["transient", "on one node, until that restarts"]];
+const LIVES = [["durable", "durable: replicated, survives restarts"], ["transient", "transient: on one node, lost when it restarts"]];
 
 /** Declares a queue. */
 function New({ vhosts }) {
@@ -85,9 +91,9 @@ function New({ vhosts }) {
     fields=${[
       { name: "name", label: "Name", isRequired: true },
       { name: "vhost", label: "Virtual host", options: names.map((name) => [name, name]) },
-      { name: "type", label: "Type", options: [["quorum", "quorum"], ["classic", "classic"], ["stream", "stream: keeps what was read"]] },
-      { name: "lives", label: "Lives", options: LIVES },
-      { name: "settings", label: "Settings, one a line", type: "lines", isWide: true, hint: "max-length: 100000\ndead-letter-exchange: dead" },
+      { name: "type", label: "Type", options: [["quorum", "quorum"], ["classic", "classic"], ["stream", "stream"]] },
+      { name: "lives", label: "Durability", options: LIVES },
+      { name: "settings", label: "Settings, one per line", type: "lines", isWide: true, hint: "max-length: 100000\ndead-letter-exchange: dead" },
     ]}
     request=${(values) => ["PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) }]}
   />`;
@@ -97,19 +103,27 @@ function Queues() {
   const { search = "", attention = "", sort = "name", reverse = "", vhost = "", from = "" } = route.value.parameters;
   const state = usePoll(path(["warren", "queues"], { search, attention, sort, reverse, vhost, from, count: SCREEN, curves: true }));
   const vhosts = usePoll("vhosts?columns=name", 60_000);
-  const typing = useRef();
-  const type = (event) => {
-    clearTimeout(typing.current);
-    const search = event.target.value;
-    typing.current = setTimeout(() => adjust({ search, from: "" }), 120);
-  };
+  const type = (event) => adjust({ search: event.target.value, from: "" });
   const { data, error } = state.value;
+  // A keystroke does not render the old rows again while the new ones are being fetched.
+  const table = useMemo(() => data && html`<${Table}
+    caption="Queues"
+    columns=${COLUMNS}
+    rows=${data.items}
+    query=${state.value.where}
+    keyOf=${(queue) => `${queue.vhost}\n${queue.name}`}
+    sort=${sort}
+    isReversed=${reverse === "true"}
+    onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", from: "" })}
+    empty=${search || attention ? "No queue matches." : "There are no queues yet."}
+  />`, [data]);
   const number = data && many(data.matched, "queue");
-  const isNew = useSignal(false);
+  const isNew = Boolean(route.value.parameters.new);
   const aside = html`${number && html`<span class="muted" role="status">${number}</span>`}
-    <button type="button" aria-expanded=${isNew.value} onClick=${() => (isNew.value = !isNew.value)}>New queue</button>`;
+    ${vhosts.value.data?.some(({ name }) => canDeclare(name)) &&
+    html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New queue</button>`}`;
   return html`<${Page} title="Queues" aside=${aside}>
-    ${isNew.value && vhosts.value.data && html`<${New} vhosts=${vhosts.value.data.map(({ name }) => name)} />`}
+    ${isNew && vhosts.value.data && html`<${New} vhosts=${vhosts.value.data.map(({ name }) => name)} />`}
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
       <input type="search" value=${search} onInput=${type} placeholder="Part of the name" aria-label="Search queues by name" />
       ${vhosts.value.data?.length > 1 &&
@@ -124,16 +138,7 @@ function Queues() {
     ${!data
       ? html`<${Awaiting} state=${state} />`
       : html`<${Failure} error=${error} />
-          <${Table}
-            caption="Queues"
-            columns=${COLUMNS}
-            rows=${data.items}
-            keyOf=${(queue) => `${queue.vhost}\n${queue.name}`}
-            sort=${sort}
-            isReversed=${reverse === "true"}
-            onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", from: "" })}
-            empty=${search || attention ? "No queue fits." : "There are no queues yet. A client declares them, or you do with warrenctl."}
-          />
+          ${table}
           <${Pager} from=${data.from} shown=${data.items.length} matched=${data.matched} />`}
   <//>`;
 }

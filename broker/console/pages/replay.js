@@ -1,82 +1,173 @@
-// Moving messages back to where they died, or elsewhere.
-import { html, signal } from "../lib.js";
-import { path, send, usePoll } from "../api.js";
+// Replays: moving messages back to their original queues or elsewhere, with a dry run and progress.
+import { html, signal, useEffect, useSignal } from "../lib.js";
+import { get, path, send, usePoll } from "../api.js";
 import { count, date, many } from "../format.js";
-import { ask, Badge, Card, Empty } from "../ui.js";
+import { may } from "../rights.js";
+import { ask, Badge, Card, Failure, tell } from "../ui.js";
 
-const wish = signal({ to: "origin", queue: "", per_second: "", limit: "" });
+const options = signal({});
 
-function Options({ number, diedIn }) {
-  const set = (name) => (event) => (wish.value = { ...wish.value, [name]: event.target.value });
-  const { to, queue, per_second: pace, limit } = wish.value;
-  const origins = diedIn.filter(Boolean);
+/** Scans a whole queue, and yields `{ groups, scanned, next }` for each part. */
+export async function* scanOrigins(vhost, queue, signal) {
+  let from = 0;
+  while (from !== null) {
+    const part = await get(path(["warren", "queues", vhost, queue, "dead-letters"], { from }), signal);
+    yield part;
+    from = part.next;
+  }
+}
+
+export const sameOrigin = (one, other) => one.reason === other.reason && one.queue === other.queue && one.exchange === other.exchange;
+
+/** What would happen to `number` messages sent to the queue `name`: `[tone, text]`. */
+async function predict(vhost, name, number) {
+  const messages = many(number, "message");
+  if (!name) return ["warn", `${messages} would stay: no original queue is recorded.`];
+  try {
+    const [queue, settings] = await Promise.all([get(path(["queues", vhost, name])), get(path(["warren", "queues", vhost, name, "settings"]))]);
+    const room = (settings.find((setting) => setting.name === "max-length")?.value ?? Infinity) - queue.messages_ready;
+    if (number > room) return ["warn", `${messages} would go to ${name}, which has room for only ${count(Math.max(0, room))} and may overflow.`];
+    return ["good", `${messages} would go to ${name}, which has ${many(queue.consumers, "consumer")}.`];
+  } catch (error) {
+    if (error.status !== 404) throw error;
+    return ["bad", `${messages} would stay: the queue ${name} does not exist.`];
+  }
+}
+
+/** Counts the selected messages by target and checks each target. Changes nothing. */
+async function dryRun({ vhost, queue, chosen, diedIn }, { to, queue: target, limit }, signal) {
+  const counts = new Map();
+  const add = (origin, number) => {
+    const name = to === "origin" ? origin : target;
+    counts.set(name, (counts.get(name) ?? 0) + number);
+  };
+  if (diedIn) {
+    for (const origin of diedIn) add(origin, 1);
+  } else {
+    for await (const { groups } of scanOrigins(vhost, queue, signal)) {
+      for (const group of groups) if (!chosen.origin || sameOrigin(chosen.origin, group.origin)) add(group.origin.queue, group.count);
+    }
+  }
+  if (counts.size === 0) return [["", "No message matches."]];
+  const max = Number(limit) || Infinity;
+  if (to === "nowhere") return [["bad", `${many(Math.min(max, counts.get(target)), "message")} would be deleted permanently.`]];
+  const lines = await Promise.all([...counts].map(([name, number]) => predict(vhost, name, Math.min(max, number))));
+  if (limit && counts.size > 1) lines.push(["", `The replay stops after ${many(max, "message")} in total.`]);
+  const { messages_unacknowledged: held } = await get(path(["queues", vhost, queue]), signal);
+  if (held > 0) lines.push(["warn", `Consumers, or an interrupted replay, still hold ${many(held, "message")}. A replay started now skips these.`]);
+  return lines;
+}
+
+function DryRun({ selection }) {
+  const state = useSignal({});
+  const { to, queue, limit } = options.value;
+  const isComplete = to !== "queue" || queue !== "";
+  useEffect(() => {
+    state.value = {};
+    if (!isComplete) return undefined;
+    const controller = new AbortController();
+    const timer = setTimeout(async () => {
+      const result = await dryRun(selection, options.value, controller.signal).then((lines) => ({ lines }), (error) => ({ error }));
+      if (!controller.signal.aborted) state.value = result;
+    }, 150);
+    return () => {
+      controller.abort();
+      clearTimeout(timer);
+    };
+  }, [to, queue, limit]);
+  const { lines = [["", isComplete ? "Checking …" : "Enter a queue name."]], error } = state.value;
+  return html`<div class="preview" role="status">
+    <h3>Dry run</h3>
+    ${error ? html`<${Failure} error=${error} />` : html`<ul class="loss">${lines.map(([tone, text]) => html`<li class=${tone}>${text}</li>`)}</ul>`}
+  </div>`;
+}
+
+function Options({ selection }) {
+  const set = (name) => (event) => (options.value = { ...options.value, [name]: event.target.value });
+  const { to, queue, per_second: pace, limit } = options.value;
   const choice = (value, text) =>
     html`<label class="check"><input type="radio" name="to" value=${value} checked=${to === value} onChange=${set("to")} /> ${text}</label>`;
-  const some = limit ? `The first ${count(Number(limit))} of ${many(number, "message")}` : many(number, "message");
-  const what = {
-    origin: origins.length > 0 ? `go back to ${origins.join(", ")}` : "do not say where they died, and stay",
-    queue: queue ? `go to ${queue}` : "go to the queue that you name",
-    nowhere: "are deleted for good",
-  }[to];
   return html`<fieldset>
-      <legend>Where to?</legend>
-      ${choice("origin", "Back to the queue where each died")}
+      <legend>Destination</legend>
+      ${choice("origin", "Back to the original queue")}
       ${choice("queue", "To another queue")}
-      ${to === "queue" && html`<label>Name of the queue<input value=${queue} onInput=${set("queue")} required autocomplete="off" /></label>`}
+      ${to === "queue" && html`<label>Queue name<input value=${queue} onInput=${set("queue")} required autocomplete="off" /></label>`}
       ${choice("nowhere", "Delete them")}
     </fieldset>
     <div class="pair">
-      <label>At most so many<input type="number" min="1" value=${limit} onInput=${set("limit")} placeholder="all" /></label>
-      <label>So many a second<input type="number" min="1" value=${pace} onInput=${set("per_second")} placeholder="as fast as possible" /></label>
+      <label>Message limit<input type="number" min="1" value=${limit} onInput=${set("limit")} placeholder="all" /></label>
+      <label>Messages per second<input type="number" min="1" value=${pace} onInput=${set("per_second")} placeholder="unlimited" /></label>
     </div>
-    <p class="preview" role="status">${some} ${what}.</p>
-    <p class="muted">A message leaves this queue only after its copy is safe. If a node dies meanwhile, nothing is lost; a few messages may come twice.</p>`;
+    <${DryRun} selection=${selection} />
+    ${to !== "nowhere" && html`<p class="muted">A message leaves this queue only after its copy is confirmed. If a node dies meanwhile, nothing is lost, but a few messages may be duplicated.</p>`}`;
 }
 
+/** A replay consumes from the queue and publishes through the default exchange. */
+export const mayReplay = (vhost, queue) => may("read", vhost, queue) && may("write", vhost, "amq.default");
+
 /**
- * Asks where `number` messages shall go, and has them moved. `chosen` says which: `{ origin }`, `{ digests }`, or nothing for all;
- * `diedIn` names the queues that they come from.
+ * Opens the replay dialog. `chosen` selects the messages: `{ origin }`, `{ digests }`, or nothing for all. With digests,
+ * `diedIn` holds the original queue of each message. `start` overrides the initial options.
  */
-export function replay({ vhost, queue, number, diedIn, chosen = {}, then }) {
-  wish.value = { to: diedIn.some(Boolean) ? "origin" : "queue", queue: "", per_second: "", limit: "" };
+export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
+  const hasOrigin = diedIn?.some(Boolean) ?? chosen.origin?.queue !== "";
+  options.value = { to: hasOrigin ? "origin" : "queue", queue: "", per_second: "", limit: "", ...start };
+  const deletes = () => options.value.to === "nowhere";
   ask({
-    title: `Move ${many(number, "message")} out of ${queue}`,
-    content: html`<${Options} number=${number} diedIn=${diedIn} />`,
-    button: "Begin",
+    title: `Move messages out of ${queue}`,
+    content: html`<${Options} selection=${{ vhost, queue, chosen, diedIn }} />`,
+    button: () => (deletes() ? "Delete the messages" : "Start"),
+    isDangerous: deletes,
+    typed: () => deletes() && queue,
     request: () => {
-      const { to, queue: target, per_second: pace, limit } = wish.value;
+      const { to, queue: target, per_second: pace, limit } = options.value;
       const body = { ...chosen, to, ...(to === "queue" && { queue: target }), ...(pace && { per_second: Number(pace) }), ...(limit && { limit: Number(limit) }) };
       return ["POST", path(["warren", "queues", vhost, queue, "replay"]), body];
     },
-    then,
   });
 }
 
-const STATES = { running: ["", "under way"], done: ["good", "done"], stopped: ["warn", "stopped"], failed: ["bad", "failed"] };
+function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } }) {
+  replay({ vhost, queue, chosen: { origin, resumes: id }, start: { ...start, limit: limit ? limit - moved : "" } });
+}
 
-/** What is being moved, and what was. */
-export function Replays() {
-  const state = usePoll("warren/replays", 1000);
-  const rows = (state.value.data ?? []).toSorted((one, other) => other.started_at - one.started_at);
+/** Hand-picked messages and search results have to be selected again instead. */
+const isResumable = ({ vhost, queue, state, moved, request: { digests, search, limit = Infinity } }) =>
+  !["running", "done"].includes(state) && !digests && !search && moved < limit && mayReplay(vhost, queue);
+
+const stop = ({ id }) => send("DELETE", path(["warren", "replays", String(id)])).catch((error) => tell(error.message, "bad"));
+
+const TONES = { done: "good", stopped: "warn", failed: "bad", interrupted: "bad" };
+
+/** Changes whenever a replay ends, so that lists of messages reload. */
+export const endedReplays = signal("");
+
+/** Running and recent replays; those of one queue if it is named. */
+export function Replays({ vhost, name }) {
+  const isActive = useSignal(false);
+  const all = usePoll("warren/replays", isActive.value ? 1000 : 5000).value.data ?? [];
+  const rows = all.filter((row) => !name || (row.vhost === vhost && row.queue === name)).sort((one, other) => other.started_at - one.started_at);
+  useEffect(() => {
+    isActive.value = rows.some((row) => row.state === "running");
+    endedReplays.value = rows.filter((row) => row.state !== "running").map((row) => row.id).join();
+  });
   if (rows.length === 0) return null;
+  const resumed = new Set(rows.map((row) => row.request.resumes));
   return html`<${Card} title="Replays">
     <ul class="replays">
-      ${rows.slice(0, 10).map((row) => {
-        const [tone, word] = STATES[row.state];
-        const part = row.total > 0 ? row.looked_at / row.total : 1;
+      ${rows.filter((row, at) => at < 5 || row.state === "running").map((row) => {
+        const deletes = row.request.to === "nowhere";
         return html`<li key=${row.id}>
-          <span><b>${row.queue}</b> to ${row.target} <${Badge} tone=${tone}>${word}<//></span>
-          <span class="number">${count(row.moved)} moved, ${count(row.looked_at)} of ${count(row.total)} looked at</span>
-          <progress value=${part} max="1" aria-label=${`Replay of ${row.queue}`}></progress>
-          ${row.state === "running"
-            ? html`<button type="button" onClick=${() => send("DELETE", path(["warren", "replays", String(row.id)]))}>Stop</button>`
+          <span><b>${row.queue}</b>${!deletes && ` to ${row.target}`} <${Badge} tone=${TONES[row.state]}>${row.state}<//></span>
+          <span class="number">${count(row.moved)} ${deletes ? "deleted" : "moved"}, ${count(row.looked_at)} of ${count(row.total)} scanned</span>
+          <progress value=${row.state === "done" ? 1 : row.looked_at / (row.total || 1)} max="1" aria-label=${`Replay of ${row.queue}`}></progress>
+          ${row.state === "running" && mayReplay(row.vhost, row.queue) ? html`<button type="button" onClick=${() => stop(row)}>Stop</button>`
+            : isResumable(row) && !resumed.has(row.id) ? html`<button type="button" onClick=${() => resume(row)}>Resume …</button>`
             : html`<span class="muted">${date(row.started_at)}</span>`}
+          ${row.state === "interrupted" && html`<p class="muted">Node ${row.node} stopped responding; these are its last figures. Messages that it had not moved stay in the queue.</p>`}
           ${row.reason && html`<p class="muted">${row.reason}${row.left > 0 && `: ${many(row.left, "message")} stayed`}.</p>`}
         </li>`;
       })}
     </ul>
   <//>`;
 }
-
-export const NoDeadLetters = () =>
-  html`<${Empty}>No queue sends its dead letters anywhere: what expires, overflows or is rejected is gone. The setting dead-letter-exchange of a queue or policy changes that.<//>`;

@@ -10,7 +10,7 @@ const KEY = "warren.restart";
 /** When it began; the page may be left and opened again meanwhile. */
 const began = () => Number(sessionStorage.getItem(KEY)) || 0;
 
-/** Where a node is on its way: each state is seen from outside, so nothing can get out of step. */
+/** A node's step, derived from its observed state so that the page cannot get out of sync. */
 function stepOf(node, start) {
   const isNew = node.running && Date.now() - node.uptime > start;
   if (!node.running) return "away";
@@ -25,9 +25,9 @@ function Step({ node, step, nodes }) {
   const missing = others.filter((other) => !other.running || other.being_drained);
   if (step === "drain") {
     const isSafe = loss?.stopping === 0 && missing.length === 0;
-    return html`<p>${!loss ? "Looking whether the queues can do without it …"
-        : isSafe ? html`<${Badge} tone="good">Safe<//> Every replicated queue goes on without ${node.name}.`
-        : html`<${Badge} tone="bad">Wait<//> ${missing.length > 0 ? `${missing.map(({ name }) => name).join(", ")} must take part first.` : "Replicas on other nodes are still catching up."}`}</p>
+    return html`<p>${!loss ? "Checking whether all queues keep their quorum …"
+        : isSafe ? html`<${Badge} tone="good">Safe<//> Every replicated queue stays available without ${node.name}.`
+        : html`<${Badge} tone="bad">Wait<//> ${missing.length > 0 ? `${missing.map(({ name }) => name).join(", ")} must be back in service first.` : "Replicas on other nodes are still catching up."}`}</p>
       ${loss && html`<${Loss} loss=${loss} />`}
       <div class="actions"><button type="button" class="main" disabled=${!isSafe} onClick=${() => ask(drain(node.name))}>Drain ${node.name} …</button></div>`;
   }
@@ -36,7 +36,7 @@ function Step({ node, step, nodes }) {
       <${Copied} label="Command that restarts the process" text="systemctl restart warren" />`;
   }
   if (step === "away") return html`<p>Waiting for ${node.name} to come back …</p>`;
-  return html`<p>${node.name} is back, up for ${duration(node.uptime)}. Let it take part again.</p>
+  return html`<p>${node.name} is back, up for ${duration(node.uptime)}. Revive it to continue.</p>
     <div class="actions"><button type="button" class="main" onClick=${() => ask(revive(node.name))}>Revive ${node.name} …</button></div>`;
 }
 
@@ -50,16 +50,16 @@ export function Restart({ nodes }) {
   if (!nodes) return html`<${Page} title="Rolling restart" above=${above}><${Awaiting} state=${{ value: {} }} /><//>`;
   if (!start.value) {
     return html`<${Page} title="Rolling restart" above=${above}>
-      <${Card} title="Restart every node while the clients go on">
-        <p>For each of the ${nodes.length} nodes: its leaders and clients move away, you restart its process, and it takes part again. This page says when the next one may go.</p>
-        <div class="actions"><button type="button" class="main" onClick=${() => (start.value = Date.now())}>Begin</button></div>
+      <${Card} title="Restart all nodes without downtime">
+        <p>For each of the ${nodes.length} nodes: its leaders and clients move away, you restart its process, and it returns to service. This page tells you when it is safe to continue.</p>
+        <div class="actions"><button type="button" class="main" onClick=${() => (start.value = Date.now())}>Start</button></div>
       <//>
     <//>`;
   }
   const steps = nodes.map((node) => [node, stepOf(node, start.value)]);
   const current = steps.find(([, step]) => step !== "done" && step !== "drain") ?? steps.find(([, step]) => step !== "done");
-  return html`<${Page} title="Rolling restart" above=${above} aside=${html`<button type="button" onClick=${() => (start.value = 0)}>${current ? "Give up" : "Close"}</button>`}>
-    ${!current && html`<${Empty}>All nodes have been restarted, and take part again.<//>`}
+  return html`<${Page} title="Rolling restart" above=${above} aside=${html`<button type="button" onClick=${() => (start.value = 0)}>${current ? "Cancel" : "Close"}</button>`}>
+    ${!current && html`<${Empty}>All nodes have been restarted and are back in service.<//>`}
     ${steps.map(
       ([node, step]) => html`<${Card} key=${node.name} title=${node.name}
         aside=${html`<${Badge} tone=${step === "done" ? "good" : ""}>${step === "done" ? "restarted" : node === current[0] ? "now" : "later"}<//>`}>

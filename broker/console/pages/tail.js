@@ -1,67 +1,107 @@
-// What passes an exchange, as it passes. A short queue of its own gets copies; it goes when the page does.
+// Live tail: a sample of the messages that arrive at a queue or pass through an exchange.
 import { html, useEffect, useSignal } from "../lib.js";
 import { consult, get, path, remove, replace } from "../api.js";
-import { many } from "../format.js";
-import { Card, Empty, Failure } from "../ui.js";
+import { may } from "../rights.js";
+import { Card, Failure } from "../ui.js";
 import { Message } from "./messages.js";
 
-const KEPT = 200;
-/** The queue is deleted if nobody has looked for so long, whatever becomes of this page. */
-const EXPIRES_MS = 30_000;
-const LOOK_MS = 1000;
+const SHOWN_MAX = 200;
+const POLL_MS = 1000;
+const PREFIX = "console.tail.";
+/** The broker deletes the temporary queue after this time if the page closes without doing so. */
+const EXPIRES_MS = 90_000;
+/** The default binding key by exchange type. On other types an extra binding could take messages away from real queues. */
+const KEYS = { topic: "#", fanout: "", headers: "", direct: "" };
 
-/** A key that gets everything, where the type has one. */
-const ALL = { topic: "#", fanout: "" };
+const samples = (vhost, queue, from) => get(path(["warren", "queues", vhost, queue, "messages"], { tail: true, from }));
 
-export function Tail({ vhost, exchange, type }) {
-  const key = useSignal(ALL[type] ?? "");
+/** `open()` returns `{ read(from), close() }`. `fields(isOn)` renders the inputs in front of the button. */
+function Tail({ open, fields, note }) {
   const isOn = useSignal(false);
-  const state = useSignal({ messages: [], error: null });
+  const state = useSignal({ messages: [] });
   useEffect(() => {
     if (!isOn.value) return undefined;
-    const queue = path(["queues", vhost, `console.tail.${crypto.getRandomValues(new Uint32Array(2)).join("")}`]);
-    const name = decodeURIComponent(queue.split("/").at(-1));
-    const options = { durable: false, arguments: { "x-expires": EXPIRES_MS, "x-max-length": KEPT } };
+    const source = open();
     let timer;
+    let from;
+    let polling;
     let isOver = false;
-    let next = 0;
-    let looks = 0;
-    state.value = { messages: [], error: null };
-    const look = async () => {
+    state.value = { messages: [] };
+    const poll = async () => {
       try {
-        // To declare it again is to use it.
-        if (looks % 10 === 0) await replace(queue, options);
-        if (looks === 0) await consult(path(["bindings", vhost, "e", exchange, "q", name]), { routing_key: key.value });
-        looks += 1;
-        const part = await get(path(["warren", "queues", vhost, name, "messages"], { from: next, count: KEPT }));
+        const part = await source.read(from);
         if (isOver) return;
-        if (part.messages.length > 0) {
-          next = part.messages.at(-1).number + 1;
-          state.value = { messages: [...state.value.messages, ...part.messages].slice(-KEPT), error: null };
-        }
+        from = part.next;
+        state.value = { messages: [...part.messages.toReversed(), ...state.value.messages].slice(0, SHOWN_MAX), isListening: true };
       } catch (error) {
-        if (!isOver) state.value = { ...state.value, error };
+        if (isOver) return;
+        state.value = { messages: state.value.messages, error };
       }
-      if (!isOver) timer = setTimeout(look, LOOK_MS);
+      timer = setTimeout(() => (polling = poll()), POLL_MS);
     };
-    look();
+    polling = poll();
     return () => {
       isOver = true;
       clearTimeout(timer);
-      remove(queue).catch(() => {});
+      polling.then(source.close);
     };
-  }, [isOn.value, vhost, exchange]);
-  const { messages, error } = state.value;
-  return html`<${Card} title="Live" class="messages" aside=${isOn.value && html`<span class="muted" role="status">${many(messages.length, "message")} lately</span>`}>
-    <form class="filters" onSubmit=${(event) => {
-      event.preventDefault();
-      isOn.value = !isOn.value;
-    }}>
-      <input value=${key.value} disabled=${isOn.value} onInput=${(event) => (key.value = event.target.value)} placeholder="Routing key" aria-label="Routing key to follow" />
-      <button>${isOn.value ? "Stop" : "Follow what passes"}</button>
+  }, [isOn.value]);
+  const { messages, error, isListening } = state.value;
+  const toggle = (event) => {
+    event.preventDefault();
+    isOn.value = !isOn.value;
+  };
+  return html`<${Card} title="Live tail" class="messages tail" aside=${html`<span class="muted" role="status">${isOn.value && isListening && html`<i class="live"></i>Listening`}</span>`}>
+    <form class="filters" onSubmit=${toggle}>
+      ${fields?.(isOn.value)}
+      <button>${isOn.value ? "Stop" : "Start tail"}</button>
+      <span class="muted">Samples up to 20 messages per second. ${note}</span>
     </form>
     <${Failure} error=${error} />
-    ${isOn.value && messages.length === 0 && !error && html`<${Empty}>Nothing has passed yet.<//>`}
-    ${messages.length > 0 && html`<ol>${messages.toReversed().map((message) => html`<${Message} key=${message.number} message=${message} />`)}</ol>`}
+    ${messages.length > 0 && html`<ol>${messages.map((message) => html`<${Message} key=${message.number} message=${message} isSample />`)}</ol>`}
   <//>`;
+}
+
+export const QueueTail = ({ vhost, name }) =>
+  html`<${Tail} open=${() => ({ read: (from) => samples(vhost, name, from) })} note="Consumers are not affected." />`;
+
+async function hasAlternate({ vhost, policy, arguments: given }) {
+  if ("alternate-exchange" in given) return true;
+  return Boolean(policy) && "alternate-exchange" in (await get(path(["policies", vhost, policy]))).definition;
+}
+
+/** Binds a temporary queue to the exchange and tails that queue. */
+function bindTemporaryQueue(exchange, key) {
+  const { vhost } = exchange;
+  const name = PREFIX + crypto.getRandomValues(new Uint32Array(2)).join("");
+  const queue = path(["queues", vhost, name]);
+  let renewAt = 0;
+  return {
+    async read(from) {
+      if (Date.now() < renewAt) return samples(vhost, name, from);
+      if (await hasAlternate(exchange)) {
+        throw new Error("A tail would keep unroutable messages from reaching this exchange's alternate exchange. Tail one of its queues instead.");
+      }
+      // Declaring the queue again resets its expiry.
+      await replace(queue, { durable: false, arguments: { "x-queue-type": "classic", "x-expires": EXPIRES_MS, "x-max-length": 1 } });
+      const settings = await get(path(["warren", "queues", vhost, name, "settings"]));
+      const harmful = settings.find((setting) => setting.name === "dead-letter-exchange" || String(setting.value).startsWith("reject-publish"));
+      if (harmful) throw new Error(`The policy ${harmful.policy} would apply its ${harmful.name} setting to the tail's temporary queue. Tail a queue instead.`);
+      const part = await samples(vhost, name, from);
+      await consult(path(["bindings", vhost, "e", exchange.name, "q", name]), { routing_key: key });
+      renewAt = Date.now() + EXPIRES_MS / 3;
+      return part;
+    },
+    close: () => remove(queue).catch(() => {}),
+  };
+}
+
+export function ExchangeTail({ exchange }) {
+  const key = useSignal(KEYS[exchange.type]);
+  const isAllowed = ["configure", "write", "read"].every((access) => may(access, exchange.vhost, `${PREFIX}0`));
+  if (key.value === undefined || !isAllowed) return null;
+  const fields = (isOn) =>
+    html`<input value=${key.value} disabled=${isOn} onInput=${(event) => (key.value = event.target.value)} placeholder="Binding key" aria-label="Binding key of the tail" />`;
+  return html`<${Tail} open=${() => bindTemporaryQueue(exchange, key.value)} fields=${fields}
+    note="While it runs, matching messages count as routed and are not returned to their publishers." />`;
 }

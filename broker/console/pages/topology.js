@@ -4,6 +4,7 @@ import { consult, path, usePoll } from "../api.js";
 import { count, many, rate, short } from "../format.js";
 import { adjust, route, to } from "../route.js";
 import { Awaiting, Empty, Failure, Page } from "../ui.js";
+import { headersFrom } from "./messages.js";
 
 const QUEUES_MAX = 60;
 const WIDTH = 210;
@@ -11,7 +12,7 @@ const HEIGHT = 46;
 const GAP_X = 120;
 const GAP_Y = 16;
 
-/** Which column each box is in: behind all that lead to it, where that is possible. */
+/** Assigns each box a column to the right of its predecessors, ignoring cycles. */
 function layersOf(boxes, lines) {
   const layer = new Map();
   const path = new Set();
@@ -65,6 +66,8 @@ function arranged(boxes, lines) {
   return { spot, width: columns.length * (WIDTH + GAP_X) - GAP_X, height: tallest * (HEIGHT + GAP_Y) };
 }
 
+const unroutable = (stats) => (stats?.drop_unroutable_details?.rate ?? 0) + (stats?.return_unroutable_details?.rate ?? 0);
+
 /** Boxes and lines of what a virtual host has. */
 function graph(exchanges, bindings, queues) {
   const boxes = new Map();
@@ -98,6 +101,12 @@ function graph(exchanges, bindings, queues) {
     if (target) line(queue(name), exchange(target), key ?? "", { isDead: true, rate: 0 });
     else if (shown.has(key)) line(queue(name), queue(key), key, { isDead: true, rate: 0 });
   }
+  for (const { name, arguments: given, message_stats: stats } of exchanges) {
+    // An exchange without bindings matters most when messages are published to it.
+    if (unroutable(stats) > 0) exchange(name);
+    const alternate = given["alternate-exchange"];
+    if (typeof alternate === "string" && boxes.has(`e ${name}`)) line(exchange(name), exchange(alternate), "alternate", { isDead: true, rate: 0 });
+  }
   return { boxes: [...boxes.values()], lines: [...lines.values()] };
 }
 
@@ -107,15 +116,15 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   const { x, y } = spot;
   const isQueue = box.kind === "queue";
   const stats = box.of?.message_stats ?? {};
-  const lost = (stats.drop_unroutable_details?.rate ?? 0) + (stats.return_unroutable_details?.rate ?? 0);
+  const lost = unroutable(stats);
   const note = isQueue
     ? `${short(box.of?.messages ?? 0)} waiting · ${rate(box.of?.rate_out ?? 0)} out`
     : box.of ? `${box.of.type} · ${rate(stats.publish_in_details?.rate ?? 0)} in` : "does not exist";
-  const tone = !isQueue && !box.of ? "bad" : isQueue && box.of?.attention?.length > 0 ? "warn" : "";
+  const tone = !isQueue && (!box.of || lost > 0) ? "bad" : isQueue && box.of?.attention?.length > 0 ? "warn" : "";
   return html`<a href=${to([isQueue ? "queues" : "exchanges", vhost, box.name])} class=${`box ${box.kind} ${tone} ${isLit ? "lit" : ""} ${isDim ? "dim" : ""}`}>
     <title>${box.name}</title>
     <rect x=${x} y=${y} width=${WIDTH} height=${HEIGHT} rx=${isQueue ? 8 : 23} />
-    <text x=${x + 16} y=${y + 20} class="title">${cut(box.name, 25)}</text>
+    <text x=${x + 16} y=${y + 20} class="title">${cut(box.name || "(default)", 22)}</text>
     <text x=${x + 16} y=${y + 36}>${note}</text>
     ${lost > 0 && html`<text x=${x + WIDTH / 2} y=${y - 4} class="lost-rate">${rate(lost)} unroutable</text>`}
   </a>`;
@@ -139,25 +148,30 @@ function Line({ line, spots, isDim }) {
 
 /** Asks where a message would go; the picture shows it. */
 function Ask({ vhost, exchanges, lit }) {
-  const form = useSignal({ exchange: "", key: "" });
-  const { exchange, key } = form.value;
+  const form = useSignal({ exchange: "", key: "", headers: "" });
+  const { exchange, key, headers } = form.value;
   const error = useSignal(null);
   useEffect(() => {
     if (!exchange) {
       lit.value = null;
       return undefined;
     }
+    let isCurrent = true;
     const timer = setTimeout(async () => {
       try {
-        const queues = await consult(path(["warren", "exchanges", vhost, exchange, "route"]), { routing_key: key });
+        const queues = await consult(path(["warren", "exchanges", vhost, exchange, "route"]), { routing_key: key, headers: headersFrom(headers) });
+        if (!isCurrent) return;
         lit.value = { exchange, queues: queues.map(({ queue }) => queue) };
         error.value = null;
       } catch (failure) {
         error.value = failure;
       }
     }, 150);
-    return () => clearTimeout(timer);
-  }, [vhost, exchange, key]);
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+    };
+  }, [vhost, exchange, key, headers]);
   const found = lit.value?.queues;
   return html`<form class="filters" onSubmit=${(event) => event.preventDefault()}>
     <select aria-label="Exchange of the message" value=${exchange} onChange=${(event) => (form.value = { ...form.value, exchange: event.target.value })}>
@@ -165,6 +179,7 @@ function Ask({ vhost, exchanges, lit }) {
       ${exchanges.filter(({ name, internal }) => name && !internal).map(({ name }) => html`<option key=${name} value=${name}>Published to ${name}</option>`)}
     </select>
     ${exchange && html`<input value=${key} placeholder="with this routing key" aria-label="Routing key of the message" onInput=${(event) => (form.value = { ...form.value, key: event.target.value })} />`}
+    ${exchange && html`<textarea rows="1" value=${headers} placeholder="header: value" aria-label="Headers of the message, one per line" onInput=${(event) => (form.value = { ...form.value, headers: event.target.value })}></textarea>`}
     ${found && html`<b role="status" class=${found.length > 0 ? "" : "bad-text"}>${found.length > 0 ? `To ${many(found.length, "queue")}` : "Nowhere: it is unroutable"}</b>`}
     <${Failure} error=${error.value} />
   </form>`;
@@ -177,10 +192,9 @@ export default function Topology() {
   const has = vhost !== undefined;
   const { search = "" } = route.value.parameters;
   const exchanges = usePoll(has ? path(["exchanges", vhost]) : null);
-  const bindings = usePoll(has ? path(["bindings", vhost]) : null, 15_000);
-  const queues = usePoll(has ? path(["warren", "queues"], { vhost, search, count: QUEUES_MAX, sort: "rate_in", reverse: true }) : null);
+  const queues = usePoll(has ? path(["warren", "queues"], { vhost, search, count: QUEUES_MAX, sort: "rate_in", reverse: true, bindings: true }) : null);
   const lit = useSignal(null);
-  const [all, bound, some] = [exchanges.value.data, bindings.value.data, queues.value.data];
+  const [all, bound, some] = [exchanges.value.data, queues.value.data?.bindings, queues.value.data];
   const drawn = useMemo(() => all && bound && some && graph(all, bound, some.items), [all, bound, some]);
   // Boxes keep their places while only figures change.
   const shape = drawn && JSON.stringify([drawn.boxes.map(({ id }) => id).sort(), drawn.lines.map((line) => [line.from, line.to]).sort()]);
@@ -191,13 +205,13 @@ export default function Topology() {
       <select aria-label="Virtual host" value=${vhost} onChange=${(event) => adjust({ vhost: event.target.value })}>
         ${names.map((name) => html`<option key=${name} value=${name}>${name}</option>`)}
       </select>
-      <input type="search" value=${search} placeholder="Only queues with this name" aria-label="Search queues by name" onInput=${(event) => adjust({ search: event.target.value })} />
+      <input type="search" value=${search} placeholder="Filter queues by name" aria-label="Search queues by name" onInput=${(event) => adjust({ search: event.target.value })} />
     </div>
-    ${all && html`<${Ask} vhost=${vhost} exchanges=${all} lit=${lit} />`}
+    ${all && html`<${Ask} key=${vhost} vhost=${vhost} exchanges=${all} lit=${lit} />`}
     ${!drawn
-      ? html`<${Awaiting} state=${queues} />`
+      ? html`<${Awaiting} state=${exchanges.value.error ? exchanges : queues} />`
       : !places
-        ? html`<${Empty}>${search ? "No queue fits." : "This virtual host has no queues yet."}<//>`
+        ? html`<${Empty}>${search ? "No queue matches." : "This virtual host has no queues yet."}<//>`
         : html`<div class="topology card" tabindex="0" role="group" aria-label="Exchanges and queues">
             <svg style=${{ width: `${places.width + 60}px` }} viewBox=${`-10 -20 ${places.width + 60} ${places.height + 30}`}>
               <defs><marker id="arrow" viewBox="0 0 8 8" refX="6" refY="4" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0,0 L8,4 L0,8 Z" /></marker></defs>
@@ -205,6 +219,6 @@ export default function Topology() {
               ${drawn.boxes.map((box) => html`<${Box} key=${box.id} box=${box} vhost=${vhost} spot=${places.spot.get(box.id)} isLit=${isLit(box)} isDim=${lit.value && !isLit(box)} />`)}
             </svg>
           </div>
-          <p class="muted">Thicker lines carry more. Dashed ones are the way of dead letters.</p>`}
+          <p class="muted">Line width shows the message rate. Dashed lines lead to dead-letter and alternate exchanges.</p>`}
   <//>`;
 }

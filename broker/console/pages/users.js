@@ -2,16 +2,16 @@
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { count, short } from "../format.js";
-import { go } from "../route.js";
+import { go, to } from "../route.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Link, Page } from "../ui.js";
+import { ask, Awaiting, Badge, Card, Copied, Link, Page } from "../ui.js";
 import { Form } from "./forms.js";
 
 const TAGS = [
   ["", "no access to this console"],
   ["management", "management: own virtual hosts"],
-  ["policymaker", "policymaker: and their policies"],
-  ["monitoring", "monitoring: sees everything, changes little"],
+  ["policymaker", "policymaker: also their policies"],
+  ["monitoring", "monitoring: also nodes and all connections"],
   ["administrator", "administrator: may do everything"],
 ];
 
@@ -43,7 +43,7 @@ export function Users() {
       fields=${[
         { name: "name", label: "Name", isRequired: true },
         { name: "password", label: "Password", type: "password", isRequired: true },
-        { name: "tags", label: "May use this console as", options: TAGS },
+        { name: "tags", label: "Console role", options: TAGS },
       ]}
       request=${({ name, password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
       ctl=${({ name }) => ["add_user", name]}
@@ -78,8 +78,8 @@ const limit = (of, name, kind, label) => ({
   button: "Set the limit",
   done: "The limit was set.",
   fields: [
-    { name: "limit", label: "Of", options: kind },
-    { name: "value", label: "At most (-1: no limit)", type: "number", isRequired: true },
+    { name: "limit", label: "Limit", options: kind },
+    { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
   ],
   start: { limit: kind[0][0] },
   request: ({ limit: which, value }) => ["PUT", path([of, name, which]), { value: Number(value) }],
@@ -113,18 +113,23 @@ export function User({ name }) {
         ? html`<${Table} caption="Permissions" columns=${permissions(name)} rows=${granted.value.data} keyOf=${({ vhost }) => vhost} empty="None: this user cannot connect to any virtual host." />`
         : html`<${Awaiting} state=${granted} />`}
     <//>
+    ${user.tags.length > 0 &&
+    html`<${Card} title="Sign-in link">
+      <p class="muted">Fills in the user name; the password is still required. For a read-only guest, use the management tag and set permissions with all three patterns empty.</p>
+      <${Copied} label="Link" text=${new URL(to([], { user: name }), location.href).href} />
+    <//>`}
     <div class="columns">
       <${Form}
         key=${vhosts.value.data?.length}
-        title="Give permissions"
-        button="Give them"
-        done="The permissions hold from now on."
+        title="Set permissions"
+        button="Set the permissions"
+        done="The permissions were set."
         start=${{ vhost: vhosts.value.data?.[0]?.name ?? "/", configure: ".*", write: ".*", read: ".*" }}
         fields=${[
           { name: "vhost", label: "In virtual host", options: (vhosts.value.data ?? []).map(({ name: vhost }) => [vhost, vhost]) },
-          { name: "configure", label: "Create and delete" },
-          { name: "write", label: "Publish to, bind to" },
-          { name: "read", label: "Consume, bind from" },
+          { name: "configure", label: "Configure (pattern)" },
+          { name: "write", label: "Write (pattern)" },
+          { name: "read", label: "Read (pattern)" },
         ]}
         request=${({ vhost, ...rights }) => ["PUT", path(["permissions", vhost, name]), rights]}
         ctl=${({ vhost, configure, write, read }) => ["-p", vhost, "set_permissions", name, configure, write, read]}
@@ -132,11 +137,11 @@ export function User({ name }) {
       <${Form}
         title="Change password or tags"
         button="Change"
-        done="It holds from now on."
+        done="The user was updated."
         start=${{ tags: user.tags[0] ?? "" }}
         fields=${[
           { name: "password", label: "New password", type: "password", isRequired: true },
-          { name: "tags", label: "May use this console as", options: TAGS },
+          { name: "tags", label: "Console role", options: TAGS },
         ]}
         request=${({ password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
         ctl=${() => ["change_password", name]}
@@ -151,7 +156,7 @@ export function User({ name }) {
 const VHOSTS = [
   { name: "name", title: "Virtual host", value: ({ name }) => name, cell: ({ name }) => html`<${Link} class="name" at=${["queues"]} with=${{ vhost: name }}>${name}<//>` },
   { name: "description", title: "Description", rank: 2, cell: ({ description }) => description },
-  { name: "type", title: "Queues are", rank: 3, value: (row) => row.default_queue_type, cell: (row) => row.default_queue_type },
+  { name: "type", title: "Default queue type", rank: 3, value: (row) => row.default_queue_type, cell: (row) => row.default_queue_type },
   { name: "messages", title: "Messages", isNumber: true, value: ({ messages = 0 }) => messages, cell: ({ messages = 0 }) => short(messages) },
   { name: "limits", title: "Limits", rank: 2, cell: ({ limits }) => limits.map(([key, value]) => `${key} ${count(value)}`).join(", ") },
   {
@@ -161,7 +166,7 @@ const VHOSTS = [
       const remove = () =>
         ask({
           title: `Delete ${name}?`,
-          text: "Its queues go with all their messages, its exchanges, bindings, policies and permissions. Its clients are disconnected.",
+          text: "This deletes its queues, messages, exchanges, bindings, policies and permissions. Its clients are disconnected.",
           button: "Delete the virtual host",
           isDangerous: true,
           typed: name,
@@ -185,12 +190,12 @@ export function Vhosts() {
     <div class="columns">
       <${Form}
         title="Add a virtual host"
-        button="Add it"
+        button="Add the virtual host"
         done="The virtual host was added. Give users permissions in it next."
         fields=${[
           { name: "name", label: "Name", isRequired: true },
           { name: "description", label: "Description" },
-          { name: "type", label: "Queues that name no type are", options: [["", "as the node is set"], ["classic", "classic"], ["quorum", "quorum"], ["stream", "stream"]] },
+          { name: "type", label: "Default queue type", options: [["", "node default"], ["classic", "classic"], ["quorum", "quorum"], ["stream", "stream"]] },
         ]}
         request=${({ name, description, type }) => ["PUT", path(["vhosts", name]), { description, ...(type && { default_queue_type: type }) }]}
         ctl=${({ name, description }) => ["add_vhost", name, ...(description ? ["--description", description] : [])]}
@@ -199,11 +204,11 @@ export function Vhosts() {
         title="Limit a virtual host"
         button="Set the limit"
         done="The limit was set."
-        start=${{ vhost: names[0][0], limit: "max-connections" }}
+        start=${{ vhost: names[0]?.[0], limit: "max-connections" }}
         fields=${[
           { name: "vhost", label: "Virtual host", options: names },
-          { name: "limit", label: "Of", options: [["max-connections", "connections"], ["max-queues", "queues"]] },
-          { name: "value", label: "At most (-1: no limit)", type: "number", isRequired: true },
+          { name: "limit", label: "Limit", options: [["max-connections", "connections"], ["max-queues", "queues"]] },
+          { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
         ]}
         request=${({ vhost, limit: which, value }) => ["PUT", path(["vhost-limits", vhost, which]), { value: Number(value) }]}
         ctl=${({ vhost, limit: which, value }) => ["-p", vhost, "set_vhost_limits", JSON.stringify({ [which]: Number(value) })]}

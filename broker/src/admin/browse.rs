@@ -118,11 +118,12 @@ pub(crate) fn words(scan: &Scan) -> Vec<String> {
 
 fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> MessageRow {
     let body = contents.body;
+    let body_len = body.len() + message.truncated_bytes;
     let shown = &body[..body.len().min(body_max)];
     // A text that is cut within a character is a text all the same.
     let (payload, encoding) = match std::str::from_utf8(shown) {
         Ok(text) => (text.to_owned(), "string"),
-        Err(error) if error.error_len().is_none() && shown.len() < body.len() => (
+        Err(error) if error.error_len().is_none() && shown.len() < body_len => (
             String::from_utf8_lossy(&shown[..error.valid_up_to()]).into_owned(),
             "string",
         ),
@@ -143,7 +144,7 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
         exchange: contents.exchange.to_owned(),
         routing_key: contents.routing_key.to_owned(),
         properties: properties_to_json(contents.properties),
-        payload_bytes: body.len() as u64,
+        payload_bytes: body_len as u64,
         payload,
         payload_encoding: encoding.to_owned(),
     }
@@ -240,12 +241,18 @@ impl Inner {
         Ok(rows)
     }
 
-    async fn part(&self, group: u64, from: BrowseFrom) -> Option<BrowsedPart> {
+    async fn part(&self, group: u64, scan: &Scan, from: BrowseFrom) -> Option<BrowsedPart> {
         let (answer_tx, answer) = oneshot::channel();
         let mailbox = self.directory.mailbox(group)?;
-        mailbox.always(Inbound::Browse {
-            from,
-            answer: answer_tx,
+        mailbox.always(match scan.tail {
+            true => Inbound::Tail {
+                from: scan.from.unwrap_or(u64::MAX),
+                answer: answer_tx,
+            },
+            false => Inbound::Browse {
+                from,
+                answer: answer_tx,
+            },
         });
         tokio::time::timeout(SCAN, answer).await.ok()?.ok()
     }
@@ -261,7 +268,7 @@ impl Inner {
         };
         let (mut found, mut scanned) = (Found::new(look), 0);
         loop {
-            let part = match (self.part(group, from).await, from) {
+            let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,
                 // The leader has moved meanwhile.
                 (None, BrowseFrom::Number(next)) if scanned > 0 => return vec![found.into_row(scanned, Some(next))],
@@ -272,6 +279,9 @@ impl Inner {
                     return vec![found.into_row(scanned, Some(message.number))];
                 }
                 scanned += 1;
+                if (1..scan.since).contains(&message.time_ms) {
+                    continue;
+                }
                 let Ok(stored) = Stored::decode(&message.payload) else {
                     continue;
                 };
@@ -289,7 +299,7 @@ impl Inner {
                 }
             }
             match part.next {
-                Some(next) if began.elapsed() < SCAN => from = BrowseFrom::Number(next),
+                Some(next) if !scan.tail && began.elapsed() < SCAN => from = BrowseFrom::Number(next),
                 next => return vec![found.into_row(scanned, next)],
             }
         }

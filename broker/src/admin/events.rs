@@ -15,6 +15,7 @@ use super::protocol::EventRow;
 use super::{Admin, Inner, Rows, json};
 use crate::clock;
 use crate::metadata::Picture;
+use crate::statistics::Spans;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Events that a node remembers.
@@ -207,6 +208,7 @@ impl Inner {
         let mut picture = self.view.picture();
         let mut seen = self.see(Arc::new(declared(&picture)));
         let mut leads = led();
+        let mut consumed = FxHashSet::default();
         // The last ones, the oldest first.
         let mut pictures: VecDeque<Arc<Picture>> = VecDeque::new();
         loop {
@@ -230,12 +232,32 @@ impl Inner {
             if let Some(text) = took_over(&self.facts.name, taken) {
                 self.events.note("leader", text);
             }
+            let consumed_now: FxHashSet<GroupId> = self.directory.statistics().consumed().into_iter().collect();
+            let abandoned: Vec<GroupId> = consumed.difference(&consumed_now).copied().collect();
+            self.note_lost_consumers(&abandoned, &current);
+            consumed = consumed_now;
             if pictures.len() == SETTLED {
                 pictures.pop_front();
             }
             pictures.push_back(std::mem::replace(&mut picture, current));
             (seen, leads) = (now, leads_now);
         }
+    }
+
+    /// Records that these queues have lost their last consumer. Empty queues are left out: clients leave them routinely.
+    fn note_lost_consumers(&self, groups: &[GroupId], picture: &Picture) {
+        if groups.is_empty() {
+            return;
+        }
+        let rows = self.directory.statistics().queue_rows(groups, Spans::default());
+        let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
+        let mut queues = backlogged.filter_map(|row| picture.queue_by_group(row.group));
+        let Some(first) = queues.next() else { return };
+        let text = match queues.count() {
+            0 => format!("The last consumer has left {}", first.resource()),
+            more => format!("The last consumer has left {} and {more} more", first.resource()),
+        };
+        self.events.note("consumers_lost", text);
     }
 
     pub(super) async fn list_events(&self) -> Rows {

@@ -82,14 +82,36 @@ const RABBITMQ: [(&str, &str); 33] = [
     ),
 ];
 
+/// The flags that are stable in RabbitMQ 4.3; the others are required. Here all are enabled automatically.
+const STABLE: [&str; 5] = [
+    "rabbitmq_4.3.0",
+    "tie_binding_to_dest_with_keep_while_cond",
+    "topic_binding_projection_v4",
+    "topic_binding_projection_v5",
+    "track_qq_members_uids",
+];
+
+/// Name, phase in RabbitMQ 4.3 and state here of RabbitMQ's deprecated features.
+pub(crate) const DEPRECATED: [(&str, &str, &str); 5] = [
+    ("classic_queue_mirroring", "removed", "denied"),
+    ("global_qos", "denied_by_default", "permitted"),
+    ("management_metrics_collection", "permitted_by_default", "permitted"),
+    ("ram_node_type", "removed", "denied"),
+    ("transient_nonexcl_queues", "denied_by_default", "permitted"),
+];
+
 impl Inner {
     /// RabbitMQ's, and each version of the log's entries after the first: whether the cluster has gone over to it.
     pub(super) fn feature_flags(&self) -> Vec<FeatureFlag> {
         let flag = |name: String, is_enabled: bool, by: &str, desc: &str| FeatureFlag {
+            stability: if STABLE.contains(&name.as_str()) {
+                "stable"
+            } else {
+                "required"
+            }
+            .to_owned(),
             name,
             state: if is_enabled { "enabled" } else { "disabled" }.to_owned(),
-            // All are enabled automatically.
-            stability: "required".to_owned(),
             provided_by: by.to_owned(),
             desc: desc.to_owned(),
             doc_url: String::new(),

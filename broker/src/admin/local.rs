@@ -8,7 +8,7 @@ use warren_proto::record::SessionId;
 
 use super::browse::Look;
 use super::closing::Meant;
-use super::protocol::{Arguments, ChannelRow, ConnectionRow, Scan};
+use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use super::{Inner, NODES_TIMEOUT, json};
 use crate::connection::{Certificate, Description as Connection, TlsInfo};
 use crate::directory::{Description, Inbound};
@@ -43,10 +43,12 @@ pub(super) enum Question {
     Trace { vhost: String, on: bool },
     /// The [`EventRow`](super::protocol::EventRow)s of that node.
     Events,
-    /// The [`ReplayRow`](super::protocol::ReplayRow)s of that node.
+    /// The [`ReplayRow`]s of that node.
     Replays,
     /// No rows.
     StopReplay { id: u32 },
+    /// Keep a copy of this progress report. No rows.
+    ReplayProgress { row: Box<ReplayRow> },
     /// Messages of a queue, if that node leads it: see [`Look`].
     Browse { group: u64, scan: Scan, look: Look },
     /// The rows of [`Ask`].
@@ -255,6 +257,12 @@ impl Inner {
             }
             Question::Events => self.events.rows(),
             Question::Replays => self.replays.rows(),
+            Question::ReplayProgress { row } => {
+                if row.node != self.facts.name {
+                    self.replays.insert_copy((**row).clone());
+                }
+                Vec::new()
+            }
             Question::StopReplay { id } => {
                 self.replays.stop(*id);
                 Vec::new()

@@ -1,17 +1,21 @@
-//! Which queues' messages are being replayed, how far that is, and whether somebody wants it to stop. The HTTP API carries
-//! replays out, each on the node that was asked for it; any node tells of all.
+//! The progress of replays, and requests to stop them.
+//!
+//! A replay runs on the node whose HTTP API received the request. That node sends its progress to all others, which keep a copy
+//! in memory. If only copies of a running replay are left, its node has died, and the replay is reported as interrupted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use super::local::Question;
 use super::protocol::{ReplayRow, ReplayState};
 use super::{Admin, Inner, Rows, json};
 
-/// Replays that a node remembers after their end.
-const ENDED_MAX: usize = 50;
+/// How many replays a node remembers, besides those that it is running.
+const HISTORY_MAX: usize = 50;
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Those of this node.
+/// This node's replays, and its copies of the other nodes' replays, by id.
 #[derive(Debug, Default)]
 pub(super) struct Replays(Mutex<BTreeMap<u32, Replay>>);
 
@@ -30,18 +34,56 @@ impl Replays {
         self.all().values().map(|replay| json(&replay.row)).collect()
     }
 
+    fn row(&self, id: u32) -> Option<ReplayRow> {
+        self.all().get(&id).map(|replay| replay.row.clone())
+    }
+
     pub(super) fn stop(&self, id: u32) {
         if let Some(replay) = self.all().get_mut(&id) {
             replay.shall_stop = true;
         }
     }
+
+    /// Stores another node's progress. A running replay is stored as interrupted: while its node answers, that node's own row
+    /// takes precedence in [`merge`].
+    pub(super) fn insert_copy(&self, mut row: ReplayRow) {
+        if row.state == ReplayState::Running {
+            row.state = ReplayState::Interrupted;
+        }
+        self.insert(row);
+    }
+
+    fn insert(&self, row: ReplayRow) {
+        let mut all = self.all();
+        all.insert(row.id, Replay { row, shall_stop: false });
+        let history = all.values().filter(|replay| replay.row.state != ReplayState::Running);
+        let history: Vec<(u64, u32)> = history.map(|replay| (replay.row.started_at, replay.row.id)).collect();
+        if history.len() > HISTORY_MAX
+            && let Some((_, oldest)) = history.iter().min()
+        {
+            all.remove(oldest);
+        }
+    }
+}
+
+/// Keeps the most recent row of each replay.
+fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
+    rows.sort_by_key(|row| {
+        (
+            row.id,
+            row.state == ReplayState::Interrupted,
+            std::cmp::Reverse(row.moved),
+        )
+    });
+    rows.dedup_by_key(|row| row.id);
+    rows
 }
 
 impl Inner {
     pub(super) async fn list_replays(&self) -> Rows {
-        let mut rows = self.rows_of_all(Question::Replays).await;
-        rows.sort();
-        Ok(rows)
+        let rows = self.rows_of_all(Question::Replays).await;
+        let rows = rows.iter().filter_map(|row| serde_json::from_str(row).ok());
+        Ok(merge(rows.collect()).iter().map(json).collect())
     }
 
     pub(super) async fn stop_replay(&self, id: u32) -> Rows {
@@ -51,23 +93,23 @@ impl Inner {
 }
 
 impl Admin {
-    /// A replay begins on this node.
+    /// Registers a replay that starts on this node, and broadcasts its progress until it ends.
     pub(crate) fn add_replay(&self, row: ReplayRow) {
-        let mut all = self.inner.replays.all();
-        let ended = all
-            .iter()
-            .filter(|(_, replay)| replay.row.state != ReplayState::Running);
-        let ended: Vec<(u64, u32)> = ended.map(|(id, replay)| (replay.row.started_at, *id)).collect();
-        if ended.len() >= ENDED_MAX
-            && let Some((_, oldest)) = ended.iter().min()
-        {
-            all.remove(oldest);
-        }
-        let shall_stop = false;
-        all.insert(row.id, Replay { row, shall_stop });
+        let (id, inner) = (row.id, self.inner.clone());
+        inner.replays.insert(row);
+        actix_rt::spawn(async move {
+            while let Some(row) = inner.replays.row(id) {
+                let has_ended = row.state != ReplayState::Running;
+                inner.rows_of_all(Question::ReplayProgress { row: Box::new(row) }).await;
+                if has_ended {
+                    break;
+                }
+                tokio::time::sleep(BROADCAST_INTERVAL).await;
+            }
+        });
     }
 
-    /// Notes its progress. Returns whether it shall go on.
+    /// Records a replay's progress. Returns false if it has been asked to stop.
     pub(crate) fn note_replay(&self, row: &ReplayRow) -> bool {
         let mut all = self.inner.replays.all();
         let Some(replay) = all.get_mut(&row.id) else {
@@ -75,5 +117,26 @@ impl Admin {
         };
         replay.row.clone_from(row);
         !replay.shall_stop
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replay_is_interrupted_only_if_its_node_does_not_report_it() {
+        let own = |moved| ReplayRow {
+            moved,
+            ..ReplayRow::default()
+        };
+        let copy = |moved| {
+            let replays = Replays::default();
+            replays.insert_copy(own(moved));
+            replays.row(0).expect("it was just inserted")
+        };
+        assert_eq!(copy(1).state, ReplayState::Interrupted);
+        assert_eq!(merge(vec![copy(7), own(5), copy(3)]), [own(5)]);
+        assert_eq!(merge(vec![copy(3), copy(7)]), [copy(7)]);
     }
 }

@@ -27,6 +27,11 @@ pub struct Table(pub Vec<(ShortStr, Value)>);
 pub struct PackedTable(Bytes);
 
 impl PackedTable {
+    /// Its size in bytes.
+    pub fn encoded_len(&self) -> usize {
+        self.0.len()
+    }
+
     /// The decoded table.
     pub fn unpack(&self) -> Table {
         if self.0.is_empty() {

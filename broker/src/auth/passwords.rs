@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use rustc_hash::{FxHashMap, FxHashSet};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
+use warren_cluster::admission::source_of;
 
 use super::{Algorithm, PasswordHash};
 
@@ -154,16 +155,11 @@ impl Passwords {
 
     /// The line in which logins of this user from this address wait.
     fn line(&self, peer: IpAddr, user: String) -> Arc<Line> {
-        // Whoever has one IPv6 address mostly has 2^64 of them.
-        let peer = match peer.to_canonical() {
-            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
-            peer => peer,
-        };
         let lines = &mut self.state().lines;
         if lines.len() >= LINES_KEPT {
             lines.retain(|_, line| line.strong_count() > 0);
         }
-        let line = lines.entry((peer, user)).or_default();
+        let line = lines.entry((source_of(peer), user)).or_default();
         line.upgrade().unwrap_or_else(|| {
             let new = Arc::default();
             *line = Arc::downgrade(&new);

@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use actix::Arbiter;
 use anyhow::Context as _;
+use tokio::sync::Semaphore;
+use warren_cluster::admission::Admission;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 
 use super::node::Shared;
 use super::{Certificates, Orders};
-use crate::alarms::{ActiveAlarms, Alarms, Changes, Watch};
+use crate::alarms::{ActiveAlarms, Alarms, Changes, Watch, memory_bytes};
 use crate::config::Config;
 use crate::connection::Limits;
-use crate::connection::places::Places;
 use crate::connection::registry::{Registry, Total};
 use crate::directory::Directory;
-use crate::files;
+use crate::files::Sockets;
 use crate::listener::{Inside, Listener, Service};
 use crate::management;
 use crate::reset;
+use crate::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use crate::session::memory::NodeMemory;
 use crate::stage::{self, Stage};
 
-/// Of this many connections, one may be without login.
-const WITHOUT_LOGIN: usize = 4;
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
@@ -109,6 +109,10 @@ impl Member {
             let bytes = config.amqp.message_size_max.saturating_mul(count);
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
+        let client_max = config.limits.client_memory_max.bytes(memory_bytes);
+        let client_max = client_max
+            .and_then(|max| usize::try_from(max).ok())
+            .unwrap_or(usize::MAX);
         let limits = Limits {
             channel_max: config.amqp.channel_max,
             frame_max: config.amqp.frame_max,
@@ -125,8 +129,12 @@ impl Member {
             unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max).unwrap_or(usize::MAX),
             // Room for some messages of the largest size, whose frames clients with threads may mix.
             unfinished_bytes_max: messages_of_largest_size(3),
-            memory: NodeMemory::new(messages_of_largest_size(8)),
+            buffers: NodeMemory::new(client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
+            unread: NodeMemory::new(client_max.max(messages_of_largest_size(4))),
+            declared: NodeMemory::new(client_max),
+            topology_bytes_max: client_max,
             group_size: config.cluster.group_size,
+            leader_locator: config.cluster.queue_leader_locator,
             members: shared.founders.clone(),
             loopback_users: config.users.loopback_users.clone(),
             anonymous: config.users.anonymous(),
@@ -137,7 +145,8 @@ impl Member {
             traces: shared.admin.traces(),
             ..Limits::default()
         };
-        let connections_max = config.amqp.connections_max.min(files::for_clients());
+        let sockets = Sockets::of_process();
+        let connections_max = config.amqp.connections_max.min(sockets.amqp);
         if connections_max < config.amqp.connections_max {
             tracing::warn!(
                 connections_max,
@@ -146,7 +155,8 @@ impl Member {
         }
         Service {
             connections_max,
-            places: Places::new(connections_max.div_ceil(WITHOUT_LOGIN)),
+            admission: Admission::new(unauthenticated_max(connections_max)),
+            lingering: Arc::new(Semaphore::new(sockets.lingering)),
             connections: Total::default(),
             publish_counts: Arc::default(),
             limits,

@@ -6,6 +6,7 @@ use tracing_subscriber::EnvFilter;
 use warren_cluster::version;
 
 use crate::metadata::Kind;
+use crate::metadata::arguments::LeaderLocator;
 
 use super::{
     Config,
@@ -162,6 +163,20 @@ pub(super) static OPTIONS: &[Opt] = &[
         "N",
         "Replicas of a new durable queue",
         |c, v| put(&mut c.cluster.group_size, number(v, 1..=7)),
+    ),
+    option(
+        "cluster",
+        "queue_leader_locator",
+        "WHERE",
+        "Which node leads a new durable queue: client-local or balanced",
+        |c, v| {
+            let locator = match v.text()? {
+                "client-local" => Ok(LeaderLocator::ClientLocal),
+                "balanced" => Ok(LeaderLocator::Balanced),
+                _ => Err("must be client-local or balanced".to_owned()),
+            };
+            put(&mut c.cluster.queue_leader_locator, locator)
+        },
     ),
     option(
         "cluster",
@@ -441,6 +456,16 @@ pub(super) static OPTIONS: &[Opt] = &[
         "SIZE",
         "Recent log entries that one queue keeps in memory",
         |c, v| put(&mut c.limits.queue_cached_bytes_max, bytes(v, 64 << 10..=1 << 30)),
+    ),
+    option(
+        "limits",
+        "client_memory_max",
+        "PART|SIZE",
+        "Memory for each kind of thing that clients make the node hold: 0.15 of the machine's, or 1GiB",
+        |c, v| {
+            let max = v.loose_text().and_then(|text| text.parse());
+            put(&mut c.limits.client_memory_max, max)
+        },
     ),
     option(
         "limits",

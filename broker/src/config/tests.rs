@@ -79,7 +79,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// One legal value per option that is not its default, as a variable or a flag gives it.
-const OTHERS: [(&str, &str); 59] = [
+const OTHERS: [(&str, &str); 61] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -93,6 +93,7 @@ const OTHERS: [(&str, &str); 59] = [
     ("cluster.tls_ca_file", "ca.pem"),
     ("cluster.silence_ms", "200"),
     ("cluster.group_size", "5"),
+    ("cluster.queue_leader_locator", "balanced"),
     ("cluster.version_max", "1"),
     ("cluster.queues_max", "1"),
     ("cluster.exchanges_max", "8"),
@@ -134,6 +135,7 @@ const OTHERS: [(&str, &str); 59] = [
     ("definitions.path", "/etc/warren/definitions.json"),
     ("limits.unapplied_bytes_max", "1MiB"),
     ("limits.queue_cached_bytes_max", "1MiB"),
+    ("limits.client_memory_max", "1GiB"),
     ("limits.memory_high_watermark", "2GiB"),
     ("limits.disk_free_limit", "1GB"),
     ("log.filter", "warn,warren_cluster=debug"),

@@ -16,9 +16,10 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use warren_cluster::admission::{Eviction, Ticket};
 
 use super::counts::{ConnectionCounts, OtherNodes};
-use super::places::Place;
 use super::registry::Registry;
 use super::socket::{Gate, Readiness};
 use super::tls::Tls;
@@ -60,6 +61,8 @@ pub struct Shared {
     pub registry: Registry,
     /// The node's certificate for clients; `None`: without TLS.
     pub tls: Option<Credentials>,
+    /// Limits the sockets that stay open after their connections have closed.
+    pub lingering: Arc<Semaphore>,
     /// This node's counts of connections and channels.
     pub counts: Arc<ConnectionCounts>,
     /// Asks the other nodes for their counts.
@@ -103,7 +106,7 @@ pub struct ConnectionActor {
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
     /// Held until the client has logged in.
-    place: Option<Place>,
+    ticket: Option<Ticket>,
     /// The socket's send buffer is full, and a future waits until it has room.
     awaits_writable: bool,
     /// [`EndTurn`] is in the mailbox.
@@ -114,14 +117,14 @@ pub struct ConnectionActor {
 
 impl ConnectionActor {
     /// Starts the actor of an accepted connection on this thread. With `refusal`, connection.open is refused. The connection
-    /// gives `place` back when the client has logged in.
+    /// drops its ticket when the client has logged in.
     pub fn start_on(
         arbiter: &ArbiterHandle,
         shared: Shared,
         stream: std::net::TcpStream,
         peer: SocketAddr,
         refusal: Option<Fault>,
-        place: Option<Place>,
+        admitted: Option<(Ticket, Eviction)>,
     ) -> bool {
         arbiter.spawn_fn(move || {
             let local = stream.local_addr();
@@ -133,7 +136,7 @@ impl ConnectionActor {
             match socket {
                 Ok((local, socket, tls)) => {
                     let addresses = Addresses { peer, local };
-                    Self::create(|context| Self::new(shared, (socket, tls), addresses, refusal, place, context));
+                    Self::create(|context| Self::new(shared, (socket, tls), addresses, refusal, admitted, context));
                 }
                 Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
             }
@@ -145,13 +148,18 @@ impl ConnectionActor {
         (socket, tls): (TcpStream, Option<Tls>),
         addresses: Addresses,
         refusal: Option<Fault>,
-        place: Option<Place>,
+        admitted: Option<(Ticket, Eviction)>,
         context: &mut Context<Self>,
     ) -> Self {
         let id = shared.directory.open_session(context.address().recipient());
         shared.registry.insert(id, context.address());
-        if let Some(place) = &place {
-            place.connected(Arc::new(context.address().recipient()));
+        let (ticket, eviction) = admitted.unzip();
+        if let Some(eviction) = eviction {
+            context.spawn(fut::wrap_future(eviction).map(|evicted, actor: &mut Self, context| {
+                if evicted.is_ok() && !actor.core.has_logged_in() {
+                    actor.begin(context).on_lost();
+                }
+            }));
         }
         let name = format!("{} -> {}", addresses.peer, addresses.local);
         shared.directory.statistics().connection_opened(id, name);
@@ -185,7 +193,7 @@ impl ConnectionActor {
             leaders,
             started: Instant::now(),
             timer: None,
-            place,
+            ticket,
             awaits_writable: false,
             is_end_scheduled: false,
             reply_timers: FxHashMap::default(),
@@ -237,8 +245,8 @@ impl ConnectionActor {
         for group in self.leaders.end_turn() {
             self.begin(context).on_queue_gone(group);
         }
-        if self.place.is_some() && self.core.has_logged_in() {
-            self.place = None;
+        if self.ticket.is_some() && self.core.has_logged_in() {
+            self.ticket = None;
         }
         let is_over = self.core.is_over();
         if let Some(report) = self.core.take_report(is_over) {
@@ -248,7 +256,11 @@ impl ConnectionActor {
             if self.core.must_client_close()
                 && let Some(socket) = self.socket.take()
             {
-                actix_rt::spawn(linger::until_client_closes(socket, self.tls.take()));
+                actix_rt::spawn(linger::until_client_closes(
+                    socket,
+                    self.tls.take(),
+                    Arc::clone(&self.shared.lingering),
+                ));
             }
             self.hang_up();
             context.stop();
@@ -388,7 +400,9 @@ impl ConnectionActor {
         let Some(socket) = &self.socket else { return };
         let mut total = 0;
         let mut is_lost = false;
-        while total < READ_MAX {
+        // Before the login, the buffer stays small.
+        let read_max = if self.core.has_logged_in() { READ_MAX } else { READ_MIN };
+        while total < read_max {
             let read = match &mut self.tls {
                 None => {
                     self.input.reserve(self.read_len);
@@ -404,7 +418,7 @@ impl ConnectionActor {
                 Ok(read) => {
                     total += read;
                     if read >= self.read_len {
-                        self.read_len = (self.read_len * 2).min(READ_MAX);
+                        self.read_len = (self.read_len * 2).min(read_max);
                     } else if read < self.read_len / 4 {
                         self.read_len = (self.read_len / 2).max(READ_MIN);
                     }
@@ -434,7 +448,8 @@ impl ConnectionActor {
         if total > 0 {
             self.core.on_input(&mut self.input, total);
         }
-        if is_lost {
+        // What the client sent before is handled first. The next read finds the socket closed again.
+        if is_lost && !self.core.has_input_left {
             self.core.on_lost();
         }
     }
@@ -511,7 +526,12 @@ impl Handler<SessionEvent> for ConnectionActor {
 impl ConnectionActor {
     fn session_event(&mut self, event: SessionEvent, context: &mut Context<Self>) {
         match event {
-            SessionEvent::Events(events) => self.begin(context).on_events(&events),
+            SessionEvent::Events(events) => {
+                if self.begin(context).is_output_filling() {
+                    self.write(context);
+                }
+                self.core.on_events(&events);
+            }
             SessionEvent::Leader { group, leader } => {
                 self.leaders.moved(group, leader);
                 self.begin(context).on_leader(group);

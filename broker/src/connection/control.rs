@@ -10,6 +10,7 @@ use crate::amqp::{Fault, Method, ReplyCode, Table};
 use crate::channel::client::Capabilities;
 use crate::directory::Deleted;
 use crate::queue::client::ChannelId;
+use crate::session::limits::TABLE_VALUES_MAX;
 
 /// Class and method id of connection.open, for a fault that is found after it was handled.
 const OPEN: (u16, u16) = (10, 40);
@@ -119,7 +120,11 @@ impl Connection {
 
     pub(super) fn start_ok(&mut self, properties: &Table, mechanism: &str, response: &bytes::Bytes) {
         self.client.capabilities = Capabilities::of(properties);
-        self.client_properties = properties.detach();
+        if properties.count_values() > TABLE_VALUES_MAX {
+            let reason = format!("the client properties have more than {TABLE_VALUES_MAX} values");
+            return self.refuse_login(handshake::Refused::Malformed(reason));
+        }
+        self.client_properties = properties.into();
         let login = handshake::Login {
             mechanism,
             response,

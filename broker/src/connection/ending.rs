@@ -29,6 +29,7 @@ impl Connection {
         self.channels.clear();
         self.client.session.consumers.clear();
         self.client.unfinished_bytes = 0;
+        self.client.transaction_bytes = 0;
         self.counted = None;
         self.held_bytes = 0;
         if self.ending == Ending::No {
@@ -92,10 +93,7 @@ impl Connection {
 
     /// Whether the client has proved who it is.
     pub fn has_logged_in(&self) -> bool {
-        !matches!(
-            self.phase,
-            Phase::Header | Phase::Start | Phase::CheckingPassword | Phase::Refused { .. }
-        )
+        !self.mechanism.is_empty()
     }
 
     /// Whether the socket must be closed although the session has not ended yet.

@@ -20,7 +20,12 @@ impl Connection {
         };
         client.apply(events, now_ms, &mut notices);
         self.dispatch(&mut notices);
+        let mut unwritten = self.unwritten();
         for delivery in &events.deliveries {
+            unwritten.bytes = self.client.output.len();
+            if self.client.session.queues.skip(events, delivery, unwritten) {
+                continue;
+            }
             match self.client.session.accept(events, delivery) {
                 Accepted::Drop | Accepted::Held => {}
                 Accepted::Return => {
@@ -46,6 +51,7 @@ impl Connection {
             client.finish(events, now_ms, &mut notices);
         }
         self.dispatch(&mut notices);
+        self.count_unread();
         self.notices = notices;
     }
 
@@ -162,6 +168,10 @@ impl Connection {
 
     /// A direct reply for one of the channels.
     pub fn on_reply(&mut self, accepted: AcceptedReply) {
+        // Direct replies are delivered at most once, and have no log to wait in.
+        if self.unread.is_node_above(1) && self.client.output.len() >= self.unread_max() {
+            return;
+        }
         let id = accepted.channel;
         if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
             channel.deliver_reply(&mut self.client, accepted);

@@ -6,49 +6,25 @@
 //!
 //! The connection's actor has stopped by then and has released everything else.
 
-use std::cell::Cell;
 use std::io::ErrorKind;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 
 use super::tls::Tls;
 
 /// After this time the node closes the socket itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const READ_LEN: usize = 4 << 10;
-/// Maximum number of lingering sockets per thread; further ones are closed at once. They no longer count as connections
-/// for any other limit.
-const LINGERING_MAX: usize = 16_384;
 
-thread_local! {
-    static LINGERING: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Counts a socket in `LINGERING` until it is dropped.
-struct Lingering;
-
-impl Lingering {
-    fn take() -> Option<Self> {
-        let taken = LINGERING.get();
-        (taken < LINGERING_MAX).then(|| {
-            LINGERING.set(taken + 1);
-            Self
-        })
-    }
-}
-
-impl Drop for Lingering {
-    fn drop(&mut self) {
-        LINGERING.set(LINGERING.get() - 1);
-    }
-}
-
-/// Discards further input until the client closes the TCP connection or the time is up.
-pub(super) async fn until_client_closes(socket: Rc<TcpStream>, mut tls: Option<Box<Tls>>) {
-    if let Some(_counted) = Lingering::take() {
+/// Discards further input until the client closes the TCP connection or the time is up. Without a free permit in
+/// `lingering`, closes the socket at once.
+pub(super) async fn until_client_closes(socket: Rc<TcpStream>, mut tls: Option<Box<Tls>>, lingering: Arc<Semaphore>) {
+    if let Ok(_permit) = lingering.try_acquire() {
         // The socket is closed in either case.
         let _elapsed = tokio::time::timeout(TIMEOUT, discard(&socket, tls.as_deref_mut())).await;
     }

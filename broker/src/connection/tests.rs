@@ -1,3 +1,4 @@
+mod budgets;
 mod direct_reply;
 mod flow;
 mod fuzz;

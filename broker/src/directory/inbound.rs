@@ -95,6 +95,13 @@ pub enum Inbound {
         /// Receives one part of the messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
+    /// Sample arriving messages for the live tail. Only the leader answers.
+    Tail {
+        /// The number of the first sample to return.
+        from: u64,
+        /// Receives the samples.
+        answer: oneshot::Sender<BrowsedPart>,
+    },
     /// End; with `delete`, leave nothing behind.
     Stop {
         /// Whether the queue was deleted.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{InvalidBinding, Target, Targets, term};
+use super::{InvalidBinding, Target, Targets, Work, term};
 use crate::amqp::{ShortStr, Table, Value};
 
 /// All distinct sets of binding arguments, each with its targets.
@@ -140,13 +140,17 @@ impl Headers {
         }
     }
 
-    pub(super) fn matches(&self, headers: Option<&Table>, out: &mut Vec<Target>) {
+    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
         const NONE: &Table = &Table::new();
         if self.rules.is_empty() {
             return;
         }
         let headers = Index::new(headers.unwrap_or(NONE));
+        work.compare(headers.fields.len());
         for (rule, targets) in self.rules.values() {
+            if !work.compare(rule.fields.len().max(1)) {
+                return;
+            }
             if rule.matches(&headers) {
                 targets.extend(out);
             }

@@ -5,11 +5,15 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::selector::Selector;
-use super::{InvalidBinding, Target, Targets, term};
+use super::{InvalidBinding, Target, Targets, Work, term};
 use crate::amqp::{Table, Value};
 
 /// The binding argument with the selector.
 const SELECTOR: &str = "rjms_erlang_selector";
+/// The typical length of a term in a selector's text.
+const TERM_LEN: usize = 32;
+/// Searching this many headers for a name takes as long as one comparison of [`Work`].
+const HEADERS_PER_COMPARISON: usize = 16;
 
 /// All distinct selectors, each with the targets of its bindings.
 #[derive(Clone, Debug, Default)]
@@ -58,8 +62,13 @@ impl JmsTopic {
         }
     }
 
-    pub(super) fn matches(&self, headers: Option<&Table>, out: &mut Vec<Target>) {
-        for (selector, targets) in self.selectors.values() {
+    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
+        // Each term may search all headers.
+        let search = 1 + headers.map_or(0, Table::len) / HEADERS_PER_COMPARISON;
+        for (text, (selector, targets)) in &self.selectors {
+            if !work.compare(text.len().div_ceil(TERM_LEN) * search) {
+                return;
+            }
             if selector.matches(headers) {
                 targets.extend(out);
             }

@@ -16,15 +16,30 @@ pub const TURN_STEPS_MAX: u32 = 100_000;
 /// Copying this many targets takes as long as one step.
 const TARGETS_PER_STEP: usize = 8;
 
+/// A message is refused if it is compared with more arguments of header bindings and terms of selectors. Each message
+/// is compared with all such bindings of its exchange, so this limit is higher.
+const COMPARISONS_MAX: u32 = 1_000_000;
+
 /// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.
 #[derive(Clone, Debug, Default)]
-pub struct Work(Cell<u32>);
+pub struct Work {
+    steps: Cell<u32>,
+    comparisons: Cell<u32>,
+}
 
 impl Work {
     /// Adds steps. Returns false if the limit is exceeded and the search must stop.
     pub fn take(&self, steps: usize) -> bool {
-        let steps = u32::try_from(steps).unwrap_or(u32::MAX);
-        self.0.set(self.0.get().saturating_add(steps));
+        self.add(&self.steps, steps)
+    }
+
+    /// Adds comparisons of headers. Returns false in the same case as [`Work::take`].
+    pub fn compare(&self, comparisons: usize) -> bool {
+        self.add(&self.comparisons, comparisons)
+    }
+
+    fn add(&self, counter: &Cell<u32>, count: usize) -> bool {
+        counter.set(counter.get().saturating_add(u32::try_from(count).unwrap_or(u32::MAX)));
         !self.is_too_much()
     }
 
@@ -33,13 +48,13 @@ impl Work {
         self.take(targets / TARGETS_PER_STEP)
     }
 
-    /// The number of steps so far.
+    /// The number of steps and comparisons so far.
     pub fn steps(&self) -> u32 {
-        self.0.get()
+        self.steps.get().saturating_add(self.comparisons.get())
     }
 
     /// Whether the limit was exceeded, so that not all targets were found.
     pub fn is_too_much(&self) -> bool {
-        self.0.get() > STEPS_MAX
+        self.steps.get() > STEPS_MAX || self.comparisons.get() > COMPARISONS_MAX
     }
 }

@@ -12,7 +12,7 @@ use crate::amqp::{Fault, ReplyCode};
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) body: Bytes,
-    /// What follows the body, if the handler is still writing it.
+    /// `None` if `body` is the whole document as plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
 }
@@ -33,6 +33,14 @@ impl Answer {
             body: body.into(),
             rest: None,
             headers: Vec::new(),
+        }
+    }
+
+    /// 200 with a document in gzip format.
+    pub(super) fn compressed(gzip: Bytes) -> Self {
+        Self {
+            rest: Some(Rest::Compressed),
+            ..Self::text(gzip)
         }
     }
 

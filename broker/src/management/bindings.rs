@@ -134,7 +134,10 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
-    let queue = queues::known(&picture, &call)?;
+    // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently` relies on that.
+    let Ok(queue) = queues::known(&picture, &call) else {
+        return answer(&call, Vec::new()).await;
+    };
     let vhost = queue.vhost.to_string();
     let own = Bound::Implied {
         vhost: vhost.clone(),

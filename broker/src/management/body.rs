@@ -5,13 +5,14 @@
 use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
-use std::io::{self, Write as _};
-use std::pin::Pin;
+use std::io::{self, Read as _, Write as _};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use flate2::Compression;
+use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use futures_util::future::LocalBoxFuture;
 use hyper::HeaderMap;
@@ -45,19 +46,28 @@ impl Outlet {
     }
 }
 
+/// How to get the whole document from the first bytes of an answer.
+#[derive(Debug)]
+pub(super) enum Rest {
+    /// More pieces follow them.
+    Streamed(Producer),
+    /// They are the whole document in gzip format.
+    Compressed,
+}
+
 /// A handler that has passed on a part of its answer, and works on the rest while the client reads.
-pub(super) struct Rest {
+pub(super) struct Producer {
     handler: Option<LocalBoxFuture<'static, Answered>>,
     outlet: Outlet,
 }
 
-impl fmt::Debug for Rest {
+impl fmt::Debug for Producer {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Rest").finish_non_exhaustive()
+        out.debug_struct("Producer").finish_non_exhaustive()
     }
 }
 
-impl Rest {
+impl Producer {
     /// The next piece; none after the last one.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         let Some(handler) = &mut self.handler else {
@@ -88,30 +98,91 @@ pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet
         Ok(first) => {
             let mut answer = Answer::text(first);
             let handler = Some(handler);
-            answer.rest = Some(Rest { handler, outlet });
+            answer.rest = Some(Rest::Streamed(Producer { handler, outlet }));
             Ok(answer)
         }
+    }
+}
+
+/// Runs a handler to its end and returns its document in gzip format. Other requests run between the pieces.
+pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &Outlet) -> Result<Bytes, Answer> {
+    let mut handler = pin!(handler);
+    // Created with the first piece, so that a request that still waits takes no memory for it.
+    let mut gzip = None;
+    loop {
+        let next = poll_fn(|context| match handler.as_mut().poll(context) {
+            Poll::Ready(answer) => Poll::Ready(answer.map(|answer| (answer.body, true))),
+            Poll::Pending => outlet
+                .take()
+                .map_or(Poll::Pending, |piece| Poll::Ready(Ok((piece, false)))),
+        });
+        let (piece, is_last) = next.await?;
+        let gzip = gzip.get_or_insert_with(encoder);
+        gzip.write_all(&piece).expect("it writes to memory");
+        if is_last {
+            gzip.try_finish().expect("it writes to memory");
+            return Ok(Bytes::copy_from_slice(gzip.get_ref()));
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// The fastest level gives most of the gain.
+fn encoder() -> GzEncoder<Vec<u8>> {
+    GzEncoder::new(Vec::new(), Compression::fast())
+}
+
+/// Decompresses piece by piece, for a client that does not accept gzip.
+fn decompress(gzip: Bytes) -> Producer {
+    let outlet = Outlet::default();
+    let pieces = outlet.clone();
+    let handler = async move {
+        let mut text = GzDecoder::new(&gzip[..]);
+        loop {
+            let mut piece = Vec::with_capacity(PIECE);
+            let read = (&mut text).take(PIECE as u64).read_to_end(&mut piece);
+            if read.expect("this process has compressed it") < PIECE {
+                return Ok(Answer::text(piece));
+            }
+            pieces.pass_on(piece).await;
+        }
+    };
+    Producer {
+        handler: Some(Box::pin(handler)),
+        outlet,
     }
 }
 
 /// What a client is sent.
 pub(super) struct Body {
     first: Bytes,
-    rest: Option<Rest>,
+    rest: Option<Producer>,
+    /// Compresses `first` and `rest`, unless they are sent as they are.
     gzip: Option<GzEncoder<Vec<u8>>>,
+    is_compressed: bool,
 }
 
 impl Body {
     /// Compressed if that pays, and the client accepts it.
     pub(super) fn new(first: Bytes, rest: Option<Rest>, client: &HeaderMap) -> Self {
         let pays = rest.is_some() || first.len() >= COMPRESSED_MIN;
-        // Most of the gain for little of the time.
-        let gzip = (pays && accepts_gzip(client)).then(|| GzEncoder::new(Vec::new(), Compression::fast()));
-        Self { first, rest, gzip }
+        let is_compressed = pays && accepts_gzip(client);
+        let (first, rest, gzip) = match rest {
+            Some(Rest::Compressed) if is_compressed => (first, None, None),
+            Some(Rest::Compressed) => (Bytes::new(), Some(decompress(first)), None),
+            Some(Rest::Streamed(rest)) => (first, Some(rest), is_compressed.then(encoder)),
+            None => (first, None, is_compressed.then(encoder)),
+        };
+        Self {
+            first,
+            rest,
+            gzip,
+            is_compressed,
+        }
     }
 
     pub(super) fn is_compressed(&self) -> bool {
-        self.gzip.is_some()
+        self.is_compressed
     }
 
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
@@ -174,7 +245,6 @@ impl hyper::body::Body for Body {
 
 #[cfg(test)]
 mod tests {
-    use flate2::read::GzDecoder;
     use http_body_util::BodyExt as _;
     use hyper::body::Body as _;
     use hyper::header::HeaderValue;
@@ -211,6 +281,24 @@ mod tests {
         let mut text = Vec::new();
         io::Read::read_to_end(&mut GzDecoder::new(compressed.as_slice()), &mut text).expect("gzip");
         assert_eq!(text, vec![b'7'; 300_000]);
+    }
+
+    #[tokio::test]
+    async fn compressed_answers_reach_clients_with_and_without_gzip() {
+        for len in [2, PIECE, 3 * PIECE + 1] {
+            let outlet = Outlet::default();
+            let handler = async {
+                outlet.pass_on("7".repeat(len - 1)).await;
+                Ok(Answer::text("7"))
+            };
+            let gzip = compress(handler, &outlet).await.expect("it does not fail");
+            for (accept, expected) in [("gzip", gzip.clone()), ("br", "7".repeat(len).into())] {
+                let client = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accept))]);
+                let body = Body::new(gzip.clone(), Some(Rest::Compressed), &client);
+                assert_eq!(body.is_compressed(), accept == "gzip");
+                assert_eq!(body.collect().await.expect("the whole body").to_bytes(), expected);
+            }
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::request::Call;
@@ -22,9 +23,13 @@ const CHANNEL: u16 = 1;
 /// For each answer; a publish that cannot be committed is refused a moment earlier.
 const PATIENCE: Duration = Duration::from_secs(35);
 
+/// The text of the fault for a nacked publish.
+pub(super) const NACKED: &str = "a queue refused the message";
+
 /// See the module. Dropping it ends the connection.
 pub(super) struct Client {
     stream: TcpStream,
+    _permit: OwnedSemaphorePermit,
     input: BytesMut,
     frame_max: u32,
 }
@@ -84,9 +89,10 @@ impl Client {
         let login = call.login.as_ref();
         let login = login.ok_or_else(|| Fault::new(ReplyCode::AccessRefused, "nobody is logged in"))?;
         let peer = SocketAddr::new(call.peer, 0);
-        let stream = inside.connect(peer).await.map_err(|error| lost(&error))?;
+        let (stream, permit) = inside.connect(peer).await.map_err(|error| lost(&error))?;
         let mut client = Self {
             stream,
+            _permit: permit,
             input: BytesMut::new(),
             frame_max: frame::FRAME_MIN_SIZE,
         };
@@ -212,7 +218,7 @@ impl Client {
                 Confirm::Returned => is_routed = false,
                 Confirm::Taken { .. } => return Ok(is_routed),
                 Confirm::Refused => {
-                    return Err(Fault::new(ReplyCode::PreconditionFailed, "a queue refused the message"));
+                    return Err(Fault::new(ReplyCode::PreconditionFailed, NACKED));
                 }
             }
         }

@@ -14,6 +14,7 @@ use super::request::Call;
 use super::{Api, figures, list};
 use crate::RABBITMQ_VERSION;
 use crate::admin::NodeFacts;
+use crate::admin::flags::DEPRECATED;
 use crate::admin::plugins::BUILT_IN;
 use crate::admin::protocol::{Listener, NodeCall, QueueKind, Request};
 use crate::auth::{Algorithm, PasswordHash};
@@ -64,9 +65,10 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         .vhosts()
         .filter(|vhost| may_list(user, &vhost.name, &picture))
         .collect();
-    let queues: usize = seen.iter().map(|vhost| picture.queues(&vhost.name).count()).sum();
-    let exchanges: usize = seen.iter().map(|vhost| picture.exchanges(&vhost.name).count()).sum();
-    let (nodes, figures) = join(api.admin.node_facts(), api.node_figures(spans)).await;
+    let queues: usize = seen.iter().map(|vhost| picture.queue_count(&vhost.name)).sum();
+    let exchanges: usize = seen.iter().map(|vhost| picture.exchange_count(&vhost.name)).sum();
+    let nodes = api.node_facts.get(api.admin.node_facts());
+    let (nodes, figures) = join(nodes, api.node_figures(spans)).await;
     let mut totals = NodeRow::default();
     figures.values().for_each(|node| totals.add(node));
     if !is_monitor(user) {
@@ -119,7 +121,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         },
     }));
     if is_monitor(user) {
-        let listeners: Vec<Listener> = nodes.into_iter().flat_map(|node| node.listeners).collect();
+        let listeners: Vec<Listener> = nodes.iter().flat_map(|node| node.listeners.clone()).collect();
         overview.insert("node".to_owned(), api.admin.own_name().into());
         overview.insert("listeners".to_owned(), listeners.iter().map(listener).collect());
         overview.insert("contexts".to_owned(), contexts(&listeners));
@@ -349,7 +351,8 @@ pub(super) async fn enable_feature_flag(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn deprecated_features(_: Rc<Api>, call: Call) -> Answered {
-    list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
+    let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
+    list::answer(&call, DEPRECATED.to_vec(), |feature| feature.0, row).await
 }
 
 /// There is no single sign-on.

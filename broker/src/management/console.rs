@@ -55,6 +55,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "pages/admin.js"
         "pages/channels.js"
         "pages/clients.js"
+        "pages/consumers.js"
         "pages/dead.js"
         "pages/definitions.js"
         "pages/exchanges.js"

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use warren_cluster::{GroupId, NodeId};
 
@@ -21,8 +22,8 @@ use crate::statistics::{
 /// Replicas are asked one by one, so for lists of more queues they are not.
 const ASKED_MAX: usize = 500;
 
-/// How old the figures in lists of more queues than that may be: RabbitMQ's are 5 s old.
-const LATEST_COUNTS: Duration = Duration::from_secs(6);
+/// Longer lists use statistics up to this age at once, and refresh them in the background.
+const LATEST_COUNTS: Duration = Duration::from_secs(2);
 
 /// Lists of more queues are without samples, of which each queue may have thousands.
 const QUEUES_WITH_SAMPLES_MAX: usize = 500;
@@ -69,7 +70,7 @@ impl Led {
 }
 
 /// Queues that have a leader, by group.
-pub(super) type Leaders = BTreeMap<GroupId, Led>;
+pub(super) type Leaders = FxHashMap<GroupId, Led>;
 
 /// Figures of queues by group.
 pub(super) type Queues = BTreeMap<GroupId, QueueRow>;
@@ -165,9 +166,13 @@ impl Api {
     }
 
     async fn leaders(&self, groups: Vec<GroupId>, spans: Spans) -> Leaders {
-        let rows = self.queue_figures_by_node(groups, spans).await.into_iter();
-        let rows = rows.flat_map(|(node, rows)| rows.into_iter().map(move |row| (row.group, Led { node, row })));
-        rows.collect()
+        let by_node = self.queue_figures_by_node(groups, spans).await;
+        let mut leaders = Leaders::default();
+        leaders.reserve(by_node.values().map(Vec::len).sum());
+        for (node, rows) in by_node {
+            leaders.extend(rows.into_iter().map(|row| (row.group, Led { node, row })));
+        }
+        leaders
     }
 
     /// Figures of these queues by the node that leads them; of all queues if none is named.

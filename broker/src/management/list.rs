@@ -3,9 +3,11 @@
 //! Rows are made one at a time and sent while the next ones are made, so that a long list takes little memory.
 
 use std::cmp::Ordering;
+use std::rc::Rc;
 
 use regex::RegexBuilder;
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
 use super::answer::{Answer, Answered};
 use super::body::PIECE;
@@ -62,8 +64,8 @@ fn search(call: &Call) -> Result<impl Fn(&str) -> bool + use<>, Answer> {
 }
 
 /// The columns that are wanted, each a path into the row; `None`: all.
-#[derive(Debug)]
-pub(super) struct Columns(Option<Vec<Vec<String>>>);
+#[derive(Clone, Debug)]
+pub(super) struct Columns(Option<Rc<[Vec<String>]>>);
 
 impl Columns {
     pub(super) fn of(call: &Call) -> Self {
@@ -72,10 +74,16 @@ impl Columns {
         Self(text.map(|text| text.split(',').map(path).collect()))
     }
 
+    /// Whether the top-level field `name`, or a part of it, is wanted.
+    pub(super) fn has(&self, name: &str) -> bool {
+        let starts_there = |path: &Vec<String>| path.first().is_some_and(|first| first == name);
+        self.0.as_ref().is_none_or(|columns| columns.iter().any(starts_there))
+    }
+
     pub(super) fn of_row(&self, row: Value) -> Value {
         let Some(columns) = &self.0 else { return row };
         let mut kept = Map::new();
-        for path in columns {
+        for path in columns.iter() {
             if let Some(value) = at(&row, path) {
                 put(&mut kept, path, value.clone());
             }
@@ -135,16 +143,17 @@ pub(super) async fn answer<T>(
     name: impl Fn(&T) -> &str,
     row: impl Fn(&T) -> Value,
 ) -> Answered {
-    answer_sorted(call, items, name, |_, _| None, row).await
+    answer_sorted(call, items, name, |_, _| None, |item, _| row(item)).await
 }
 
-/// The same for many items: `key` knows what some of them are sorted by without their row.
-pub(super) async fn answer_sorted<T>(
+/// The same for long lists. `key` returns common sort keys without building the row, and `row` may skip the fields outside
+/// the given columns.
+pub(super) async fn answer_sorted<T, R: Serialize>(
     call: &Call,
     mut items: Vec<T>,
     name: impl Fn(&T) -> &str,
     key: impl Fn(&T, &[String]) -> Option<Key>,
-    row: impl Fn(&T) -> Value,
+    row: impl Fn(&T, &Columns) -> R,
 ) -> Answered {
     let page = page(call)?;
     let total = items.len();
@@ -158,10 +167,11 @@ pub(super) async fn answer_sorted<T>(
         None => {}
         Some(sort) => {
             let path: Vec<String> = sort.split('.').map(str::to_owned).collect();
+            let column = Columns(Some([path.clone()].into()));
             let mut keyed = Vec::with_capacity(items.len());
             for (at, item) in items.into_iter().enumerate() {
                 pause(at).await;
-                let key = key(&item, &path).unwrap_or_else(|| Key::of(&row(&item), &path));
+                let key = key(&item, &path).unwrap_or_else(|| Key::of(&json!(row(&item, &column)), &path));
                 keyed.push((key, item));
             }
             keyed.sort_by(|(one, _), (other, _)| {
@@ -193,18 +203,29 @@ pub(super) async fn answer_sorted<T>(
 }
 
 /// Adds the rows to `text`, and passes it on as it grows; the end of it is left.
-async fn rows<T>(call: &Call, mut text: Vec<u8>, items: &[T], columns: &Columns, row: impl Fn(&T) -> Value) -> Vec<u8> {
+async fn rows<T, R: Serialize>(
+    call: &Call,
+    mut text: Vec<u8>,
+    items: &[T],
+    columns: &Columns,
+    row: impl Fn(&T, &Columns) -> R,
+) -> Vec<u8> {
     text.push(b'[');
     for (at, item) in items.iter().enumerate() {
         pause(at).await;
         if text.len() >= PIECE {
-            let next = Vec::with_capacity(text.len());
+            let next = Vec::with_capacity(PIECE + PIECE / 8);
             call.outlet.pass_on(std::mem::replace(&mut text, next)).await;
         }
         if at > 0 {
             text.push(b',');
         }
-        serde_json::to_writer(&mut text, &columns.of_row(row(item))).expect("a value is written to memory");
+        let row = row(item, columns);
+        let written = match columns.0 {
+            None => serde_json::to_writer(&mut text, &row),
+            Some(_) => serde_json::to_writer(&mut text, &columns.of_row(json!(row))),
+        };
+        written.expect("a row is written to memory");
     }
     text.push(b']');
     text

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::answer::{Answer, Answered};
-use super::client::{Client, Got, short};
+use super::client::{Client, Got, NACKED, short};
+use super::outage::has_majority;
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
 use crate::amqp::{Fault, Method, Properties, ShortStr};
@@ -51,7 +52,13 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     let routed = client
         .publish(exchange, routing_key, &properties, body)
         .await
-        .map_err(in_full)?;
+        .map_err(|fault| {
+            if fault.text == NACKED && !has_majority(&api) {
+                Answer::unavailable("the message was not confirmed")
+            } else {
+                in_full(fault)
+            }
+        })?;
     client.close().await.map_err(in_full)?;
     api.look_again().await;
     Ok(Answer::json(&json!({"routed": routed})))

@@ -22,6 +22,7 @@ use self::text::{Number, Text, Type, labels};
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::body::Outlet;
+use super::cache::UNCACHED_QUEUES_MAX;
 use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
 use crate::metadata::{Kind, Picture};
@@ -43,8 +44,12 @@ const WITH_INFO: [&str; 3] = ["queue_coarse_metrics", "queue_consumer_count", "q
 /// A link between two nodes that works, as Erlang counts the states of one.
 const LINK_IS_UP: u64 = 3;
 
+/// The endpoint and the parameters of a scrape.
+pub(super) type ScrapeKey = (&'static str, Vec<(String, String)>);
+
 /// What a path and its parameters ask for.
 pub(super) struct Wanted {
+    parameters: Vec<(String, String)>,
     endpoint: &'static str,
     per_object: bool,
     /// `None`: all that this path may have.
@@ -72,6 +77,7 @@ impl Wanted {
         let queues = queue.map(|(_, text)| Regex::new(text)).transpose();
         let queues = queues.map_err(|error| Answer::bad_request(format!("queue is no regular expression: {error}")))?;
         Ok(Self {
+            parameters: parameters.to_vec(),
             endpoint,
             per_object,
             families: match endpoint {
@@ -105,6 +111,19 @@ impl Wanted {
 
 /// Writes what is wanted.
 pub(super) async fn write(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answered {
+    let queues = api.admin.own_statistics().totals().queues.gauges.queues;
+    if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
+        return render(api, wanted, outlet).await;
+    }
+    let key = (wanted.endpoint, wanted.parameters.clone());
+    let in_turn = async {
+        let _turn = api.scraping.lock().await;
+        Box::pin(render(api.clone(), wanted, outlet.clone())).await
+    };
+    api.scrapes.get(key, &outlet, in_turn).await
+}
+
+async fn render(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answered {
     let prefix = if wanted.is_detailed() {
         "rabbitmq_detailed_"
     } else {

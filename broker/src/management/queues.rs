@@ -1,78 +1,46 @@
 //! Queues: listed from the metadata and what their leaders say; declared, purged and deleted as by any client.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::future::join;
-use serde_json::{Map, Value, json};
-use warren_cluster::NodeId;
+use serde_json::{Value, json};
 
+use self::row::{Format, Row};
 use super::access::may_see;
 use super::answer::{Answer, Answered};
+use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
 use super::figures::{Leaders, Led};
 use super::list::{self, Key};
-use super::objects::{fields, or_null, utc};
+use super::objects::fields;
 use super::request::Call;
 use super::{Api, Replicas, access, connections};
-use crate::admin::definitions::arguments::{from_json, to_json};
+use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
 use crate::admin::protocol::Request;
 use crate::amqp::Method;
 use crate::metadata::{Picture, Queue};
 
-/// How much of a queue's row is wanted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Extent {
-    /// No figures.
-    Identity,
-    /// The numbers of messages.
-    Totals,
-    Everything,
+mod row;
+
+/// What a cached list of queues depends on, apart from statistics.
+pub(super) struct ListKey {
+    /// Compared by address: after any change of the metadata, the list is rendered again.
+    picture: Weak<Picture>,
+    running: Vec<String>,
+    vhosts: Vec<String>,
+    query: Vec<(String, String)>,
 }
 
-impl Extent {
-    fn of(call: &Call) -> Self {
-        match (call.is_set("disable_stats"), call.is_set("enable_queue_totals")) {
-            (false, _) => Self::Everything,
-            (true, false) => Self::Identity,
-            (true, true) => Self::Totals,
-        }
-    }
-}
-
-/// The cluster's nodes.
-struct Nodes {
-    names: BTreeMap<NodeId, String>,
-    running: BTreeSet<String>,
-}
-
-impl Nodes {
-    fn of(api: &Api) -> Self {
-        Self {
-            names: api.admin.nodes(),
-            running: api.admin.running().into_iter().collect(),
-        }
-    }
-
-    fn name(&self, node: NodeId) -> Cow<'_, str> {
-        match self.names.get(&node) {
-            Some(name) => name.into(),
-            None => node.to_string().into(),
-        }
-    }
-
-    /// Those that hold the queue, by name, and those of them that run.
-    fn of_queue(&self, queue: &Queue) -> (Vec<Cow<'_, str>>, Vec<Cow<'_, str>>) {
-        let home = queue.home().map(|home| home.node);
-        let nodes = queue.replicas().iter().copied().chain(home);
-        let mut members: Vec<_> = nodes.map(|node| self.name(node)).collect();
-        members.sort_unstable();
-        let online = members.iter().filter(|name| self.running.contains(name.as_ref()));
-        let online = online.cloned().collect();
-        (members, online)
+impl PartialEq for ListKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.picture.ptr_eq(&other.picture)
+            && self.running == other.running
+            && self.vhosts == other.vhosts
+            && self.query == other.query
     }
 }
 
@@ -97,23 +65,37 @@ pub(super) fn vhosts(picture: &Picture, call: &Call) -> Result<Vec<String>, Answ
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
     let vhosts = vhosts(&picture, &call)?;
+    let render = render_list(&api, &call, &picture, &vhosts);
+    if vhosts.iter().map(|vhost| picture.queue_count(vhost)).sum::<usize>() <= UNCACHED_QUEUES_MAX {
+        return render.await;
+    }
+    let key = ListKey {
+        picture: Arc::downgrade(&picture),
+        running: api.admin.running(),
+        vhosts: vhosts.clone(),
+        query: call.query.clone(),
+    };
+    api.queue_lists.get(key, &call.outlet, Box::pin(render)).await
+}
+
+async fn render_list(api: &Rc<Api>, call: &Call, picture: &Picture, vhosts: &[String]) -> Answered {
     let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| picture.queues(vhost)).collect();
-    let leaders = api.leaders_of(&call, &queues).await?;
+    let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue, _: &Led| queue.settings.single_active_consumer;
     let replicas = api.replicas_of(&queues, &leaders, has_active).await;
-    let (extent, nodes) = (Extent::of(&call), Nodes::of(&api));
+    let format = Format::for_list(api, call);
     list::answer_sorted(
-        &call,
+        call,
         queues,
         |queue| queue.name.as_str(),
         |queue, path| key(queue, led(queue, &replicas, &leaders).as_deref(), path),
-        |queue| {
-            let led = led(queue, &replicas, &leaders);
-            let mut row = row(&nodes, queue, led.as_deref(), all_of(&replicas, queue), extent);
-            // As RabbitMQ's lists have it. rabbitmqadmin 1 cannot show them.
-            row.retain(|_, value| !value.is_null());
-            Value::Object(row)
+        |&queue, columns| Row {
+            format: &format,
+            columns: columns.clone(),
+            queue,
+            led: led(queue, &replicas, &leaders),
+            replicas: all_of(&replicas, queue),
         },
     )
     .await
@@ -160,7 +142,13 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     let leader = connections::leader_of(replicas);
     // It is asked right now, so what was counted before it was lost does not matter.
     let led = leader.map(|leader| Led::of_replica(leader, figures.get(&queue.group)));
-    let mut row = row(&Nodes::of(&api), &queue, led.as_ref(), replicas, Extent::of(&call));
+    let mut row = fields(json!(Row {
+        format: &Format::for_one(&api, &call),
+        columns: list::Columns::of(&call),
+        queue: &queue,
+        led: led.map(Cow::Owned),
+        replicas,
+    }));
     if let Some(detail) = leader.and_then(|leader| leader.detail.as_ref()) {
         if let Some((ready, unacked, bytes)) = detail.cached {
             row.insert("messages_ram".to_owned(), (ready + unacked).into());
@@ -173,7 +161,13 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         }
         row.insert("memory".to_owned(), detail.memory.into());
     }
-    let clients = api.admin.connections().await;
+    // Listing connections wakes every one of them, and autoscalers poll single queues.
+    let has_clients = queue.exclusive_owner.is_some() || leader.is_some_and(|leader| !leader.consumers.is_empty());
+    let clients = if has_clients {
+        api.admin.connections().await
+    } else {
+        Vec::new()
+    };
     let clients = clients
         .iter()
         .map(|client| (client.pid.as_str(), client))
@@ -190,100 +184,6 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         row.insert("owner_pid_details".to_owned(), owner);
     }
     Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
-}
-
-/// A queue without a leader keeps what the metadata knows, and has no figures: a sum does not drop to a false 0.
-fn row(nodes: &Nodes, queue: &Queue, led: Option<&Led>, replicas: &[Replica], extent: Extent) -> Map<String, Value> {
-    let leader = connections::leader_of(replicas);
-    let (members, online) = nodes.of_queue(queue);
-    let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
-    let state = match led {
-        Some(_) => "running",
-        None if 2 * crashed > members.len() => "crashed",
-        None if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
-        None => "down",
-    };
-    let node = match led {
-        Some(led) => nodes.name(led.node),
-        None => members.first().cloned().unwrap_or_default(),
-    };
-    let policy = |policy: &Option<Arc<crate::metadata::Policy>>| {
-        or_null(policy.as_ref().map_or("", |policy| policy.set.name.as_str()))
-    };
-    let mut row = fields(json!({
-        "name": queue.name.as_str(),
-        "vhost": queue.vhost.as_str(),
-        "type": queue.kind.name(),
-        "durable": queue.durable,
-        "auto_delete": queue.auto_delete,
-        "exclusive": queue.exclusive_owner.is_some(),
-        "arguments": to_json(&queue.arguments.unpack()),
-        "node": node,
-        "state": state,
-        "members": members,
-        "online": online,
-        "policy": policy(&queue.policies.user),
-        "operator_policy": policy(&queue.policies.operator),
-        "effective_policy_definition": queue.policies.definition(),
-    }));
-    let Some(led) = led else { return row };
-    row.insert("leader".to_owned(), node.into());
-    if extent == Extent::Identity {
-        return row;
-    }
-    led.row.lengths.write(&mut row);
-    if extent == Extent::Totals {
-        return row;
-    }
-    // Clients take its absence for a queue that was never used.
-    if !led.row.messages.is_empty() {
-        let mut messages = fields(led.row.messages.to_json());
-        // What only channels count.
-        messages.retain(|name, _| {
-            !["confirm", "return_", "drop_"]
-                .iter()
-                .any(|other| name.starts_with(other))
-        });
-        row.insert("message_stats".to_owned(), messages.into());
-    }
-    let (lengths, gauges) = (&led.row.lengths.now, &led.row.gauges);
-    let bytes = gauges.message_bytes_ready + gauges.message_bytes_unacknowledged;
-    let of_durable = |figure: u64| if queue.is_transient() { 0 } else { figure };
-    for (name, value) in [
-        ("messages_delayed", gauges.messages_delayed),
-        ("messages_dlx", gauges.messages_dlx),
-        ("messages_persistent", of_durable(lengths.messages)),
-        ("messages_ram", gauges.messages_ram),
-        ("message_bytes", bytes),
-        ("message_bytes_ready", gauges.message_bytes_ready),
-        ("message_bytes_unacknowledged", gauges.message_bytes_unacknowledged),
-        ("message_bytes_persistent", of_durable(bytes)),
-        ("message_bytes_ram", gauges.message_bytes_ram),
-        ("memory", gauges.memory),
-        ("consumers", gauges.consumers),
-    ] {
-        row.insert(name.to_owned(), value.into());
-    }
-    if gauges.consumers > 0 {
-        row.insert("consumer_utilisation".to_owned(), json!(led.row.utilisation));
-        row.insert("consumer_capacity".to_owned(), json!(led.row.utilisation));
-    }
-    if led.row.idle_since_ms > 0 {
-        row.insert("idle_since".to_owned(), utc(led.row.idle_since_ms).into());
-    }
-    let consumers = leader.map_or(&[][..], |leader| &leader.consumers);
-    let exclusive = consumers.iter().find(|consumer| consumer.exclusive);
-    let active = consumers
-        .iter()
-        .find(|consumer| !consumer.waits && queue.settings.single_active_consumer);
-    for (name, consumer) in [
-        ("exclusive_consumer_tag", exclusive),
-        ("single_active_consumer_tag", active),
-    ] {
-        let tag = consumer.map_or("", |consumer| consumer.tag.as_str());
-        row.insert(name.to_owned(), or_null(tag));
-    }
-    row
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {

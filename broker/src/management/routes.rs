@@ -38,7 +38,7 @@ macro_rules! routes {
             access: Access::$access,
             summary: $summary,
             takes_large_bodies: routes!(@$large),
-            handler: |api, call| Box::pin($module::$handler(api, call)),
+            handler: |api, call| Box::pin(super::outage::run(api.clone(), Box::pin($module::$handler(api, call)))),
         }),*]
     };
     (@small) => { false };
@@ -60,7 +60,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/feature-flags" Management cluster::feature_flags "Feature flags";
     small PUT "/feature-flags/{flag}/enable" Administrator cluster::enable_feature_flag "Enable a feature flag";
     small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
-    small GET "/deprecated-features/used" Management cluster::deprecated_features "Deprecated features in use";
+    small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
     small GET "/auth" Anybody cluster::auth "Settings of single sign-on";
     small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
     small DELETE "/auth/attempts/{node}" Administrator cluster::reset_auth_attempts "Count logins anew";

@@ -3,26 +3,29 @@
 //! Who asks is checked before a body is read, so nobody without a password can make the node hold anything but a request's
 //! headers. Connections, the size of bodies, and the time for each step are bounded.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener as StdListener};
+use std::net::{IpAddr, TcpListener as StdListener};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix::ArbiterHandle;
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use warren_cluster::admission::{Admission, Ticket};
 use warren_cluster::tls::Credentials;
 
 use super::access::Access;
@@ -35,18 +38,23 @@ use super::{Api, console, metrics};
 use crate::admin::Admin;
 use crate::config::Config;
 use crate::contain::contain_future;
+use crate::files::Sockets;
 use crate::listener::Inside;
 
-/// Callers at a time; more wait to be accepted.
-const CONNECTIONS_MAX: usize = 4_096;
+/// For the request line and all headers together. A larger request gets 431.
+const HEADER_BYTES_MAX: usize = 64 << 10;
 /// For the headers of a request, and for an idle connection.
 const HEADERS_WITHIN: Duration = Duration::from_secs(60);
 /// Between two pieces of a body.
 const PIECE_WITHIN: Duration = Duration::from_secs(20);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// Bodies up to this size are read at any time, of larger ones [`LARGE_BODIES`] at once.
+/// For a whole body, including the wait for memory.
+const BODY_WITHIN: Duration = Duration::from_secs(120);
+/// Bodies up to this size are read at any time. Larger ones share [`LARGE_BODIES_BYTES`].
+const UNCOUNTED_BODY: usize = 64 << 10;
+const LARGE_BODIES_BYTES: usize = 64 << 20;
+/// The limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-const LARGE_BODIES: usize = 4;
 /// As RabbitMQ's `management.http.max_body_size`.
 const BODY_MAX: usize = 20_000_000;
 const BACK_OFF: Duration = Duration::from_millis(100);
@@ -107,10 +115,12 @@ pub fn start(
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
+        let sockets = Sockets::of_process();
         let server = Rc::new(Server {
             api: Rc::new(Api::new(&config, admin, inside)),
-            places: Semaphore::new(CONNECTIONS_MAX),
-            large_bodies: Semaphore::new(LARGE_BODIES),
+            anonymous: Admission::new(sockets.http_anonymous),
+            authenticated: Arc::new(Semaphore::new(sockets.http)),
+            large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
         for door in doors {
@@ -132,9 +142,43 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
     Ok(())
 }
 
+fn too_late() -> Answer {
+    Answer::error(408, "timeout", "the body did not come in time")
+}
+
+/// The client of one connection.
+struct Caller {
+    peer: IpAddr,
+    counted: RefCell<Counted>,
+}
+
+/// The limit that a connection counts against.
+enum Counted {
+    /// It can be evicted.
+    Anonymous {
+        _ticket: Ticket,
+    },
+    Authenticated {
+        _permit: OwnedSemaphorePermit,
+    },
+}
+
+impl Caller {
+    /// Protects the connection from eviction, if a permit is free.
+    fn has_authenticated(&self, permits: &Arc<Semaphore>) {
+        let mut counted = self.counted.borrow_mut();
+        if let Counted::Anonymous { .. } = *counted
+            && let Ok(permit) = Arc::clone(permits).try_acquire_owned()
+        {
+            *counted = Counted::Authenticated { _permit: permit };
+        }
+    }
+}
+
 struct Server {
     api: Rc<Api>,
-    places: Semaphore,
+    anonymous: Admission,
+    authenticated: Arc<Semaphore>,
     large_bodies: Semaphore,
     /// See [`crate::config::Prometheus::return_per_object_metrics`].
     metrics_per_object: bool,
@@ -147,18 +191,23 @@ impl Server {
             Err(error) => return tracing::error!(%error, "the HTTP API is not served"),
         };
         loop {
-            let Ok(place) = self.places.acquire().await else { return };
             match socket.accept().await {
                 Ok((stream, peer)) => {
-                    place.forget();
+                    let peer = peer.ip().to_canonical();
+                    let (ticket, eviction) = self.anonymous.admit(peer).await;
+                    let counted = RefCell::new(Counted::Anonymous { _ticket: ticket });
                     let (server, tls) = (self.clone(), door.tls.clone());
                     actix_rt::spawn(async move {
-                        match contain_future(server.clone().greet(door.site, stream, peer, tls)).await {
+                        let caller = Caller { peer, counted };
+                        let served = tokio::select! {
+                            served = contain_future(server.greet(door.site, stream, &caller, tls)) => served,
+                            Ok(()) = eviction => return,
+                        };
+                        match served {
                             Ok(Ok(())) => {}
                             Ok(Err(error)) => tracing::debug!(%peer, %error, "a caller of the HTTP API was lost"),
                             Err(panic) => tracing::error!(%peer, %panic, "a request to the HTTP API has crashed"),
                         }
-                        server.places.add_permits(1);
                     });
                 }
                 // Mostly a lack of descriptors.
@@ -174,18 +223,17 @@ impl Server {
         self: Rc<Self>,
         site: Site,
         stream: TcpStream,
-        peer: SocketAddr,
+        caller: &Caller,
         tls: Option<Credentials>,
     ) -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
-        let peer = peer.ip().to_canonical();
         match tls {
-            None => self.serve(site, stream, peer).await,
+            None => self.serve(site, stream, caller).await,
             Some(tls) => {
                 let accepting = TlsAcceptor::from(tls.server()).accept(stream);
                 let stream = timeout(HANDSHAKE_WITHIN, accepting).await;
                 let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-                self.serve(site, stream, peer).await
+                self.serve(site, stream, caller).await
             }
         }
     }
@@ -194,23 +242,24 @@ impl Server {
         self: Rc<Self>,
         site: Site,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        peer: IpAddr,
+        caller: &Caller,
     ) -> anyhow::Result<()> {
         let service = service_fn(|request| {
             let server = self.clone();
-            async move { Ok::<_, Infallible>(server.respond(site, peer, request).await) }
+            async move { Ok::<_, Infallible>(server.respond(site, caller, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADERS_WITHIN);
+        http.max_buf_size(HEADER_BYTES_MAX);
         Ok(http
             .serve_connection(TokioIo::new(Stream::new(stream)), service)
             .await?)
     }
 
-    async fn respond(&self, site: Site, peer: IpAddr, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
         let client = request.headers().clone();
         let answer = match site {
-            Site::Api => self.answer(peer, request).await,
+            Site::Api => self.answer(caller, request).await,
             Site::Metrics => self.metrics(&request).await,
         };
         let answer = answer.unwrap_or_else(|error| error);
@@ -248,7 +297,8 @@ impl Server {
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
     }
 
-    async fn answer(&self, peer: IpAddr, request: Request<Incoming>) -> Answered {
+    async fn answer(&self, caller: &Caller, request: Request<Incoming>) -> Answered {
+        let peer = caller.peer;
         let path = request.uri().path().strip_prefix(self.api.path_prefix.as_str());
         let path = path.ok_or_else(Answer::not_found)?;
         if matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -293,12 +343,16 @@ impl Server {
             outlet: Outlet::default(),
         };
         self.name_default_vhost(&mut call);
+        // Held while the request is handled.
+        let _large_body;
         if route.access != Access::Anybody {
             let login = self.api.logins.login(peer, call.header("authorization")).await?;
             route.access.check(&login.user, &call, &self.api.admin.picture())?;
             call.login = Some(login);
+            caller.has_authenticated(&self.authenticated);
+            let read = timeout(BODY_WITHIN, self.body(request.into_body(), route)).await;
+            (call.body, _large_body) = read.map_err(|_| too_late())??;
         }
-        call.body = self.body(request.into_body(), route).await?;
         let run = |call: Call| {
             let outlet = call.outlet.clone();
             body::begin((route.handler)(self.api.clone(), call), outlet)
@@ -332,24 +386,25 @@ impl Server {
         }
     }
 
-    async fn body(&self, mut body: Incoming, route: &Route) -> Result<Bytes, Answer> {
+    async fn body(&self, mut body: Incoming, route: &Route) -> Result<(Bytes, Option<SemaphorePermit<'_>>), Answer> {
         let max = if route.takes_large_bodies { BODY_MAX } else { SMALL_BODY };
         let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
+        let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
         let mut place = None;
         loop {
             let frame = match timeout(PIECE_WITHIN, body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
                 Ok(Some(Err(error))) => return Err(Answer::bad_request(format!("the body is broken: {error}"))),
-                Ok(None) => return Ok(read.freeze()),
-                Err(_) => return Err(Answer::error(408, "timeout", "the body did not come in time")),
+                Ok(None) => return Ok((read.freeze(), place)),
+                Err(_) => return Err(too_late()),
             };
             let Ok(piece) = frame.into_data() else { continue };
             if read.len() + piece.len() > max {
                 return Err(too_large());
             }
-            if place.is_none() && read.len() + piece.len() > SMALL_BODY {
-                place = self.large_bodies.acquire().await.ok();
+            if place.is_none() && read.len() + piece.len() > UNCOUNTED_BODY {
+                place = self.large_bodies.acquire_many(expected).await.ok();
             }
             read.extend_from_slice(&piece);
         }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use warren_cluster::{GroupId, NodeId};
 use warren_proto::record::SessionId;
 
-use super::Effect;
 use super::arguments::{Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
 use super::facts::{Binding, Destination, Exchange, Placement, Purpose, Queue, Run, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::{Dialect, Policy};
 use super::view::{BindingKey, Load, Picture, Space};
+use super::{Effect, memory};
 use crate::amqp::table::PackedTable;
 use crate::exchange::{self, Target};
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
@@ -265,6 +265,7 @@ impl Edit<'_> {
         } else {
             exchange.with_policies(policies)
         });
+        space.memory += memory::of_exchange(&exchange);
         space.exchanges.insert(name.clone(), exchange.clone());
         if !durable {
             self.picture.transient_exchanges.insert((vhost, name));
@@ -273,7 +274,7 @@ impl Edit<'_> {
         if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
             let queue = Arc::new(Queue::of_exchange(&exchange, placement));
             self.picture.groups.insert(group, queue.clone());
-            self.picture.count_in(&queue);
+            self.picture.count_in(&queue.placement);
             self.out.push(Effect::QueueDeclared(queue));
         }
         self.routes_changed();
@@ -312,9 +313,10 @@ impl Edit<'_> {
             skipped_entries: Vec::new(),
         });
         let space = self.picture.vhosts.get_mut(&*queue.vhost)?;
+        space.memory += memory::of_queue(&queue);
         space.queues.insert(queue.name.clone(), queue.clone());
         self.picture.groups.insert(queue.group, queue.clone());
-        self.picture.count_in(&queue);
+        self.picture.count_in(&queue.placement);
         if let Some(owner) = queue.exclusive_owner {
             self.picture.exclusive.insert((owner, queue.group));
         }
@@ -344,7 +346,7 @@ impl Edit<'_> {
             ..Queue::clone(&known)
         });
         self.picture.count_out(&known);
-        self.picture.count_in(&queue);
+        self.picture.count_in(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
         // Cached routes hold the old placement.
         self.routes_changed();
@@ -362,6 +364,7 @@ impl Edit<'_> {
             return;
         };
         space.queues.remove(&*queue.name);
+        space.memory -= memory::of_queue(&queue);
         self.forget_queue(&queue);
         self.routes_changed();
         let mut unused = Vec::new();
@@ -419,6 +422,7 @@ impl Edit<'_> {
             Destination::Exchange(name) => Target::Exchange(name.clone()),
         };
         let binding = Arc::new(Binding {
+            memory: memory::of_binding(&exchange, &routing_key, &arguments),
             vhost,
             source,
             destination,
@@ -478,6 +482,7 @@ impl Edit<'_> {
             return;
         }
         space.exchanges.remove(&*exchange.name);
+        space.memory -= memory::of_exchange(exchange);
         // Its own bindings go with it and are not told of one by one.
         let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
         for binding in outgoing {
@@ -553,8 +558,8 @@ fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone:
 }
 
 impl Picture {
-    fn count_in(&mut self, queue: &Queue) {
-        if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
+    pub(super) fn count_in(&mut self, placement: &Placement) {
+        if let Placement::Replicated { replicas, leader, .. } = placement {
             for node in replicas {
                 self.load.entry(*node).or_default().replicas += 1;
             }
@@ -586,6 +591,7 @@ impl Space {
             queues: imbl::OrdMap::<QueueName, _>::new(),
             bindings: imbl::OrdMap::new(),
             incoming: imbl::OrdMap::new(),
+            memory: 0,
         }
     }
 
@@ -593,12 +599,13 @@ impl Space {
         let key = BindingKey::of(&binding);
         self.incoming
             .insert((binding.destination.clone(), key.clone()), binding.clone());
+        self.memory += binding.memory;
         self.bindings.insert(key, binding);
     }
 
     fn remove_binding(&mut self, binding: &Binding) {
         let key = BindingKey::of(binding);
-        self.bindings.remove(&key);
+        self.memory -= self.bindings.remove(&key).map_or(0, |removed| removed.memory);
         self.incoming.remove(&(binding.destination.clone(), key));
     }
 }

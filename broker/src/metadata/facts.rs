@@ -414,6 +414,8 @@ pub struct Binding {
     pub target: Target,
     pub routing_key: RoutingKey,
     pub arguments: PackedTable,
+    /// Its estimated memory, see `memory.rs`.
+    pub(super) memory: usize,
 }
 
 /// A vhost's own facts; what it holds is listed by the view.

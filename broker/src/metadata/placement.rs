@@ -37,24 +37,79 @@ pub fn place(picture: &Picture, local: NodeId, live: &[NodeId], members: &[NodeI
     nodes
 }
 
-/// Where a new replicated queue goes that `local`'s client declares. The local node leads, unless leaders are to be
-/// balanced. `group_size` is for a queue that does not say.
+/// Places a new replicated queue that a client of `local` declares. `group_size` and `leader_locator` apply unless the
+/// queue's arguments or policies set them.
 pub fn place_replicas(
     picture: &Picture,
     local: NodeId,
     members: &[NodeId],
     group_size: usize,
+    leader_locator: LeaderLocator,
     declare: &DeclareQueue,
 ) -> Placement {
+    let (size, locator) = requested(picture, declare);
+    placed(
+        picture,
+        local,
+        members,
+        size.unwrap_or(group_size),
+        locator.unwrap_or(leader_locator),
+    )
+}
+
+/// Places the queues of an import. They are all planned before the first one exists, so this keeps count of the load that
+/// they will add. No client is local to an imported queue, so leaders are balanced unless a queue asks for `client-local`.
+pub struct BulkPlacer {
+    /// The metadata, with the load of the queues placed so far.
+    picture: Picture,
+}
+
+impl BulkPlacer {
+    pub fn new(picture: Picture) -> Self {
+        Self { picture }
+    }
+
+    /// Places the next queue; the parameters are those of [`place_replicas`].
+    pub fn place(&mut self, local: NodeId, members: &[NodeId], group_size: usize, declare: &DeclareQueue) -> Placement {
+        let picture = &self.picture;
+        let (size, locator) = requested(picture, declare);
+        let size = size.unwrap_or(group_size);
+        let serving = picture.nodes().filter(|(_, node)| node.live && !node.draining);
+        // A new cluster imports its definitions before all founders have registered. They get their share of the queues
+        // that can elect another leader in the meantime.
+        let is_starting = |node: &NodeId| size >= 3 && picture.node(*node).is_none() && !picture.is_gone(*node);
+        let leader = serving
+            .map(|(id, _)| id)
+            .chain(members.iter().copied().filter(is_starting))
+            .min_by_key(|node| (picture.load(*node).leaders, *node != local, *node))
+            .filter(|_| locator != Some(LeaderLocator::ClientLocal));
+        let placement = placed(
+            picture,
+            leader.unwrap_or(local),
+            members,
+            size,
+            LeaderLocator::ClientLocal,
+        );
+        self.picture.count_in(&placement);
+        placement
+    }
+}
+
+/// The group size and the leader locator, if the queue's arguments or policies set them.
+fn requested(picture: &Picture, declare: &DeclareQueue) -> (Option<usize>, Option<LeaderLocator>) {
     let kind = Kind::of(&declare.arguments);
     let policies = picture.policies_of_queue(&declare.vhost, kind, &declare.name);
     let Arguments {
-        group_size: wanted,
+        group_size,
         leader_locator,
         ..
     } = policies.settings(kind, &declare.arguments);
-    let group_size = wanted.map_or(group_size, |size| size as usize);
-    placed(picture, local, members, group_size, leader_locator)
+    let has_locator = declare.arguments.contains("x-queue-leader-locator")
+        || policies.definition().contains_key("queue-leader-locator");
+    (
+        group_size.map(|size| size as usize),
+        has_locator.then_some(leader_locator),
+    )
 }
 
 /// Where goes what an exchange delays that `local`'s client declares. The local node leads.

@@ -146,6 +146,8 @@ pub(super) struct Space {
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
     /// The same bindings, ordered by destination first.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
+    /// The estimated memory of its queues, exchanges and bindings, see `memory.rs`.
+    pub(super) memory: usize,
 }
 
 /// What makes a binding the one it is; ordered by source.
@@ -576,6 +578,16 @@ impl Picture {
             .get(vhost)
             .into_iter()
             .flat_map(|space| space.queues.values())
+    }
+
+    /// The length of [`Picture::queues`], in constant time.
+    pub fn queue_count(&self, vhost: &str) -> usize {
+        self.vhosts.get(vhost).map_or(0, |space| space.queues.len())
+    }
+
+    /// The length of [`Picture::exchanges`], in constant time.
+    pub fn exchange_count(&self, vhost: &str) -> usize {
+        self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
     }
 
     /// Every queue of the cluster by group.

@@ -41,6 +41,7 @@ pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart 
             deliveries,
             time_ms: *time_ms,
             payload: payload.slice(start..end),
+            truncated_bytes: 0,
         });
     }
     part
@@ -78,6 +79,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
                 deliveries: 0,
                 time_ms,
                 payload: payload.slice(start as usize..(start + len) as usize),
+                truncated_bytes: 0,
             });
         }
         match stream.entry_after(index) {

@@ -52,6 +52,8 @@ const STUCK_MS: u64 = 100;
 const FORGOTTEN_MS: u64 = 2_000;
 /// The number of ended consumers that are remembered, in order to return their late deliveries.
 const ENDED_MAX: usize = 64;
+/// The same while deliveries are known to be missing.
+const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
 // The queue forgets refusals after `REFUSED_WINDOW` commands. Each batch can have one more command, which confirms
 // received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
@@ -196,10 +198,14 @@ pub struct QueueClient {
     sent_bytes: usize,
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
+    /// Requests for allowances whose replies have arrived before earlier deliveries.
+    allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
     /// Whether to send a resync request.
     needs_resync: bool,
+    /// Whether deliveries were skipped or left out of a resync, and were not requested since.
+    is_behind: bool,
     /// The latest resync request or stream credit that was not answered.
     pending_resync: Option<PendingResync>,
     /// The number of these requests so far.
@@ -237,9 +243,11 @@ impl QueueClient {
             sent_bytes: 0,
             unconfirmed: VecDeque::new(),
             requests: VecDeque::new(),
+            allowed: Vec::new(),
             consumers: FxHashMap::default(),
             ended_consumers: VecDeque::new(),
             needs_resync: false,
+            is_behind: false,
             pending_resync: None,
             resyncs: 0,
             is_stream: false,
@@ -452,74 +460,6 @@ impl QueueClient {
         self.needs_resync = !self.consumers.is_empty() || !self.ended_consumers.is_empty();
     }
 
-    /// Returns the resync request to send, if one is due. It names the next expected delivery of each consumer. It is
-    /// due again until the leader has answered.
-    pub fn take_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
-        let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
-        let is_silent = self
-            .pending_resync
-            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
-        if !((self.needs_resync && may_repeat) || is_silent) {
-            return None;
-        }
-        self.needs_resync = false;
-        self.pending_resync = None;
-        if self.consumers.is_empty() && self.ended_consumers.is_empty() {
-            return None;
-        }
-        self.resynced_ms = now_ms;
-        let live = self.consumers.iter_mut();
-        let live = live.map(|(&consumer, consumer_state)| match &mut consumer_state.reader {
-            Some(reader) => reader.restart(consumer, consumer_state.next, share),
-            None => delivery_request(consumer, consumer_state.next),
-        });
-        let ended_consumers = self
-            .ended_consumers
-            .iter()
-            .map(|(consumer, next)| delivery_request(*consumer, *next));
-        let consumers = live.chain(ended_consumers).collect();
-        Some(self.resync_request(consumers, true, now_ms))
-    }
-
-    fn resync_request(
-        &mut self,
-        mut consumers: Vec<queue::ResyncConsumer>,
-        is_resync: bool,
-        now_ms: u64,
-    ) -> queue::Resync {
-        consumers.sort_unstable_by_key(|consumer| consumer.consumer);
-        self.resyncs += 1;
-        let since_ms = match self.pending_resync {
-            Some(pending) if !is_resync => pending.since_ms,
-            _ => now_ms,
-        };
-        self.pending_resync = Some(PendingResync {
-            number: self.resyncs,
-            since_ms,
-            is_resync,
-        });
-        queue::Resync {
-            node: self.session.node,
-            incarnation: self.session.incarnation,
-            id: self.session.id,
-            consumers,
-            number: self.resyncs,
-        }
-    }
-
-    /// Handles the answer to a resync request or to stream credit.
-    fn resync_answered(&mut self, number: u64, now_ms: u64) {
-        let Some(pending) = &mut self.pending_resync else {
-            return;
-        };
-        if number < pending.number {
-            pending.since_ms = now_ms;
-        } else if number == pending.number {
-            self.pending_resync = None;
-            self.credit_confirmed();
-        }
-    }
-
     /// Whether [`QueueClient::tick`] must be called regularly.
     pub fn needs_tick(&self) -> bool {
         self.needs_resync
@@ -601,17 +541,17 @@ impl QueueClient {
             match &reply.kind {
                 Some(Reply::Cancelled(_)) => self.answer(*seq, reply, now_ms, out),
                 Some(Reply::Allowed(allowed)) => {
-                    if self.has_seen(*seq, allowed.last) {
-                        self.answer(*seq, reply, now_ms, out);
-                    } else {
-                        // Deliveries before this reply are missing. The request is sent again after the resync.
-                        self.needs_resync = true;
+                    if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
+                        self.progress_ms = now_ms;
+                        self.allowed.push((request, *allowed));
                     }
+                    self.answer_allowed(out);
+                    self.needs_resync |= !self.allowed.is_empty();
                 }
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(Notice::MoreWaits(more.consumer));
                 }
-                Some(Reply::Resynced(_)) => self.resync_answered(*seq, now_ms),
+                Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
                 Some(Reply::ReaderUnknown(unknown)) => {
                     self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
                 }
@@ -623,6 +563,7 @@ impl QueueClient {
                 _ => {}
             }
         }
+        self.answer_allowed(out);
         self.drop_applied();
     }
 
@@ -651,7 +592,13 @@ impl QueueClient {
                 .is_some_and(|read_ahead| read_ahead.is_ending());
             let next = if takes_back { u64::MAX } else { consumer_state.next };
             self.ended_consumers.push_back((consumer, next));
-            if self.ended_consumers.len() > ENDED_MAX {
+            let misses_deliveries = self.is_behind || self.pending_resync.is_some();
+            let max = if misses_deliveries {
+                ENDED_WHILE_BEHIND_MAX
+            } else {
+                ENDED_MAX
+            };
+            while self.ended_consumers.len() > max {
                 self.ended_consumers.pop_front();
             }
         }
@@ -731,7 +678,12 @@ impl QueueClient {
                 false => Notice::Lost(range.channel, numbers),
             });
         }
-        for request in self.requests {
+        for request in self
+            .allowed
+            .into_iter()
+            .map(|(request, _)| request)
+            .chain(self.requests)
+        {
             out.push(match has_crashed {
                 true => Notice::Crashed(request.channel, request.asked),
                 false => Notice::Ended(request.channel, request.asked),
@@ -843,15 +795,19 @@ impl QueueClient {
         }
     }
 
-    /// Whether the consumer that the request refers to has received all deliveries up to this number.
-    fn has_seen(&self, seq: u64, last: u64) -> bool {
-        let asked = self.find_request(seq).map(|at| self.requests[at].asked);
-        let Some(Asked::Allow(consumer)) = asked else {
-            return true;
+    /// Answers the requests for allowances whose consumers have received all deliveries from before the change.
+    fn answer_allowed(&mut self, out: &mut Vec<Notice>) {
+        let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
+            let Asked::Allow(consumer) = request.asked else {
+                return true;
+            };
+            self.consumers
+                .get(&consumer)
+                .is_none_or(|consumer| consumer.next > allowed.last)
         };
-        self.consumers
-            .get(&consumer)
-            .is_none_or(|consumer_state| consumer_state.next > last)
+        for (request, allowed) in self.allowed.extract_if(.., is_complete) {
+            out.push(Notice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
+        }
     }
 
     fn find_request(&self, seq: u64) -> Option<usize> {
@@ -902,16 +858,8 @@ impl QueueClient {
     }
 }
 
-/// Requests the deliveries to a consumer from number `next` on.
-fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
-    queue::ResyncConsumer {
-        consumer,
-        next,
-        ..queue::ResyncConsumer::default()
-    }
-}
-
 mod read_ahead;
+mod resync;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -28,8 +28,8 @@ use crate::exchange::{Arrival, TURN_STEPS_MAX, Work};
 use crate::mailbox::Post;
 use crate::metadata::arguments::{DeadLetterStrategy, Overflow};
 use crate::metadata::{Purpose, Queue, Unroutable, View};
-use crate::session::Queues;
 use crate::session::leaders::Leaders;
+use crate::session::{Queues, Unwritten};
 
 mod outgoing;
 
@@ -316,7 +316,7 @@ impl DeadLetterPublisher {
 
     fn flush(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else { return };
-        session.clients.flush(0, now_ms, &mut session.leaders);
+        session.clients.flush(Unwritten::NONE, now_ms, &mut session.leaders);
         for group in session.leaders.end_turn() {
             session.target_deleted(group);
         }

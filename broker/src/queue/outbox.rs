@@ -6,6 +6,9 @@
 //! If the link to a node is full, messages for its sessions must wait. The message that the full link refused stays
 //! encoded. Later deliveries are kept as log references, so that they take little memory, and are read from the log
 //! when the link has room.
+//!
+//! Sessions of this node have no link that could be full. Their deliveries are deferred in the same way after a burst,
+//! until the queue's timer fires, so that they can write or skip what they got before more is read from the log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,6 +24,8 @@ use crate::directory::{Directory, Tenure};
 
 /// When the deliveries in a message reach this size, the message is sent and a new one is started.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
+/// The size of a burst of deliveries to sessions of this node.
+const LOCAL_BURST_BYTES: usize = 4 << 20;
 
 pub(super) struct Outbox {
     group: GroupId,
@@ -30,6 +35,8 @@ pub(super) struct Outbox {
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
     /// Effects that have to wait until these are sent. No list is empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
+    /// The size of the current burst of deliveries to sessions of this node.
+    local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
     tenure: Option<Tenure>,
     /// Nodes that were not told that this replica leads, because their links were full.
@@ -62,6 +69,7 @@ impl Outbox {
             buffers: FxHashMap::default(),
             stalled: FxHashMap::default(),
             deferred: FxHashMap::default(),
+            local_bytes: 0,
             tenure: None,
             uninformed: BTreeSet::new(),
             has_ended: false,
@@ -146,6 +154,9 @@ impl Outbox {
 
     fn add_to_buffer(&mut self, session: SessionId, effect: Effect, term: u64, payload: Bytes) {
         let bytes = payload.len();
+        if session.node == self.directory.node() {
+            self.local_bytes += bytes;
+        }
         let buffer = self.buffer_of(session, term);
         effect.add_to(&mut buffer.events, payload);
         buffer.bytes += bytes;
@@ -164,12 +175,26 @@ impl Outbox {
 
     /// Whether earlier messages for this node are still waiting.
     fn must_wait(&self, node: NodeId) -> bool {
-        self.stalled.contains_key(&node) || self.deferred.contains_key(&node)
+        self.is_full(node) || self.deferred.contains_key(&node)
+    }
+
+    fn is_full(&self, node: NodeId) -> bool {
+        self.stalled.contains_key(&node) || (self.is_pausing() && node == self.directory.node())
+    }
+
+    /// Whether deliveries to sessions of this node wait for [`Outbox::end_pause`].
+    pub(super) fn is_pausing(&self) -> bool {
+        self.local_bytes > LOCAL_BURST_BYTES
+    }
+
+    /// Must be called once other actors have had their turn.
+    pub(super) fn end_pause(&mut self) {
+        self.local_bytes = 0;
     }
 
     /// Whether a link has room again for which effects were deferred.
     pub(super) fn can_send_deferred(&self) -> bool {
-        self.deferred.keys().any(|node| !self.stalled.contains_key(node))
+        self.deferred.keys().any(|node| !self.is_full(*node))
     }
 
     /// Adds the deferred effects for links that have room again, until these are full. `payload` reads a message from
@@ -177,7 +202,7 @@ impl Outbox {
     pub(super) fn send_deferred(&mut self, mut payload: impl FnMut(LogRef) -> Option<Bytes>) {
         for (node, mut deferred) in std::mem::take(&mut self.deferred) {
             let mut bytes = 0;
-            while !self.stalled.contains_key(&node)
+            while !self.is_full(node)
                 && let Some(next) = deferred.pop_front()
             {
                 let Some(session) = next.effect.session() else { continue };
@@ -245,6 +270,9 @@ impl Outbox {
 
     /// Sends all collected messages. Returns the sessions of this node that no longer exist.
     pub(super) fn flush(&mut self) -> Vec<SessionId> {
+        if !self.deferred.contains_key(&self.directory.node()) {
+            self.end_pause();
+        }
         let mut gone = Vec::new();
         for (session, buffer) in std::mem::take(&mut self.buffers) {
             if !self.send(session, buffer.events) {

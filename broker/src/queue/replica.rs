@@ -24,6 +24,7 @@ use super::outbox::Outbox;
 use super::pending::{Demand, PendingBatches};
 use super::placement::{PlacementPlan, TransferReason, Voter};
 use super::readers::{Readers, StreamLog};
+use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
 use crate::directory::{Directory, Inbound, SessionEvent, Tenure, leader_is};
@@ -90,6 +91,7 @@ pub struct QueueReplica {
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
+    tail: Tail,
 }
 
 impl QueueReplica {
@@ -160,6 +162,7 @@ impl QueueReplica {
             unreachable_nodes: UnreachableNodes::default(),
             utilisation: Utilisation::default(),
             reporter,
+            tail: Tail::default(),
         })
     }
 
@@ -222,7 +225,7 @@ impl QueueReplica {
                 return self.shell.retire(listener);
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes),
+            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::RunEnded { node, incarnation } => {
                 // A replica that becomes the leader later finds these sessions in `check_sessions`.
@@ -261,6 +264,12 @@ impl QueueReplica {
                 }
                 return Ok(());
             }
+            Inbound::Tail { from, answer } => {
+                if self.role == Role::Leader {
+                    drop(answer.send(self.tail.read(from, now_ms)));
+                }
+                return Ok(());
+            }
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
                 if delete {
@@ -293,7 +302,7 @@ impl QueueReplica {
         }
         let publishes = self.next_proposal_ms.map(|at_ms| at_ms.max(now_ms));
         let dead_letters = self.dead_letters.next_tick_ms(now_ms);
-        let reads = self.readers.continues().then_some(now_ms);
+        let reads = (self.readers.continues() || self.outbox.is_pausing()).then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
         let check_ms =
             publishes
@@ -319,6 +328,7 @@ impl QueueReplica {
     /// Must be called at the times that [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's
     /// deadline has passed and no entry was requested for it yet.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
+        self.outbox.end_pause();
         if is_due && self.role == Role::Leader {
             self.pending.push(system(&Command::Tick));
         }
@@ -754,7 +764,7 @@ impl QueueReplica {
         })
     }
 
-    fn batch(&mut self, from: NodeId, bytes: Bytes) {
+    fn batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
         // An elected replica collects batches although it cannot propose yet, because sessions already send to it.
         if self.role == Role::Follower {
             self.tell_leader(from);
@@ -773,6 +783,7 @@ impl QueueReplica {
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;
         }
+        self.tail.sample(&bytes, || now_ms);
         self.pending.push(bytes);
     }
 

@@ -22,6 +22,7 @@ use super::machine::{Effect, LogRef, QueueMachine};
 use super::outbox::Outbox;
 use super::readers::StreamLog;
 use super::report::{ReplicaStats, report};
+use super::tail::Tail;
 use super::timer::{Deadline, HasTimer, QueueTimer};
 use super::utilisation::Utilisation;
 use crate::clock::now_ms;
@@ -59,6 +60,7 @@ pub struct TransientActor {
     timer: QueueTimer,
     utilisation: Utilisation,
     reporter: Reporter,
+    tail: Tail,
 }
 
 impl TransientActor {
@@ -93,6 +95,7 @@ impl TransientActor {
                 timer: QueueTimer::default(),
                 utilisation: Utilisation::begin(now_ms()),
                 reporter,
+                tail: Tail::default(),
             }
         });
     }
@@ -170,10 +173,12 @@ impl TransientActor {
             report(&self.machine, replica)
         });
         self.entries.end_round();
-        let looks = [self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
+        let resumes = self.outbox.is_pausing().then_some(now);
+        let looks = [resumes, self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
         let tick = looks.into_iter().flatten().min();
         self.timer.arm(ctx, due, tick, |actor, ctx| {
             actor.contained(ctx, |actor, ctx| {
+                actor.outbox.end_pause();
                 if actor.timer.needs_entry(now_ms()) {
                     actor.apply(system(&Command::Tick));
                 }
@@ -309,6 +314,7 @@ impl TransientActor {
                 if self.directory.has_ended(record::peek(&bytes).0) {
                     return;
                 }
+                self.tail.sample(&bytes, now_ms);
                 // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
                 // message could keep the whole buffer in memory.
                 let own = from == self.directory.node();
@@ -341,6 +347,7 @@ impl TransientActor {
                 self.entries.end_round();
                 return;
             }
+            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms()))),
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail))),
             Inbound::Stop { .. } => {
                 self.dead_letters.stop();

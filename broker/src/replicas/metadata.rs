@@ -767,6 +767,7 @@ impl MetadataReplica {
             }
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
+            | Inbound::Tail { .. }
             | Inbound::Resync(_)
             | Inbound::RunEnded { .. }
             | Inbound::LinkReset(_)

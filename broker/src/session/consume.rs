@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use warren_proto::queue;
 use warren_proto::record::Command;
 
+use super::limits::CONSUMER_BYTES;
 use super::stream::StreamOptions;
+use super::topology::check_arguments;
 use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
 use crate::amqp::Table;
 use crate::metadata::{Access, Kind, Queue};
@@ -45,6 +47,7 @@ impl Session {
     pub(crate) fn check_consumer(&mut self, queue: &str, consume: Consume) -> Result<NewConsumer, Refusal> {
         self.allow(Access::Read, "queue", queue)?;
         let queue = self.readable(queue)?;
+        check_arguments(&consume.arguments)?;
         let stream = StreamOptions::of(&queue, &consume)?;
         let priority = match consume.arguments.get("x-priority") {
             None => 0,
@@ -105,10 +108,12 @@ impl Session {
             allowance,
             ..queue::Attach::default()
         };
+        // Every replica has the arguments in its state machine and in its log.
+        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
         let own = (consume.no_ack, prefetch, timeout_ms);
         let may_read_ahead = !consume.no_ack && queue.kind != Kind::Stream && allowance.is_none();
         self.consumers
-            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own));
+            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
         self.ask(queue.group, channel, Asked::Attach(id), &Command::Attach(attach));
         if may_read_ahead && self.supports_read_ahead() {
             let client = self.queues.client(queue.group);

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use warren_proto::record::Publish;
 
 use super::Session;
-use super::queues::BatchSender;
+use super::queues::{BatchSender, Unwritten};
 use crate::queue::client::ChannelId;
 
 /// The TTL of a message in the hidden queues among its targets: the queue that delays messages for an exchange keeps it
@@ -112,11 +112,11 @@ impl Session {
     }
 
     /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
-    /// `unwritten` is the number of bytes that wait for the client's socket. Returns the channels whose messages were
-    /// all sent, so that their held frames can be handled.
-    pub(crate) fn flush(&mut self, unwritten: usize, sender: &mut impl BatchSender) -> Vec<ChannelId> {
+    /// Returns the channels whose messages were all sent, so that their held frames can be handled.
+    pub(crate) fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
+        self.copied_bytes = 0;
         let mut done = Vec::new();
         while let Some(fanout) = self.fanouts.front_mut()
             && self.queues.unapplied_bytes() < max

@@ -1,4 +1,6 @@
-//! Limits and settings for client connections.
+//! Limits and settings for client connections: the bounds on what a client can make a node hold.
+//!
+//! `session/memory.rs` adds up all connections of the node, and `files.rs` divides its file descriptors.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,6 +11,32 @@ use super::memory::NodeMemory;
 use super::trace::Traces;
 use crate::auth::{CertName, Credentials, Passwords};
 use crate::metadata::Kind;
+use crate::metadata::arguments::LeaderLocator;
+
+/// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
+pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
+/// can take 40 times as much memory as it has bytes in a frame.
+pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
+/// Requests of one connection that are in flight, see `connection/requests.rs`.
+pub(crate) const REQUESTS_MAX: usize = 16;
+/// The size of one connection's cache of routes.
+pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
+/// The estimated memory of a channel, with its statistics.
+pub(crate) const CHANNEL_BYTES: usize = 3 << 10;
+/// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
+pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
+/// A connection may have channels and consumers of this size as long as [`Limits::declared`] is not used up.
+pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
+/// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
+pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
+/// A connection that has made more declarations is refused at 3/4 of [`Limits::topology_bytes_max`] already.
+pub(crate) const FEW_DECLARATIONS: usize = 100;
+
+/// How many of a node's connections may be without a login at a time.
+pub(crate) fn unauthenticated_max(connections_max: usize) -> usize {
+    connections_max.div_ceil(4).min(1_024)
+}
 
 /// Limits and settings for client connections, from the node's configuration. "Not read" means that the broker stops
 /// reading the client's socket, so that TCP back-pressure slows the client down.
@@ -47,6 +75,8 @@ pub struct Limits {
     pub unapplied_commands_max: u64,
     /// Maximum number of bytes that wait to be written to the client. Above it the socket is not read.
     pub output_bytes_max: usize,
+    /// With this many bytes that wait to be written to the client, further deliveries wait in their queues' logs.
+    pub unread_bytes_max: usize,
     /// Maximum number of bytes in frames that are held because their channel waits for an answer. Above it the socket
     /// is not read.
     pub held_bytes_max: usize,
@@ -55,10 +85,18 @@ pub struct Limits {
     /// Maximum number of bytes in partly received messages, over all channels. Above it the connection is closed: to
     /// stop reading would not help, since only more input can complete them.
     pub unfinished_bytes_max: usize,
-    /// What all connections of the node hold for their clients, and its limit.
-    pub memory: NodeMemory,
+    /// The input that all connections of the node hold, with what they have read ahead, and their limit.
+    pub buffers: NodeMemory,
+    /// The same for output that clients have not read.
+    pub unread: NodeMemory,
+    /// The same for channels, consumers, client properties and cached routes.
+    pub declared: NodeMemory,
+    /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
+    pub topology_bytes_max: usize,
     /// Number of replicas of a new durable queue whose arguments do not set it.
     pub group_size: usize,
+    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined yet.
     pub members: Vec<NodeId>,
     /// Users who may only connect through the loopback interface.
@@ -95,11 +133,16 @@ impl Default for Limits {
             unapplied_bytes_max: 8 << 20,
             unapplied_commands_max: 32_768,
             output_bytes_max: 4 << 20,
+            unread_bytes_max: 32 << 20,
             held_bytes_max: 4 << 20,
             transaction_bytes_max: 64 << 20,
             unfinished_bytes_max: 64 << 20,
-            memory: NodeMemory::new(128 << 20),
+            buffers: NodeMemory::new(BUFFER_BYTES_MAX),
+            unread: NodeMemory::new(1 << 30),
+            declared: NodeMemory::new(1 << 30),
+            topology_bytes_max: 1 << 30,
             group_size: 3,
+            leader_locator: LeaderLocator::ClientLocal,
             members: Vec::new(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,

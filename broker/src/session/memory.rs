@@ -2,6 +2,8 @@
 //!
 //! Each connection has limits of its own, but many connections together could still fill the node. Above the node's limit,
 //! those that hold more than an equal part of it are slowed down or closed; the others notice nothing.
+//!
+//! What cannot be taken back, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -67,6 +69,22 @@ impl HeldMemory {
     /// What the connection holds, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// How much a connection may come to hold; `None` as long as less than half of the node's limit is used.
+    ///
+    /// Connections keep what they got while there were fewer of them. So only an eighth of the limit is divided: then the
+    /// shares of hundreds of connections that come one after the other still fit into the second half.
+    pub(crate) fn share(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node;
+        let share = || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
+        (node.held.load(Ordering::Relaxed) > node.max / 2).then(share)
+    }
+
+    /// Whether all connections together hold more than `times` the node's limit.
+    pub(crate) fn is_node_above(&self, times: usize) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held.load(Ordering::Relaxed) > node.max.saturating_mul(times)
     }
 
     /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.

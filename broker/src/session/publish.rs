@@ -190,7 +190,11 @@ impl Session {
             properties: message.stored_properties(),
             body: message.body,
         };
-        let is_large = publish.payload_len().saturating_mul(groups.len()) > self.limits.unapplied_bytes_max;
+        // The size of a read bounds what a turn sends to one queue, but not the copies for many.
+        let is_large = groups.len() > 1 && {
+            self.copied_bytes += publish.payload_len() * groups.len();
+            self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max
+        };
         // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
         if is_large || self.is_fanning_out(channel) {
             self.fanouts.push_back(Fanout {

@@ -1,11 +1,12 @@
 //! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, and totals over
 //! all.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 use warren_proto::queue::Resync;
-use warren_proto::record::{self, Delivery, SessionId};
+use warren_proto::record::{self, Delivery, Events, SessionId};
 
 use super::catch_up::PublishCounts;
 use crate::directory::NotSent;
@@ -20,6 +21,29 @@ pub trait BatchSender {
     /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
     /// caller repeats it.
     fn resync(&mut self, group: u64, request: Resync);
+}
+
+/// The output that waits for the client's socket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unwritten {
+    pub(crate) bytes: usize,
+    /// From this size on, deliveries are skipped: see `queue/client/resync.rs`.
+    pub(crate) max: usize,
+    /// The node's limit for all connections is used up, so that even a single message must not exceed `max`.
+    pub(crate) is_node_full: bool,
+}
+
+impl Unwritten {
+    /// For a session without a socket.
+    pub(crate) const NONE: Self = Self {
+        bytes: 0,
+        max: usize::MAX,
+        is_node_full: false,
+    };
+
+    fn is_half_full(self) -> bool {
+        self.bytes > self.max / 2
+    }
 }
 
 struct Entry {
@@ -40,6 +64,7 @@ struct Counted {
     stream_consumers: usize,
     held_bytes: usize,
     is_holding: bool,
+    is_behind: bool,
 }
 
 /// See the module's documentation.
@@ -53,6 +78,12 @@ pub(crate) struct Queues {
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
     held_back: Vec<u64>,
+    /// Queues with skipped deliveries. They are asked for them in turn.
+    behind: VecDeque<u64>,
+    /// The queue that was asked last.
+    fetching: Option<u64>,
+    /// A message was skipped because of [`Unwritten::is_node_full`], which is still the case.
+    awaits_node: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
     /// Number of clients that wait for something that can time out.
@@ -74,6 +105,9 @@ impl Queues {
             dirty: Vec::new(),
             has_unsent: false,
             held_back: Vec::new(),
+            behind: VecDeque::new(),
+            fetching: None,
+            awaits_node: false,
             unapplied_bytes: 0,
             unapplied_commands: 0,
             needing_tick: 0,
@@ -154,7 +188,7 @@ impl Queues {
 
     /// Whether [`Queues::tick`] has to be called.
     pub(crate) fn needs_tick(&self) -> bool {
-        self.needing_tick > 0
+        self.needing_tick > 0 || self.awaits_node
     }
 
     /// Size of the messages that are held for consumers.
@@ -212,11 +246,48 @@ impl Queues {
         }
     }
 
-    /// Completes the open batches and sends what the queues' windows allow. `unwritten` is the number of bytes that
-    /// wait for the client's socket.
-    pub(crate) fn flush(&mut self, unwritten: usize, now_ms: u64, sender: &mut impl BatchSender) {
+    /// The memory of the queue clients themselves.
+    pub(crate) fn own_bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<Entry>()
+    }
+
+    /// Skips a delivery if the output has no room for it, and returns whether it did.
+    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: Unwritten) -> bool {
+        let group = events.group;
+        let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
+        self.awaits_node |= is_too_large;
+        // Other queues must not keep the output so full that those which are behind never get their turn.
+        let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
+        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
+            && self.known(group).is_some_and(|client| client.skip(events, delivery))
+    }
+
+    /// Completes the open batches, sends what the queues' windows allow, and asks for skipped deliveries if the output has
+    /// room.
+    pub(crate) fn flush(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
-        let is_over = Share::is_over(unwritten);
+        self.flush_dirty(unwritten, now_ms, sender);
+        let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
+        self.fetching
+            .take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
+        self.awaits_node &= unwritten.is_node_full;
+        while self.fetching.is_none()
+            && !self.awaits_node
+            && !unwritten.is_half_full()
+            && let Some(group) = self.behind.pop_front()
+        {
+            let (share, bytes_max) = (Share::of(self.stream_consumers), unwritten.max as u64 / 2);
+            let client = self.known(group);
+            if let Some(request) = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms)) {
+                sender.resync(group, request);
+                self.fetching = Some(group);
+            }
+            self.flush_dirty(unwritten, now_ms, sender);
+        }
+    }
+
+    fn flush_dirty(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
+        let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
         let mut dirty = std::mem::take(&mut self.dirty);
         if !is_over {
             for group in self.held_back.drain(..) {
@@ -264,8 +335,12 @@ impl Queues {
                 stream_consumers: client.readers(),
                 held_bytes: client.held_bytes(),
                 is_holding: client.is_holding(),
+                is_behind: client.is_behind(),
             };
             let before = std::mem::replace(&mut entry.counted, now);
+            if now.is_behind && !before.is_behind {
+                self.behind.push_back(group);
+            }
             self.count(before, now);
         }
         self.dirty = dirty;

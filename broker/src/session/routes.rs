@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use super::limits::ROUTE_CACHE_BYTES_MAX;
 use crate::metadata::{Destination, Picture};
 use crate::name::ExchangeName;
 
-/// The cache is cleared when it reaches this size.
-const ENTRIES_MAX: usize = 16_384;
+/// The memory of an entry in addition to its key and its group ids.
+const ENTRY_BYTES: usize = 96;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub(crate) struct Routes {
     version: u64,
     /// Group ids by encoded exchange and routing key.
     entries: FxHashMap<Box<[u8]>, Arc<[u64]>>,
+    /// The memory of `entries`.
+    bytes: usize,
     /// Buffer for the encoded key, to save allocations.
     key: Vec<u8>,
     /// Exchanges whose routes cannot be cached; `None`: not computed yet.
@@ -31,7 +34,7 @@ impl Routes {
     pub(crate) fn validate(&mut self, version: u64) {
         if self.version != version {
             self.version = version;
-            self.entries.clear();
+            self.trim(0);
             self.uncacheable = None;
         }
     }
@@ -42,12 +45,19 @@ impl Routes {
         self.entries.get(&self.key[..]).cloned()
     }
 
+    /// Clears the cache if it is larger than `bytes_max`. Returns its size.
+    pub(crate) fn trim(&mut self, bytes_max: usize) -> usize {
+        if self.bytes > bytes_max {
+            (self.entries, self.bytes) = (FxHashMap::default(), 0);
+        }
+        self.bytes
+    }
+
     /// Caches a route.
     pub(crate) fn insert(&mut self, exchange: &str, routing_key: &str, groups: Arc<[u64]>) {
-        if self.entries.len() >= ENTRIES_MAX {
-            self.entries.clear();
-        }
+        self.trim(ROUTE_CACHE_BYTES_MAX);
         self.set_key(exchange, routing_key);
+        self.bytes += ENTRY_BYTES + self.key.len() + size_of_val(&*groups);
         self.entries.insert(self.key.clone().into_boxed_slice(), groups);
     }
 

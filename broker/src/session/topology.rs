@@ -11,6 +11,7 @@ use warren_proto::record::Command;
 
 use super::consume::refuse_stream;
 use super::history::History;
+use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
 use super::{Answer, Operation, Progress, Reason, Refusal, Session};
 use crate::amqp::{Table, Value};
 use crate::direct_reply::is_reply_name;
@@ -22,10 +23,6 @@ use crate::metadata::{
 };
 use crate::name::{ExchangeName, QueueName, RoutingKey};
 use crate::queue::client::{Asked, ChannelId};
-
-/// For the arguments of an exchange, a queue or a binding. Every node decodes them, and an empty value then takes 40 times
-/// as much memory as it has bytes in a frame.
-const ARGUMENT_VALUES_MAX: usize = 4_096;
 
 /// An exchange as a client declares it.
 pub(crate) struct NewExchange<'a> {
@@ -56,12 +53,12 @@ pub(crate) fn without_line_breaks(name: &str) -> Cow<'_, str> {
     }
 }
 
-fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
+pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
     let count = arguments.count_values();
-    if count <= ARGUMENT_VALUES_MAX {
+    if count <= TABLE_VALUES_MAX {
         return Ok(());
     }
-    let text = format!("the arguments have {count} values, more than {ARGUMENT_VALUES_MAX}");
+    let text = format!("the arguments have {count} values, more than {TABLE_VALUES_MAX}");
     Err(Refusal::new(Reason::PreconditionFailed, text))
 }
 
@@ -99,6 +96,7 @@ impl Session {
             self.allow(Access::Write, "exchange", &String::from_utf8_lossy(alternate))?;
         }
         picture.check_exchanges_max(&declare, self.limits.exchanges_max)?;
+        self.count_declaration(&declare.arguments)?;
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
             let limits = &self.limits;
             declare.delays = Some(place_delays(&picture, self.id.node, &limits.members, limits.group_size));
@@ -171,6 +169,7 @@ impl Session {
         if !is_bound {
             return Ok(self.change(channel, Change::Unbind(bind), Operation::Change));
         }
+        self.count_declaration(arguments)?;
         let operation = History::of(self, &bind).map_or(Operation::Change, Operation::Bind);
         Ok(self.change(channel, Change::Bind(bind), operation))
     }
@@ -242,6 +241,7 @@ impl Session {
             return Ok(self.count_queue(channel, &existing, name, Some(Box::new(declare)), is_counted));
         }
         picture.check_queues_max(&declare, self.limits.queues_max)?;
+        self.count_declaration(&declare.arguments)?;
         let settings = check_new_queue(&declare)?;
         if let Some(dead_letter_exchange) = &settings.dead_letter_exchange {
             self.allow(Access::Read, "queue", &declare.name)?;
@@ -249,10 +249,39 @@ impl Session {
         }
         if !declare.is_transient() {
             let (local, limits) = (self.id.node, &self.limits);
-            declare.placement = place_replicas(&picture, local, &limits.members, limits.group_size, &declare);
+            declare.placement = place_replicas(
+                &picture,
+                local,
+                &limits.members,
+                limits.group_size,
+                limits.leader_locator,
+                &declare,
+            );
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))
+    }
+
+    /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections that have declared
+    /// much are refused first, and virtual hosts with less than an equal share never.
+    fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
+        self.declarations += 1 + arguments.to_bytes().len() / 1_024;
+        let limit = self.limits.topology_bytes_max;
+        let max = if self.declarations > FEW_DECLARATIONS {
+            limit / 4 * 3
+        } else {
+            limit
+        };
+        let memory = self.picture().topology_memory(&self.vhost);
+        if memory.total < max || memory.vhost < max / memory.vhosts.max(1) {
+            return Ok(());
+        }
+        let text = format!(
+            "queues, exchanges and bindings take {} bytes, and limits.client_memory_max lets this connection declare \
+             up to {max}",
+            memory.total
+        );
+        Err(Refusal::new(Reason::PreconditionFailed, text))
     }
 
     fn count_queue(
@@ -320,8 +349,8 @@ mod tests {
             table.insert("a", Value::Array(vec![Value::Void; count]));
             table
         };
-        assert_eq!(check_arguments(&nested(ARGUMENT_VALUES_MAX - 1)).err(), None);
-        let refusal = check_arguments(&nested(ARGUMENT_VALUES_MAX)).expect_err("too many");
+        assert_eq!(check_arguments(&nested(TABLE_VALUES_MAX - 1)).err(), None);
+        let refusal = check_arguments(&nested(TABLE_VALUES_MAX)).expect_err("too many");
         assert_eq!(refusal.reason, Reason::PreconditionFailed);
     }
 }

@@ -13,6 +13,8 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub trait Figures: Copy + Default + PartialEq {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
+    /// The same names with the suffix `_details`.
+    const DETAILS: &'static [&'static str];
 
     /// The figure at that place of [`Figures::NAMES`]; 0 beyond its end.
     fn at(&self, place: usize) -> u64;
@@ -37,6 +39,7 @@ macro_rules! figures {
 
         impl Figures for $name {
             const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
+            const DETAILS: &'static [&'static str] = &[$(concat!(stringify!($field), "_details"),)*];
 
             fn at(&self, place: usize) -> u64 {
                 [$(self.$field,)*].get(place).copied().unwrap_or_default()

@@ -4,6 +4,7 @@
 //! [`Clock::interval_ms`], counted from 1970. So samples of several nodes can be added up. A figure that never moves costs
 //! no memory.
 
+use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -301,8 +302,35 @@ impl<T: Figures> Reading<T> {
         for (place, name) in T::NAMES.iter().enumerate() {
             let rate = self.rates.get(place).copied().unwrap_or_default();
             object.insert((*name).to_owned(), self.now.at(place).into());
-            object.insert(format!("{name}_details"), self.details(place, rate));
+            object.insert(T::DETAILS[place].to_owned(), self.details(place, rate));
         }
+    }
+
+    /// Serializes those fields of [`Reading::write`] that are wanted. Allocates only for samples.
+    pub(crate) fn serialize_fields<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(), M::Error> {
+        #[derive(Serialize)]
+        struct Rate {
+            rate: f64,
+        }
+        for (place, (name, details)) in T::NAMES.iter().zip(T::DETAILS).enumerate() {
+            if is_wanted(name) {
+                map.serialize_entry(name, &self.now.at(place))?;
+            }
+            if !is_wanted(details) {
+                continue;
+            }
+            let rate = self.rates.get(place).copied().unwrap_or_default();
+            if self.samples.is_empty() {
+                map.serialize_entry(details, &Rate { rate })?;
+            } else {
+                map.serialize_entry(details, &self.details(place, rate))?;
+            }
+        }
+        Ok(())
     }
 
     /// The figure or the rate that stands at that place in the object: `X`, or `X_details.rate`.

@@ -225,6 +225,16 @@ impl Statistics {
         self.queues().queues.keys().copied().collect()
     }
 
+    /// The queues that this node leads and that have consumers.
+    pub(crate) fn consumed(&self) -> Vec<GroupId> {
+        let queues = self.queues();
+        let consumed = queues
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.last.gauges.consumers > 0);
+        consumed.map(|(group, _)| *group).collect()
+    }
+
     /// The queues among `groups` that this node leads; all of them if none is named.
     pub fn queue_rows(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueRow> {
         let clock = self.clock();

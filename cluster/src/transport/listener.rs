@@ -13,17 +13,17 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
 use super::tls::Secured;
+use crate::admission::{Admission, Eviction, Ticket};
 use crate::tls::Credentials;
 
 /// Bytes that a connection may send before it proved itself: a handshake is about 1 KiB.
 const UNPROVEN_LEN_MAX: u64 = 64 << 10;
-/// Connections that may be open and unproven; more are closed at once.
-const UNPROVEN_MAX: usize = 256;
+/// Connections that may be open and unproven; see [`Admission`].
+const UNPROVEN_MAX: usize = 64;
 /// Pause after a failed accept (out of file descriptors, for one).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -83,7 +83,8 @@ struct Metered {
 struct Unproven {
     deadline: Pin<Box<Sleep>>,
     read: u64,
-    _permit: OwnedSemaphorePermit,
+    eviction: Eviction,
+    _ticket: Ticket,
 }
 
 impl Connected for Accepted {
@@ -101,20 +102,18 @@ pub(super) fn accept(
     handshake_ms: u64,
     tls: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<Accepted>> {
-    let unproven = Arc::new(Semaphore::new(UNPROVEN_MAX));
+    let unproven = Admission::new(UNPROVEN_MAX);
     futures_util::stream::unfold((listener, unproven, tls), move |(listener, unproven, tls)| async move {
         loop {
-            let stream = match listener.accept().await {
-                Ok((stream, _)) => stream,
+            let (stream, peer) = match listener.accept().await {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection of another node");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
-            let Ok(permit) = Arc::clone(&unproven).try_acquire_owned() else {
-                continue;
-            };
+            let (ticket, eviction) = unproven.admit(peer.ip()).await;
             if stream.set_nodelay(true).is_err() {
                 // It is closed already.
                 continue;
@@ -129,7 +128,8 @@ pub(super) fn accept(
             let unproven_yet = Some(Unproven {
                 deadline,
                 read: 0,
-                _permit: permit,
+                eviction,
+                _ticket: ticket,
             });
             let metered = Metered {
                 stream,
@@ -153,6 +153,9 @@ impl Metered {
         }
         if unproven.read > UNPROVEN_LEN_MAX {
             return Err(io::Error::other("the caller sent too much before it proved itself"));
+        }
+        if unproven.eviction.is_terminated() || Pin::new(&mut unproven.eviction).poll(context).is_ready() {
+            return Err(io::Error::other("the caller was evicted before it proved itself"));
         }
         if unproven.deadline.as_mut().poll(context).is_ready() {
             return Err(io::Error::from(io::ErrorKind::TimedOut));
@@ -198,6 +201,8 @@ impl AsyncRead for Metered {
 
 impl AsyncWrite for Metered {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        // A caller that does not read must not escape its limits.
+        self.check_unproven(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -214,6 +219,7 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_unproven(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 

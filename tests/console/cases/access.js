@@ -30,7 +30,7 @@ export default {
     await page.getByLabel("User", { exact: true }).fill("guest");
     await page.getByLabel("Password").fill("wrong");
     await page.keyboard.press("Enter");
-    await page.getByText("User name or password are wrong.").waitFor();
+    await page.getByText("Wrong user name or password.").waitFor();
     await page.getByLabel("Password").fill("guest");
     await page.keyboard.press("Enter");
     await page.getByRole("heading", { name: "Overview" }).waitFor();
@@ -63,11 +63,40 @@ export default {
     await page.getByText("Sign in again").waitFor();
   },
 
+  async "a session ends after eight hours"(stage) {
+    const page = await stage.open();
+    await page.clock.install();
+    await page.reload();
+    await page.getByRole("heading", { name: "Overview" }).waitFor();
+    await page.clock.fastForward("08:00:01");
+    await page.getByText("Your session has ended").waitFor();
+  },
+
+  async "a read-only guest sees no buttons that change anything"(stage) {
+    const vhost = await stage.vhost();
+    const of = encodeURIComponent(vhost);
+    const channel = await stage.channel(vhost);
+    await channel.assertExchange("shop", "topic");
+    await channel.assertQueue("orders", { durable: true });
+    await channel.bindQueue("orders", "shop", "#");
+    await stage.api("PUT", "users/console-visitor", { password: "x", tags: "monitoring" });
+    stage.undo(() => stage.api("DELETE", "users/console-visitor"));
+    await stage.api("PUT", `permissions/${of}/console-visitor`, { configure: "", write: "", read: "" });
+    const page = await stage.open({ at: "#/?user=console-visitor", user: null });
+    await page.getByLabel("Password").fill("x");
+    await page.keyboard.press("Enter");
+    await page.getByRole("heading", { name: "Overview" }).waitFor();
+    for (const place of ["#/queues", `#/queues/${of}/orders`, "#/exchanges", `#/exchanges/${of}/shop`, "#/nodes"]) {
+      await stage.visit(page, place);
+      assert.deepEqual(await page.locator("main button:not(th *, .chip, .pager *), main .failure").allInnerTexts(), [], place);
+    }
+  },
+
   async "behind a proxy with a path prefix"(stage) {
     const vhost = await stage.vhost();
     const name = "a/b %2F?#";
     await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/${encodeURIComponent(name)}`, { durable: true });
-    const page = await stage.open({ base: await proxied(stage, "/tools/queue%20broker"), at: "#/queues" });
+    const page = await stage.open({ base: await proxied(stage, "/tools/queue%20broker"), at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
     await page.getByRole("link", { name }).click();
     await page.getByRole("heading", { name, exact: true }).waitFor();
     await page.getByText("The queue is empty").waitFor();

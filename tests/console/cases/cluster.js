@@ -9,17 +9,17 @@ export default {
     await channel.assertQueue("safe", { durable: true });
     await channel.assertQueue("fleeting", { durable: false });
     const page = await stage.open({ at: "#/nodes" });
-    const card = page.locator(".card", { has: page.getByRole("heading", { name: /1 runs$/ }) });
+    const card = page.locator(".card", { has: page.getByRole("heading", { name: /1 running$/ }) });
     await card.getByText("If this node dies").click();
-    await card.getByText(/would be lost, because they are not durable/).waitFor();
-    await card.getByText("Which?").last().click();
+    await card.getByText(/would be lost/).waitFor();
+    await card.locator("li", { hasText: "would be lost" }).getByText("Which?").click();
     await card.getByRole("link", { name: "fleeting" }).waitFor();
     await stage.accessible(page, "a forecast");
   },
 
   async "drain and revive, as a rolling restart does"(stage) {
     const page = await stage.open({ at: "#/nodes/restart" });
-    await page.getByRole("button", { name: "Begin" }).click();
+    await page.getByRole("button", { name: "Start" }).click();
     await page.getByText("Safe", { exact: true }).waitFor();
     await page.getByRole("button", { name: /^Drain/ }).click();
     stage.undo(async () => {
@@ -37,6 +37,30 @@ export default {
     await stage.nodes("kill", number);
     await stage.nodes("start", number);
     await page.getByText("restarted", { exact: true }).waitFor();
+  },
+
+  async "move a leader, remove and add a replica, rebalance"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    await channel.assertQueue("placed", { durable: true, arguments: { "x-queue-type": "quorum" } });
+    const page = await stage.open({ at: "#/nodes" });
+    await page.getByRole("searchbox").fill("placed");
+    await until(async () => (await page.locator("tr", { hasText: "placed" }).getByText("lag 0").count()) === 2, "two followers in sync");
+    const perform = async (scope, button, done) => {
+      await scope.getByRole("button", { name: button }).first().click();
+      await page.locator("dialog footer button").last().click();
+      await page.getByText(done).waitFor();
+    };
+    await page.getByRole("link", { name: "placed" }).click();
+    const replicas = page.getByRole("region", { name: "Replicas", exact: true });
+    await perform(replicas, "Remove", "The replica was removed.");
+    await perform(replicas, "Add a replica", "is getting a replica.");
+    await until(async () => (await replicas.getByText("follower").count()) === 2, "the new replica");
+    const path = `queues/quorum/${encodeURIComponent(vhost)}/placed/status`;
+    await until(async () => (await stage.api("GET", path)).every((replica) => replica.Membership === "voter"), "three voters");
+    await perform(replicas, "Lead", "leads placed now.");
+    await stage.visit(page, "#/nodes");
+    await perform(page, "Rebalance", "The leaders are moving.");
   },
 
   async "topology"(stage) {
@@ -86,21 +110,21 @@ export default {
     await stage.accessible(page, "the users");
     await page.getByLabel("Name").fill("console-clerk");
     await page.getByLabel("Password").fill("secret");
-    await page.getByLabel("May use this console as").selectOption("management");
+    await page.getByLabel("Console role").selectOption("management");
     await page.getByRole("button", { name: "Add the user" }).click();
     await page.getByRole("link", { name: "console-clerk" }).click();
     await page.getByLabel("In virtual host").selectOption(vhost);
-    await page.getByRole("button", { name: "Give them" }).click();
+    await page.getByRole("button", { name: "Set the permissions" }).click();
     await page.locator("tr", { hasText: vhost }).waitFor();
     await stage.accessible(page, "a user");
 
     await page.getByRole("link", { name: "Administration" }).click();
     await page.getByRole("link", { name: "Policies" }).click();
-    await page.getByLabel("Virtual host").selectOption(vhost);
+    await page.getByRole("combobox", { name: "Virtual host" }).selectOption(vhost);
     await page.getByLabel("Name", { exact: true }).fill("short");
     await page.getByLabel("regular expression").fill("^orders\\.");
-    await page.getByText("It fits 1 queue: orders.eu").waitFor();
-    await page.getByLabel("Settings, one a line").fill("max-length: 7");
+    await page.getByText("The pattern matches 1 queue: orders.eu").waitFor();
+    await page.getByLabel("Settings, one per line").fill("max-length: 7");
     await stage.accessible(page, "the policies");
     await page.getByRole("button", { name: "Set the policy" }).click();
     await page.locator("tr", { hasText: "max-length 7" }).waitFor();
@@ -116,13 +140,15 @@ export default {
   async "definitions and features"(stage) {
     const vhost = await stage.vhost();
     const page = await stage.open({ at: "#/admin/definitions" });
-    await page.getByText("khepri_db").waitFor();
     await stage.accessible(page, "the definitions");
     const [download] = await Promise.all([page.waitForEvent("download"), page.getByRole("button", { name: "Save as a file" }).click()]);
+    await stage.api("DELETE", `vhosts/${encodeURIComponent(vhost)}`);
     await page.getByLabel("File").setInputFiles(await download.path());
     await page.getByRole("button", { name: "Import", exact: true }).click();
     await page.getByText("The definitions were imported.").waitFor();
     assert.ok((await stage.api("GET", "vhosts")).some(({ name }) => name === vhost));
+    await page.getByRole("link", { name: "Feature flags" }).click();
+    await page.getByText("khepri_db").waitFor();
   },
 
   async "everything by keyboard"(stage) {
@@ -131,10 +157,20 @@ export default {
     await channel.assertQueue("needle-in-the-haystack", { durable: true });
     const page = await stage.open();
     await page.keyboard.press("Control+k");
+    await page.locator(".palette input:focus").waitFor();
     await page.keyboard.type("needle");
     await page.getByRole("option", { name: /needle-in-the-haystack/ }).waitFor();
     await stage.accessible(page, "the search");
     await page.keyboard.press("Enter");
-    await page.getByRole("heading", { name: "needle-in-the-haystack" }).waitFor();
+    await page.locator("h1:focus", { hasText: "needle-in-the-haystack" }).waitFor();
+    await page.getByRole("link", { name: "Messages", exact: true }).waitFor();
+    await page.keyboard.press("Tab");
+    await page.keyboard.press("Enter");
+    await page.locator("h1:focus", { hasText: "Messages in" }).waitFor();
+    await page.keyboard.press("Control+k");
+    await page.locator(".palette input:focus").waitFor();
+    await page.keyboard.type("new queue");
+    await page.keyboard.press("Enter");
+    await page.getByRole("heading", { name: "New queue" }).waitFor();
   },
 };

@@ -1,54 +1,177 @@
-// 10,000 queues: the page stays quick and small.
+// The console with 10,000 queues: first view, response times, memory, and the cost of open pages.
 import assert from "node:assert/strict";
-import { until } from "../stage.js";
+import { readdirSync, readFileSync } from "node:fs";
+import { limit, timingLimit, until } from "../stage.js";
 
 const QUEUES = 10_000;
-const CHANNELS = 64;
-const FIRST_VIEW_BYTES = 100_000;
-const MEMORY_BYTES = 100_000_000;
+const CHANNELS = 48;
+const ROUNDS = 3;
+/** The polling rounds over which the cost of open pages is measured. */
+const POLLS = 3;
+
+const FIRST_ROW = "tbody td a";
+const menu = (place) => ({ click: `nav a[href="#/${place}"]` });
+const search = (text) => ({ type: "main input[type=search]", text });
+
+/** Name, action, and the element and text that show the result. Starts and ends on the overview. */
+const INTERACTIONS = [
+  ["open the queue list", menu("queues"), "tbody tr:nth-child(50)", "many."],
+  ["search, 1 match", search("many.07777"), FIRST_ROW, "many.07777"],
+  ["search, 10,000 matches", search("many."), FIRST_ROW, "many.00000"],
+  ["next page", { click: ".pager button:last-child" }, FIRST_ROW, "many.00050"],
+  ["sort by name", { click: "th:first-child button" }, FIRST_ROW, "many.09999"],
+  ["sort by length", { click: "th.number button" }, FIRST_ROW, "many.04242"],
+  ["filter by chip", { click: ".chip.warn" }, ".page-head [role=status]", "1 queue"],
+  ["open a queue", { click: FIRST_ROW }, ".findings", "1 message"],
+  ["browse its messages", { click: "a.button.main" }, ".messages li", "needle"],
+  ["open Ctrl-K", { click: "button.search" }, ".palette li", "Overview"],
+  ["search with Ctrl-K", { type: ".palette input", text: "many.0999" }, ".palette li", "many.09990"],
+  ["search again", { type: ".palette input", text: "many.01234" }, ".palette li", "many.01234"],
+  ["open the result", { click: ".palette li" }, ".findings", "empty"],
+  ["open the nodes", menu("nodes"), "tbody tr:nth-child(20)", "many."],
+  ["open the topology", menu("topology"), "main select", "many"],
+  ["draw the virtual host", { type: "main select", text: "many" }, ".topology", "many."],
+  ["open the overview", menu(""), ".longest", "many.04242"],
+];
+
+/** Runs in the page. Returns the milliseconds from the action until its result has been painted. */
+async function interact([action, selector, text]) {
+  const shown = new Promise((resolve) => {
+    const observer = new MutationObserver(() => {
+      if (!document.querySelector(selector)?.textContent.includes(text)) return;
+      observer.disconnect();
+      requestAnimationFrame(() => setTimeout(resolve));
+    });
+    observer.observe(document.body, { subtree: true, childList: true, characterData: true });
+  });
+  const element = document.querySelector(action.click ?? action.type);
+  const began = performance.now();
+  if (action.click) {
+    element.click();
+  } else {
+    element.value = action.text;
+    element.dispatchEvent(new Event(element.tagName === "SELECT" ? "change" : "input"));
+  }
+  await shown;
+  return performance.now() - began;
+}
+
+async function declareQueues(stage) {
+  const vhost = await stage.vhost("many");
+  // Concurrent declarations share a commit of the metadata.
+  const declare = async (_, at) => {
+    const channel = await stage.channel(vhost, { node: 1 + (at % 3) });
+    for (let number = at; number < QUEUES; number += CHANNELS) {
+      await channel.assertQueue(`many.${String(number).padStart(5, "0")}`, { durable: false });
+    }
+    return channel;
+  };
+  const [channel] = await Promise.all(Array.from({ length: CHANNELS }, declare));
+  channel.sendToQueue("many.04242", Buffer.from("needle"));
+  await channel.waitForConfirms();
+  await until(async () => {
+    const { total, attention } = await stage.api("GET", "warren/queues?vhost=many&count=0");
+    return total === QUEUES && attention.unavailable === 0 && attention.no_consumers === 1;
+  }, "statistics of all queues");
+}
+
+/** Loads the overview of a signed-in user with an empty cache, including its data. */
+async function measureFirstView(page, session) {
+  await page.locator(".longest").waitFor();
+  await session.send("Network.clearBrowserCache");
+  await page.addInitScript(() => {
+    new MutationObserver((_, observer) => {
+      if (!document.querySelector(".longest")) return;
+      observer.disconnect();
+      requestAnimationFrame(() => setTimeout(() => (window.firstViewMs = performance.now())));
+    }).observe(document, { subtree: true, childList: true });
+  });
+  await page.reload();
+  const ms = await until(() => page.evaluate(() => window.firstViewMs), "the first view");
+  // By address, so that a repeated poll counts once.
+  const sizes = new Map(await page.evaluate(() => performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0])));
+  limit("first view, files", sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000, 100, "KB");
+  // The data includes the cluster's events, of which a busy machine has more.
+  timingLimit("first view, files and data", sum([...sizes.values()]) / 1000, 100, "KB");
+  timingLimit("first view", ms, 1000, "ms");
+}
+
+async function measureInteractions(page) {
+  const times = INTERACTIONS.map(() => []);
+  for (let round = 0; round < ROUNDS; round += 1) {
+    for (const [at, [, action, selector, text]] of INTERACTIONS.entries()) {
+      await page.locator(action.click ?? action.type).first().waitFor();
+      times[at].push(await page.evaluate(interact, [action, selector, text]));
+    }
+  }
+  for (const [at, [name]] of INTERACTIONS.entries()) {
+    const median = times[at].toSorted((one, other) => one - other)[ROUNDS >> 1];
+    timingLimit(`${name} (median of ${times[at].map(Math.round).join(", ")})`, median, 100, "ms");
+  }
+}
+
+async function measureMemory(stage, session) {
+  await session.send("HeapProfiler.collectGarbage");
+  const { usedSize, embedderHeapUsedSize = 0 } = await session.send("Runtime.getHeapUsage");
+  limit("JavaScript and DOM heap", (usedSize + embedderHeapUsedSize) / 1e6, 100, "MB");
+  const { processInfo } = await (await stage.browser.newBrowserCDPSession()).send("SystemInfo.getProcessInfo");
+  const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
+  // This depends on when the browser returns freed memory.
+  timingLimit("private memory of the renderer process", (Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib)) * 1024) / 1e6, 100, "MB");
+}
+
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+
+/** Empty if the process or thread has ended. */
+function readProc(path) {
+  try {
+    return readFileSync(`/proc/${path}`, "utf8");
+  } catch {
+    return "";
+  }
+}
+
+const cpuMs = (pid) => sum(readdirSync(`/proc/${pid}/task`).map((task) => Number(readProc(`${pid}/task/${task}/schedstat`).split(" ")[0]))) / 1e6;
+
+/** The CPU time of all nodes in ms per second while these pages poll, and the snapshots of the queue list that they were served. */
+async function cost(pages, pids) {
+  const isPoll = (response) => response.url().includes("api/warren/queues?");
+  const snapshots = new Set();
+  const note = (response) => isPoll(response) && response.json().then((list) => snapshots.add(list.collected_at), () => {});
+  await pages[0].waitForResponse(isPoll);
+  for (const page of pages) page.on("response", note);
+  const [began, before] = [performance.now(), sum(pids.map(cpuMs))];
+  for (let poll = 0; poll < POLLS; poll += 1) await pages[0].waitForResponse(isPoll);
+  const cpu = ((sum(pids.map(cpuMs)) - before) * 1000) / (performance.now() - began);
+  for (const page of pages) page.off("response", note);
+  return { cpu, snapshots: [...snapshots].sort() };
+}
+
+async function measureTenPages(stage, page) {
+  const pids = (await stage.api("GET", "nodes")).map((node) => node.os_pid);
+  await page.getByRole("link", { name: "Queues", exact: true }).click();
+  const one = await cost([page], pids);
+  const pages = [page];
+  while (pages.length < 10) {
+    pages.push(await stage.tab(page.context(), { at: "#/queues" }));
+    await pages.at(-1).locator(FIRST_ROW).first().waitFor();
+  }
+  const ten = await cost(pages, pids);
+  timingLimit(`CPU time of the cluster, ten pages to one (${ten.cpu.toFixed(1)} to ${one.cpu.toFixed(1)} ms/s)`, ten.cpu / one.cpu, 1.5, "times");
+  // However many pages ask, the node collects the queues' statistics about once per polling interval.
+  const gaps = ten.snapshots.slice(1).map((at, place) => at - ten.snapshots[place]);
+  console.log(`        ten pages shared ${ten.snapshots.length} snapshots, taken ${gaps.join(", ")} ms apart`);
+  assert.ok(gaps.every((gap) => gap > 4000));
+}
 
 export default {
   async "10,000 queues"(stage) {
-    const vhost = await stage.vhost();
-    // One declaration waits for the metadata's majority; many together wait for the same one.
-    const channels = await Promise.all(Array.from({ length: CHANNELS }, (_, at) => stage.channel(vhost, { node: 1 + (at % 3) })));
-    const declare = async (channel, at) => {
-      for (let number = at; number < QUEUES; number += CHANNELS) {
-        await channel.assertQueue(`many.${String(number).padStart(5, "0")}`, { durable: false });
-      }
-    };
-    await Promise.all(channels.map(declare));
-    let bytes = 0;
-    const page = await stage.open({ user: null });
+    await declareQueues(stage);
+    const page = await stage.open({ pollsFaster: false });
     const session = await page.context().newCDPSession(page);
-    await session.send("Network.enable");
-    session.on("Network.loadingFinished", ({ encodedDataLength }) => (bytes += encodedDataLength));
-    await session.send("Network.clearBrowserCache");
-    await page.reload();
-    await page.getByLabel("User", { exact: true }).waitFor();
-    const first = bytes;
-    await page.getByLabel("User", { exact: true }).fill("guest");
-    await page.getByLabel("Password").fill("guest");
-    await page.keyboard.press("Enter");
-    await page.getByRole("heading", { name: "Overview" }).waitFor();
-    await page.getByRole("link", { name: "Queues", exact: true }).click();
-    await page.getByText(/10,\d\d\d queues/).waitFor();
-
-    // From the key to the rows that fit, on a machine that runs the cluster and the browser as well.
-    const times = [];
-    for (const [search, found] of [["99", 280], ["many.0123", 10], ["7777", 1], ["many", QUEUES]]) {
-      const began = performance.now();
-      await page.getByRole("searchbox").fill(search);
-      await page.getByText(new RegExp(`^${found.toLocaleString("en")} queues?$`)).waitFor();
-      times.push(performance.now() - began);
-    }
-    await page.getByRole("button", { name: "Ready" }).click();
-    await until(() => page.url().includes("sort=messages_ready"), "the order in the address");
-    const { usedSize } = await session.send("Runtime.getHeapUsage");
-    const median = times.sort((one, other) => one - other)[2];
-    console.log(`        first view ${first} bytes, search ${times.map(Math.round)} ms with 120 ms of waiting for the next key, heap ${Math.round(usedSize / 1e6)} MB`);
-    assert.ok(first < FIRST_VIEW_BYTES, `the first view has ${first} bytes`);
-    assert.ok(usedSize < MEMORY_BYTES, `the page uses ${usedSize} bytes`);
-    assert.ok(median < 2000, `a search takes ${median} ms`);
+    await measureFirstView(page, session);
+    await measureInteractions(page);
+    await measureMemory(stage, session);
+    await measureTenPages(stage, page);
   },
 };

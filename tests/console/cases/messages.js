@@ -5,11 +5,11 @@ import { until } from "../stage.js";
 const at = (vhost, queue, part = "") => `#/queues/${encodeURIComponent(vhost)}/${encodeURIComponent(queue)}${part}`;
 
 /** A queue `orders`, whose rejected messages go to `orders.dead`, with so many of them there. */
-async function rejected(stage, vhost, count, { limit } = {}) {
+async function rejected(stage, vhost, count) {
   const channel = await stage.channel(vhost, { node: 2 });
-  await channel.assertQueue("orders.dead", { durable: true });
+  await channel.assertQueue("orders.dead", { durable: true, arguments: { "x-queue-type": "quorum", "x-delivery-limit": 2 } });
   const toDead = { "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "orders.dead" };
-  await channel.assertQueue("orders", { durable: true, arguments: { ...toDead, ...(limit && { "x-max-length": limit, "x-overflow": "reject-publish" }) } });
+  await channel.assertQueue("orders", { durable: true, arguments: toDead });
   const { consumerTag } = await channel.consume("orders", (message) => message && channel.nack(message, false, false));
   for (let number = 0; number < count; number += 1) {
     channel.sendToQueue("orders", Buffer.from(JSON.stringify({ order: number })), { persistent: true, messageId: `m${number}` });
@@ -18,17 +18,18 @@ async function rejected(stage, vhost, count, { limit } = {}) {
   await channel.waitForConfirms();
   await until(async () => (await channel.checkQueue("orders.dead")).messageCount === count, "all dead letters");
   await channel.cancel(consumerTag);
+  await stage.everywhere(`queues/${encodeURIComponent(vhost)}/orders`);
   return channel;
 }
 
 /** The ids of all messages in a queue, which it loses. */
 async function drained(channel, queue) {
   const ids = [];
-  for (;;) {
-    const message = await channel.get(queue, { noAck: true });
-    if (!message) return ids;
-    ids.push(message.properties.messageId);
-  }
+  const { messageCount } = await channel.checkQueue(queue);
+  const { consumerTag } = await channel.consume(queue, (message) => message && ids.push(message.properties.messageId), { noAck: true });
+  await until(() => ids.length >= messageCount, `the messages of ${queue}`);
+  await channel.cancel(consumerTag);
+  return ids;
 }
 
 export default {
@@ -36,22 +37,34 @@ export default {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
     await channel.assertQueue("mixed", { durable: true });
-    channel.sendToQueue("mixed", Buffer.from('{"customer":{"name":"Müller"}}'), { headers: { tenant: "north" }, persistent: true });
+    channel.sendToQueue("mixed", Buffer.from('{"customer":{"name":"Müller","id":9007199254740993}}'), { headers: { tenant: "north" }, persistent: true });
     channel.sendToQueue("mixed", Buffer.from("plain text"));
     channel.sendToQueue("mixed", Buffer.from([0, 159, 146, 150]));
     await channel.waitForConfirms();
     const page = await stage.open({ at: at(vhost, "mixed") });
     await page.getByRole("link", { name: "Messages", exact: true }).click();
-    await page.getByText("3 messages of 3 looked at").waitFor();
+    await page.getByText("3 messages of 3 scanned").waitFor();
     await page.locator(".messages .open").nth(0).click();
     await page.locator(".message pre").first().getByText('"name": "Müller"').waitFor();
+    await page.locator(".message pre").first().getByText("9007199254740993").waitFor();
     await page.getByText("north", { exact: true }).waitFor();
     await page.locator(".messages .open").nth(2).click();
     await page.getByText("00 9f 92 96").waitFor();
     await stage.accessible(page, "messages");
     await page.getByRole("searchbox").fill("NORTH müller");
-    await page.getByRole("button", { name: "Look" }).click();
-    await page.getByText("1 message of 3 looked at").waitFor();
+    await page.getByRole("button", { name: "Search" }).click();
+    await page.getByText("1 message of 3 scanned").waitFor();
+    await page.getByRole("searchbox").fill("");
+    const second = (await stage.api("GET", `warren/queues/${encodeURIComponent(vhost)}/mixed/messages`)).messages[1];
+    for (const [start, field, value, result] of [
+      ["position", "Position", String(second.number), "2 messages of 2 scanned"],
+      ["time", "Time", "2999-01-01T00:00", "0 messages of 3 scanned"],
+    ]) {
+      await page.getByLabel("Where to start").selectOption(start);
+      await page.getByLabel(field, { exact: true }).fill(value);
+      await page.getByRole("button", { name: "Search" }).click();
+      await page.getByText(result).waitFor();
+    }
     const message = await channel.get("mixed");
     assert.equal(message.fields.redelivered, false);
     channel.ack(message);
@@ -71,7 +84,7 @@ export default {
     await form.getByLabel("Routing key").fill("order.new");
     await page.getByText("It goes to orders").waitFor();
     await form.getByLabel("Body").fill('{"total": 12}');
-    await form.getByLabel("Headers, one a line").fill("priority: 5\ncustomer: north: west");
+    await form.getByLabel("Headers, one per line").fill("priority: 5\ncustomer: north: west");
     await form.getByRole("button", { name: "Publish" }).click();
     await page.getByText("The message was published.").waitFor();
     const message = await channel.get("orders", { noAck: true });
@@ -80,18 +93,44 @@ export default {
     await stage.accessible(page, "an exchange");
   },
 
-  async "follow what passes an exchange"(stage) {
+  async "tail a queue that is being consumed"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost, { node: 2 });
+    const page = await stage.open();
+    for (const durable of [true, false]) {
+      const { queue } = await channel.assertQueue(durable ? "durable" : "transient", { durable });
+      let [sent, received] = [0, 0];
+      await channel.consume(queue, () => (received += 1), { noAck: true });
+      await stage.visit(page, at(vhost, queue));
+      await page.getByRole("button", { name: "Start tail" }).click();
+      await until(() => {
+        sent += 1;
+        channel.sendToQueue(queue, Buffer.from("passing ".repeat(4096)));
+        return page.locator(".tail li", { hasText: "passing" }).count();
+      }, "a sample");
+      await page.getByRole("button", { name: "Stop" }).click();
+      await page.locator(".tail .open").last().click();
+      await page.getByText("32 KiB, truncated").waitFor();
+      await until(() => received === sent, "every message at the consumer");
+    }
+    await stage.accessible(page, "the live tail");
+  },
+
+  async "tail an exchange"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
     await channel.assertExchange("shop", "topic");
     const page = await stage.open({ at: `#/exchanges/${encodeURIComponent(vhost)}/shop` });
-    await page.getByRole("button", { name: "Follow what passes" }).click();
-    const bindings = () => stage.api("GET", `bindings/${encodeURIComponent(vhost)}`);
-    await until(async () => (await bindings()).some(({ source }) => source === "shop"), "the page's own binding");
+    await page.getByRole("button", { name: "Start tail" }).click();
+    await page.getByText("Listening").waitFor();
     channel.publish("shop", "order.new", Buffer.from("first"));
     await page.locator(".messages li", { hasText: "order.new" }).getByText("first").waitFor();
     await page.getByRole("link", { name: "Overview" }).click();
     await until(async () => (await stage.api("GET", `queues/${encodeURIComponent(vhost)}`)).length === 0, "the end of the page's queue");
+    await channel.assertExchange("guarded", "topic", { alternateExchange: "shop" });
+    await stage.visit(page, `#/exchanges/${encodeURIComponent(vhost)}/guarded`);
+    await page.getByRole("button", { name: "Start tail" }).click();
+    await page.getByText("Tail one of its queues instead.").waitFor();
   },
 
   async "send the failed orders again"(stage) {
@@ -104,9 +143,9 @@ export default {
     await stage.accessible(page, "dead letters");
     await group.getByRole("button", { name: "Replay" }).click();
     const dialog = page.getByRole("dialog");
-    await dialog.getByText("5 messages go back to orders.").waitFor();
+    await dialog.getByText("5 messages would go to orders").waitFor();
     await stage.accessible(page, "the question about a replay");
-    await dialog.getByRole("button", { name: "Begin" }).click();
+    await dialog.getByRole("button", { name: "Start" }).click();
     await page.locator(".replays li", { hasText: "orders.dead" }).getByText("5 moved").first().waitFor();
     await until(async () => (await channel.checkQueue("orders")).messageCount === 5, "the orders");
     assert.deepEqual((await drained(channel, "orders")).sort(), ["m0", "m1", "m2", "m3", "m4"]);
@@ -118,42 +157,58 @@ export default {
     const channel = await rejected(stage, vhost, 4);
     await channel.assertQueue("parked", { durable: true });
     const page = await stage.open({ at: at(vhost, "orders.dead", "/messages") });
-    await page.getByLabel("Choose message 2").check();
-    await page.getByLabel("Choose message 4").check();
+    await page.getByLabel("Select message 2").check();
+    await page.getByLabel("Select message 4").check();
     await page.getByRole("button", { name: "Move 2 messages" }).click();
     const dialog = page.getByRole("dialog");
     await dialog.getByLabel("To another queue").check();
-    await dialog.getByLabel("Name of the queue").fill("parked");
-    await dialog.getByText("2 messages go to parked.").waitFor();
-    await dialog.getByRole("button", { name: "Begin" }).click();
+    await dialog.getByLabel("Queue name").fill("typo");
+    await dialog.getByText("the queue typo does not exist").waitFor();
+    await dialog.getByLabel("Queue name").fill("parked");
+    await dialog.getByText("2 messages would go to parked").waitFor();
+    await dialog.getByRole("button", { name: "Start" }).click();
     await until(async () => (await channel.checkQueue("parked")).messageCount === 2, "the chosen ones");
     assert.deepEqual(await drained(channel, "parked"), ["m1", "m3"]);
     await until(async () => (await channel.checkQueue("orders.dead")).messageCount === 2, "those that stay");
     assert.deepEqual(await drained(channel, "orders.dead"), ["m0", "m2"]);
   },
 
-  async "a replay while its node dies loses nothing"(stage) {
+  async "replays do not use up the delivery limit of the messages that stay"(stage) {
+    const vhost = await stage.vhost();
+    const count = 3000;
+    const channel = await rejected(stage, vhost, count);
+    for (let round = 1; round <= 5; round += 1) {
+      const { id } = await stage.api("POST", `warren/queues/${encodeURIComponent(vhost)}/orders.dead/replay`, { to: "origin", limit: 1 });
+      await stage.everywhere("warren/replays", (rows) => rows.some((row) => row.id === id && row.state === "done"));
+      await until(async () => (await channel.checkQueue("orders.dead")).messageCount === count - round, `the other messages after replay ${round}`);
+    }
+  },
+
+  async "a replay whose node dies loses nothing and resumes on another node"(stage) {
     const count = 3000;
     const vhost = await stage.vhost();
     const channel = await rejected(stage, vhost, count);
     const page = await stage.open({ base: stage.address(3), at: "#/dead-letters" });
-    stage.expects(/./);
     const group = page.locator(".groups li", { hasText: "in orders" });
     await group.getByText("3,000").waitFor();
     await group.getByRole("button", { name: "Replay" }).click();
-    await page.getByLabel("So many a second").fill("1000");
-    await page.getByRole("button", { name: "Begin" }).click();
-    await until(async () => (await channel.checkQueue("orders")).messageCount > 100, "the first of them");
+    // Slow enough to be running still when the node is killed.
+    await page.getByLabel("Messages per second").fill("20");
+    await page.getByRole("button", { name: "Start" }).click();
+    await until(async () => (await channel.checkQueue("orders")).messageCount > 30, "the first messages");
     stage.undo(() => stage.nodes("start", 3));
     await stage.nodes("kill", 3);
-    await page.getByText("This node does not answer").waitFor();
-    const left = async () => {
-      const [back, dead] = [await channel.checkQueue("orders"), await channel.checkQueue("orders.dead")];
-      return back.messageCount + dead.messageCount >= count;
-    };
-    await until(left, "all messages in one of the queues");
-    const ids = [...(await drained(channel, "orders")), ...(await drained(channel, "orders.dead"))];
+    await page.getByText("This node is not responding").waitFor();
+
+    const other = await stage.open({ at: at(vhost, "orders.dead", "/messages") });
+    await other.getByText("interrupted").waitFor();
+    await other.getByRole("button", { name: "Resume" }).click();
+    await other.getByLabel("Messages per second").fill("");
+    await until(async () => (await channel.checkQueue("orders.dead")).consumerCount === 0, "the queue to drop the dead node's consumer");
+    await other.getByRole("button", { name: "Start" }).click();
+    await other.getByText("done", { exact: true }).waitFor();
+    const ids = await drained(channel, "orders");
     assert.equal(new Set(ids).size, count);
-    assert.ok(ids.length <= count + 300, `${ids.length - count} came twice`);
+    assert.ok(ids.length <= count + 300, `${ids.length - count} duplicates`);
   },
 };

@@ -1,5 +1,5 @@
-// Nothing that a client can name is ever run, on any page.
-import { until } from "../stage.js";
+// Every page with hostile and long names: nothing runs as code, axe has no findings, and the layout fits the screen.
+import assert from "node:assert/strict";
 
 const HOSTILE = [
   `<img src=x onerror=alert(1)>`,
@@ -7,10 +7,11 @@ const HOSTILE = [
   `javascript:alert(3)//\${alert(4)}`,
   `../../%2e%2e/a?b#c&d=+e`,
   `\u202eevil ' OR 1=1 {{7*7}}`,
+  "LongName".repeat(25),
 ];
 
 export default {
-  async "hostile names"(stage) {
+  async "every page with hostile names"(stage) {
     const vhost = await stage.vhost(`<svg onload=alert(0)> ${Date.now()}`);
     const channel = await stage.channel(vhost, { name: HOSTILE[0] });
     for (const name of HOSTILE) {
@@ -21,8 +22,13 @@ export default {
       channel.publish(name, HOSTILE[0], Buffer.from(HOSTILE[1]), { headers: { [HOSTILE[0]]: HOSTILE[1] }, type: HOSTILE[2] });
     }
     await channel.waitForConfirms();
-    const of = encodeURIComponent(vhost);
-    const page = await stage.open({ at: `#/queues?vhost=${of}` });
+    const [of, markup, long] = [vhost, HOSTILE[0], HOSTILE.at(-1)].map(encodeURIComponent);
+    await stage.api("PUT", `users/${markup}`, { password: "x", tags: [HOSTILE[1]] });
+    stage.undo(() => stage.api("DELETE", `users/${markup}`));
+    await stage.api("PUT", `policies/${of}/${markup}`, { pattern: HOSTILE[0], definition: { "dead-letter-routing-key": HOSTILE[0] } });
+    // A client property can be a table, here one that imitates a virtual DOM node.
+    await stage.channel(vhost, { name: { type: "img", props: { src: "x" } } });
+    const page = await stage.open({ at: `#/queues?vhost=${of}`, pollsFaster: false });
     for (const name of HOSTILE) {
       await page.getByRole("link", { name, exact: true }).click();
       await page.getByRole("heading", { name, exact: true }).waitFor();
@@ -35,14 +41,23 @@ export default {
     }
     const [{ name: connection }] = await stage.api("GET", `vhosts/${of}/connections`);
     const places = [
-      "", "#/nodes", "#/dead-letters", "#/exchanges", "#/connections", "#/channels", "#/admin/users", "#/admin/vhosts", "#/admin/policies",
-      `#/topology?vhost=${of}`, `#/connections/${encodeURIComponent(connection)}`, `#/queues/${encodeURIComponent(HOSTILE[0])}/x`,
-      "#/%3Cimg%20src=x%20onerror=alert(9)%3E", "#/%E0%A4%A",
+      "#/", "#/queues", `#/queues/${of}/${long}`, `#/queues/${of}/${long}/messages`, "#/dead-letters", "#/exchanges",
+      `#/exchanges/${of}/${long}`, `#/topology?vhost=${of}`, "#/connections", `#/connections/${encodeURIComponent(connection)}`,
+      "#/channels", "#/consumers", "#/nodes", "#/nodes/restart", "#/admin/users", `#/admin/users/${markup}`, "#/admin/vhosts",
+      "#/admin/policies", "#/admin/definitions", "#/admin/features",
     ];
+    await page.getByRole("heading", { name: "Queues" }).waitFor();
     for (const place of places) {
-      await page.goto(stage.address() + place);
-      await page.locator("main h1").waitFor();
-      await until(async () => (await page.getByText("Loading …").count()) === 0, `the data of ${place}`);
+      await stage.visit(page, place);
+      for (const [width, colorScheme] of [[360, "light"], [2560, "dark"]]) {
+        await page.setViewportSize({ width, height: 900 });
+        await page.emulateMedia({ colorScheme });
+        await stage.fits(page, `${place} at ${width} px`);
+        await stage.accessible(page, `${place}, ${colorScheme}`);
+      }
+      assert.equal(await page.locator("#app :is(img, script, [onload])").count(), 0, place);
     }
+    for (const place of [`#/${markup}`, `#/queues/${markup}/x`, "#/%E0%A4%A", `#/queues/${of}/..`]) await stage.visit(page, place);
+    await page.getByText("cannot address").waitFor();
   },
 };

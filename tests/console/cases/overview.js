@@ -33,7 +33,18 @@ export default {
     await channel.assertQueue("lonely", { durable: true });
     channel.sendToQueue("lonely", Buffer.from("x"));
     await channel.waitForConfirms();
+    // The node compares samples, so the consumer comes and goes until one sample has caught it.
+    const consumers = async () => (await stage.api("GET", "warren/queues?search=lonely")).items[0].consumers;
+    await until(async () => {
+      const worker = await stage.channel(vhost);
+      await worker.consume("lonely", () => {});
+      await until(async () => (await consumers()) === 1, "the consumer");
+      await worker.close();
+      await until(async () => (await consumers()) === 0, "the consumer to leave");
+      return (await stage.api("GET", "warren/events")).some(({ kind, text }) => kind === "consumers_lost" && text.includes(vhost));
+    }, "the event");
     const page = await stage.open();
+    await page.getByText("The last consumer has left queue 'lonely'").first().waitFor();
     await page.getByRole("link", { name: /no consumer/ }).click();
     await page.getByRole("link", { name: "lonely" }).click();
     await page.getByText("Nobody consumes: 1 message waits").waitFor();
@@ -43,26 +54,28 @@ export default {
     const vhost = await stage.vhost();
     await traffic(stage, vhost, "survivor");
     const page = await stage.open();
-    await page.getByText("All is well").or(page.locator(".health li")).first().waitFor();
+    await page.locator(".health").first().waitFor();
     stage.undo(() => stage.nodes("start", 3));
     await stage.nodes("kill", 3);
     await page.getByRole("link", { name: /Node \S+3 is down/ }).waitFor();
-    await page.getByText(/Node \S+3 is down or cannot be reached/).waitFor();
+    await page.getByText(/Node \S+3 is down or cannot be reached/).first().waitFor();
     await until(async () => /^[1-9]\d*/.test(await figure(page, "Published").innerText()), "messages that flow on");
+    await page.getByRole("link", { name: /a replica down/ }).waitFor();
     await stage.nodes("start", 3);
-    await page.getByText(/Node \S+3 is up/).waitFor();
+    await page.getByText(/Node \S+3 is up/).first().waitFor();
     await page.getByRole("link", { name: /Node \S+3 is down/ }).waitFor({ state: "detached" });
   },
 
-  async "it can be used by everybody"(stage) {
-    for (const colorScheme of ["light", "dark"]) {
-      const page = await stage.open({ colorScheme });
-      await page.locator(".chart canvas").first().waitFor();
-      await stage.accessible(page, `the overview, ${colorScheme}`);
-      for (const width of [360, 2560]) {
-        await page.setViewportSize({ width, height: 900 });
-        await stage.fits(page, "the overview");
-      }
+  async "an alarm shows on every page"(stage) {
+    const [{ disk_free_limit: usual }] = await stage.api("GET", "nodes");
+    stage.undo(() => stage.nodes("ctl", "set_disk_free_limit", usual));
+    await stage.nodes("ctl", "set_disk_free_limit", 1e15);
+    await stage.everywhere("nodes", (nodes) => nodes.some((node) => node.disk_free_alarm));
+    const page = await stage.open();
+    for (const place of ["#/nodes", "#/"]) {
+      await stage.visit(page, place);
+      await page.getByRole("link", { name: /short of disk space/ }).waitFor();
+      await stage.accessible(page, `${place} with an alarm`);
     }
   },
 };

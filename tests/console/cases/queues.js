@@ -22,7 +22,7 @@ export default {
     await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the longest first");
     await page.reload();
     await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the same order");
-    await page.getByRole("button", { name: /Nobody consumes/ }).click();
+    await page.getByRole("button", { name: /No consumers/ }).click();
     await until(async () => (await names(page)).length === 3, "the queues without consumers");
     await stage.accessible(page, "the list of queues");
     await page.setViewportSize({ width: 360, height: 800 });
@@ -56,10 +56,11 @@ export default {
     await channel.consume("orders", () => {}, { consumerTag: "does-nothing" });
     for (let sent = 0; sent < 5; sent += 1) channel.sendToQueue("orders", Buffer.from("x"));
     await channel.waitForConfirms();
-    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/orders` });
+    const page = await stage.open({ at: "#/consumers" });
+    await page.locator("tbody tr:first-child", { hasText: "slow-worker" }).getByRole("link", { name: "orders" }).click();
     await page.getByText(/The only consumer, consumer 'does-nothing' of .* 3 messages wait/).waitFor();
-    await page.locator("tr", { hasText: "does-nothing" }).getByText("busy").waitFor();
-    await page.locator("tr", { hasText: "max-length" }).getByText("overrules argument (1000)").waitFor();
+    await page.locator("tr", { hasText: "does-nothing" }).getByText("prefetch full").waitFor();
+    await page.locator("tr", { hasText: "max-length" }).getByText("overrides argument (1000)").waitFor();
     await stage.accessible(page, "the page of a queue");
     await page.setViewportSize({ width: 360, height: 800 });
     await stage.fits(page, "the page of a queue");
@@ -67,7 +68,7 @@ export default {
 
   async "declare one"(stage) {
     const vhost = await stage.vhost();
-    const page = await stage.open({ at: "#/queues" });
+    const page = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
     await page.getByRole("button", { name: "New queue" }).click();
     const form = page.locator("form.form");
     await form.getByLabel("Name", { exact: true }).fill("fresh");
@@ -91,7 +92,7 @@ export default {
     await page.getByRole("button", { name: "Purge" }).click();
     const dialog = page.getByRole("dialog");
     assert.equal(await dialog.getByRole("button", { name: "Delete the messages" }).isDisabled(), true);
-    await dialog.getByText("The same as a command").click();
+    await dialog.getByText("Show as a command").click();
     await dialog.getByText(`warrenctl -p '${vhost}' purge_queue old`).waitFor();
     await stage.accessible(page, "a question");
     await dialog.getByRole("textbox").fill("old");
@@ -107,7 +108,7 @@ export default {
 
   async "nodes"(stage) {
     const page = await stage.open({ at: "#/nodes" });
-    await until(async () => (await page.getByText("runs", { exact: true }).count()) === 3, "three nodes that run");
+    await until(async () => (await page.getByText("running", { exact: true }).count()) === 3, "three nodes that run");
     await stage.accessible(page, "the nodes");
     await page.setViewportSize({ width: 360, height: 800 });
     await stage.fits(page, "the nodes");

@@ -3,28 +3,21 @@
 WARREN_TEST_METRICS names the nodes' metrics, PROMETHEUS is the directory with the programs `prometheus` and `promtool`.
 """
 
-import json
 import os
 import re
 import subprocess
 import tempfile
 import threading
 import time
-import urllib.parse
 import urllib.request
-from contextlib import contextmanager
 from pathlib import Path
 
 import pika
 
 from programs import URLS, Scenario, check, name, url
+from prometheus_server import JOBS, PATIENCE, PROGRAMS, for_alert, prometheus, query
 
 NODES = os.environ["WARREN_TEST_METRICS"].split(",")
-PROGRAMS = Path(os.environ["PROMETHEUS"])
-PATIENCE = 60
-# Each path is a job of its own, as the dashboards expect.
-JOBS = {"aggregated": "/metrics", "per-object": "/metrics/per-object", "detailed": "/metrics/detailed"}
-FAMILIES = ["queue_coarse_metrics", "queue_metrics"]
 RANGE = "[10s]"
 
 # What the dashboards show for each node, and as a sum.
@@ -42,12 +35,6 @@ def of_cluster(metric, endpoint="aggregated", on="instance, job"):
     """The metric with the labels of its node and cluster, as the panels join them."""
     identity = 'rabbitmq_identity_info{rabbitmq_cluster="%s", namespace="", rabbitmq_endpoint="%s"}' % (CLUSTER, endpoint)
     return "%s * on(%s) group_left(rabbitmq_cluster, rabbitmq_node) %s" % (metric, on, identity)
-
-
-def for_alert(metric):
-    """The same as the alert rules join them, whatever path the metric comes from."""
-    identity = "max by (instance, rabbitmq_cluster) (rabbitmq_identity_info)"
-    return "%s * on(instance) group_left(rabbitmq_cluster) %s" % (metric, identity)
 
 
 def dashboards():
@@ -140,50 +127,6 @@ def publisher(node, stopped):
         connection.close()
 
 
-@contextmanager
-def prometheus(directory):
-    """Its address, while it reads all nodes every second."""
-    jobs = [
-        {
-            "job_name": job,
-            "metrics_path": path,
-            "params": {"family": FAMILIES} if job == "detailed" else {},
-            "static_configs": [{"targets": NODES, "labels": {"namespace": ""}}],
-        }
-        for job, path in JOBS.items()
-    ]
-    settings = {"global": {"scrape_interval": "1s", "scrape_timeout": "1s"}, "scrape_configs": jobs}
-    # JSON is YAML.
-    (directory / "prometheus.yml").write_text(json.dumps(settings))
-    log = directory / "log"
-    with log.open("wb") as output:
-        process = subprocess.Popen(
-            [PROGRAMS / "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"],
-            cwd=directory, stdout=output, stderr=subprocess.STDOUT,
-        )
-    try:
-        deadline = time.monotonic() + PATIENCE
-        while not (found := re.search(r'"Listening on" address=(\S+)', log.read_text())):
-            check(process.poll() is None and time.monotonic() < deadline, "Prometheus runs: " + log.read_text()[-2000:])
-            time.sleep(0.05)
-        yield found.group(1)
-    finally:
-        process.kill()
-        process.wait()
-
-
-def query(address, expression):
-    """What an expression finds now."""
-    path = "http://%s/api/v1/query?%s" % (address, urllib.parse.urlencode({"query": expression}))
-    try:
-        with urllib.request.urlopen(path, timeout=PATIENCE) as answer:
-            return json.load(answer)["data"]["result"]
-    except urllib.error.HTTPError as error:
-        if error.code == 503:
-            return []  # It is still starting.
-        raise SystemExit("FAILED: %s: %s" % (expression, error.read().decode())) from None
-
-
 def read(path):
     with urllib.request.urlopen("http://%s%s" % (NODES[0], path), timeout=PATIENCE) as answer:
         return answer.read()
@@ -202,7 +145,7 @@ with Scenario(queues=[IDLE]) as scenario, tempfile.TemporaryDirectory() as scrat
     for thread in threads:
         thread.start()
     try:
-        with prometheus(Path(scratch)) as address:
+        with prometheus(Path(scratch), NODES) as address:
             expressions = [*dashboards(), *alert_rules()]
             empty, deadline = expressions, time.monotonic() + PATIENCE
             while empty := [expression for expression in empty if not query(address, expression)]:

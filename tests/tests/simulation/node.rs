@@ -561,6 +561,8 @@ impl NodeRun {
         let limits = Limits {
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
+            // Some connections skip deliveries all the time, as if their clients read slowly.
+            unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
             ..Limits::default()
@@ -647,7 +649,10 @@ impl NodeRun {
             let gone = session.leaders.end_turn();
             // What was not read because too much waited for the queues may be read now.
             let reads = session.core.wants_input() && !session.input.is_empty();
-            if gone.is_empty() && !(reads && (moved || std::mem::take(&mut stalled))) {
+            if gone.is_empty()
+                && !session.core.has_unfinished_work()
+                && !(reads && (moved || std::mem::take(&mut stalled)))
+            {
                 break;
             }
             for group in gone {

@@ -12,7 +12,7 @@ use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
 use crate::auth::PasswordHash;
 use crate::exchange;
-use crate::metadata::{Change, Kind, Limits, Picture, Run};
+use crate::metadata::{BulkPlacer, Change, Kind, Limits, Picture, Run};
 
 mod accounts;
 mod settings;
@@ -67,6 +67,7 @@ struct Importer<'a> {
     loose_bindings: BTreeMap<String, u64>,
     /// See `accounts`.
     is_old: bool,
+    placer: BulkPlacer,
     plan: Plan,
 }
 
@@ -92,6 +93,7 @@ pub(super) fn plan(picture: &Picture, document: &Value, target: &Target<'_>) -> 
         new_queues: BTreeMap::new(),
         loose_bindings: BTreeMap::new(),
         is_old: accounts::is_old(document),
+        placer: BulkPlacer::new(begun.clone()),
         plan: Plan::default(),
     };
     importer.read(document)?;

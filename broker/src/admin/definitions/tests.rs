@@ -106,6 +106,26 @@ impl World {
     }
 }
 
+#[test]
+fn an_import_spreads_leaders_over_the_nodes() {
+    for (arguments, expected) in [
+        (json!({}), [3, 3, 3]),
+        (json!({"x-queue-leader-locator": "balanced"}), [3, 3, 3]),
+        (json!({"x-queue-leader-locator": "client-local"}), [9, 0, 0]),
+        // Nodes 2 and 3 have not started yet, so a single replica there would be unavailable.
+        (
+            json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}),
+            [9, 0, 0],
+        ),
+    ] {
+        let queue = |number| json!({"name": format!("q{number}"), "arguments": arguments});
+        let mut world = World::new();
+        world.import(&json!({"queues": (0..9).map(queue).collect::<Value>()}), Some("/"));
+        let leaders = [1, 2, 3].map(|node| world.picture().load(node).leaders);
+        assert_eq!(leaders, expected, "{arguments}");
+    }
+}
+
 fn document() -> Value {
     json!({
         "users": [

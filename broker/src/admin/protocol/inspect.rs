@@ -50,6 +50,11 @@ pub struct Scan {
     pub from: Option<u64>,
     /// So many messages before the end, if no first one is named.
     pub last: Option<u64>,
+    /// Skips messages published before this time, in milliseconds since 1970. Transient queues record no times and ignore it.
+    pub since: u64,
+    /// Reads samples of the arriving messages instead of the stored messages. `from` is then a sample number; without it, the
+    /// answer only says which number comes next.
+    pub tail: bool,
     /// Words that all are in a message: in its exchange, routing key, properties, headers or body, in any case.
     pub search: String,
     /// Only dead letters from there.
@@ -160,6 +165,8 @@ pub enum ReplayState {
     /// Somebody has stopped it.
     Stopped,
     Failed,
+    /// Its node has died or cannot be reached.
+    Interrupted,
 }
 
 /// Messages that are moved from one queue to others.
@@ -184,6 +191,8 @@ pub struct ReplayRow {
     pub reason: String,
     /// In milliseconds since 1970.
     pub started_at: u64,
+    /// The body of the request that started it, so that it can be resumed on another node.
+    pub request: Map<String, Value>,
 }
 
 /// Dead letters with the same origin.

@@ -1,19 +1,12 @@
 //! Plans of health checks and of other commands about one node.
 
 use super::{Exit, Plan, Show};
+use crate::admin::flags::DEPRECATED;
 use crate::admin::protocol::{CertificateRow, CheckCall, QueueKind, ReplicaRow, Request, ThreadRow, status};
 use crate::ctl::checks;
 use crate::ctl::encryption::{self, Method};
 use crate::ctl::expressions::Expression;
 use crate::ctl::line::{Diagnostic, Encrypted, Query, SuiteFormat, commands_with};
-
-/// Name, phase in RabbitMQ 4.3 and state here of RabbitMQ's deprecated features.
-const DEPRECATED: [(&str, &str, &str); 4] = [
-    ("classic_queue_mirroring", "removed", "denied"),
-    ("global_qos", "denied_by_default", "permitted"),
-    ("ram_node_type", "removed", "denied"),
-    ("transient_nonexcl_queues", "denied_by_default", "permitted"),
-];
 
 pub(super) fn check(check: Diagnostic) -> Plan {
     Plan {

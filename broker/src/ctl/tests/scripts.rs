@@ -19,6 +19,7 @@ fn commands_without_a_call() {
         (
             &["-s", "list_deprecated_features", "--formatter", "table"],
             "classic_queue_mirroring\tremoved\tdenied\nglobal_qos\tdenied_by_default\tpermitted\n\
+             management_metrics_collection\tpermitted_by_default\tpermitted\n\
              ram_node_type\tremoved\tdenied\ntransient_nonexcl_queues\tdenied_by_default\tpermitted\n",
         ),
         (&["list_deprecated_features", "--used"], ""),

@@ -16,6 +16,8 @@ use crate::management::{Api, queues};
 use crate::metadata::{Access, Destination, Picture, Queue};
 
 const COUNT: u64 = 50;
+/// How many of a dead-letter queue's sources are named.
+const SOURCES_MAX: usize = 4;
 const BODY_MAX: u64 = 64 << 10;
 
 fn number(call: &Call, key: &str) -> Result<Option<u64>, Answer> {
@@ -41,6 +43,8 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
     Ok(Scan {
         from: number(call, "from")?,
         last: number(call, "last")?,
+        since: number(call, "since")?.unwrap_or(0),
+        tail: call.is_set("tail"),
         search: text("search"),
         origin: origin.map(|reason| Origin {
             reason: reason.to_owned(),
@@ -57,7 +61,7 @@ async fn ask(api: &Api, call: InspectCall) -> Answered {
         .ok_or_else(|| Answer::unavailable("the queue's leader did not answer"))
 }
 
-/// Messages from number `from` on, or the `last` so many, that fit `search` and the dead letters' origin.
+/// The messages that match the query, whose parameters are the fields of [`Scan`].
 pub(in crate::management) async fn browse(api: Rc<Api>, call: Call) -> Answered {
     let queue = readable(&api, &call)?;
     let inspect = InspectCall::Browse {
@@ -116,16 +120,23 @@ pub(in crate::management) async fn dead_letter_queues(api: Rc<Api>, call: Call) 
         for target in targets(&picture, queue) {
             let key = (target.vhost.to_string(), target.name.to_string());
             let sources = found.entry(key).or_default();
-            if !sources.iter().any(|known| **known == *queue.name) {
+            if sources.last().is_none_or(|last| **last != *queue.name) {
                 sources.push(queue.name.to_string());
             }
         }
     }
     let lengths = super::queues::lengths(&api).await;
-    let row = |((vhost, name), sources): ((String, String), Vec<String>)| {
-        let key = (vhost, name);
-        let messages = lengths.get(&key).copied().unwrap_or_default();
-        json!({"vhost": key.0, "name": key.1, "messages": messages, "sources": sources})
+    let row = |((vhost, name), mut sources): ((String, String), Vec<String>)| {
+        let messages = picture.queue(&vhost, &name).and_then(|queue| lengths.get(&queue.group));
+        let source_count = sources.len();
+        sources.truncate(SOURCES_MAX);
+        json!({
+            "vhost": vhost,
+            "name": name,
+            "messages": messages.copied().unwrap_or_default(),
+            "sources": sources,
+            "source_count": source_count,
+        })
     };
     Ok(Answer::json(&found.into_iter().map(row).collect()))
 }

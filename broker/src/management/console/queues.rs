@@ -1,8 +1,8 @@
 //! The console's list of queues, which stays fast with many thousands of them.
 //!
-//! It has a short row for each queue, made of the metadata and of what the leaders report anyway. The rows are kept for a
-//! moment and renewed behind the answers while somebody looks: so an answer never waits for the cluster, and ten who look
-//! cost no more than one. Searching, sorting and counting happen here, and only one screen of rows is sent.
+//! A snapshot holds a short row for each queue, built from the metadata and the leaders' statistics. All requests share it, so
+//! the cost of collecting does not depend on the number of open pages. A large snapshot is refreshed in the background while
+//! requests are answered from the previous one. Searching, sorting and counting happen here; only one page of rows is sent.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -10,25 +10,34 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
 
+use crate::clock;
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
+use crate::management::connections::leader_of;
 use crate::management::request::Call;
 use crate::management::{Api, list};
-use crate::metadata::{Kind, Queue};
+use crate::metadata::{Binding, Destination, Kind, Picture, Queue};
 use crate::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
 /// Rows of one answer.
 const COUNT_MAX: usize = 500;
 const COUNT: usize = 100;
-/// How old rows are at least before they are renewed, and how often what renewing them took.
-const AGE_MIN: Duration = Duration::from_secs(2);
+/// Responses that are cached with a snapshot.
+const RESPONSES_MAX: usize = 16;
+/// Up to this many queues, collecting is cheap: a request waits for a new snapshot if the last is older than [`SMALL_AGE`].
+const SMALL: usize = 500;
+const SMALL_AGE: Duration = Duration::from_secs(1);
+/// A larger snapshot is refreshed at this age, just under the console's polling interval.
+const AGE_MIN: Duration = Duration::from_millis(4_500);
+/// Any snapshot is kept for this multiple of the time that collecting it took, up to half of [`AGE_MAX`].
 const AGE_COST: u32 = 10;
-/// Rows that are older are of no use; whoever asks waits for new ones.
-const AGE_MAX: Duration = Duration::from_secs(15);
+/// An older snapshot is not served.
+const AGE_MAX: Duration = Duration::from_secs(30);
 /// The time in which a queue that grows has grown.
 const GROWTH: Option<Span> = Some(Span { age_s: 60, incr_s: 60 });
 /// Messages that a queue gets in that time without counting as growing.
@@ -48,11 +57,14 @@ enum Attention {
     Growing = 8,
     /// More than 80 % of its limit is used.
     NearlyFull = 16,
+    /// One of its replicas is on a node that is down.
+    Degraded = 32,
 }
 
 impl Attention {
-    const ALL: [(Self, &'static str); 5] = [
+    const ALL: [(Self, &'static str); 6] = [
         (Self::Unavailable, "unavailable"),
+        (Self::Degraded, "degraded"),
         (Self::NoConsumers, "no_consumers"),
         (Self::Stuck, "stuck"),
         (Self::Growing, "growing"),
@@ -84,7 +96,7 @@ fn rate(row: &QueueRow, name: &str) -> f64 {
 }
 
 impl Line {
-    fn new(queue: &Arc<Queue>, leader: Rc<str>, row: &QueueRow) -> Self {
+    fn new(queue: &Arc<Queue>, leader: Rc<str>, row: &QueueRow, down: &[u64]) -> Self {
         let ready = |sample: &crate::statistics::Sample| sample.values.get(1).copied().unwrap_or_default();
         let samples = &row.lengths.samples;
         let before = samples.last().map_or(row.lengths.now.messages_ready, ready);
@@ -104,6 +116,10 @@ impl Line {
         let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now * 5 > max * 4);
         for (holds, attention) in [
             (line.leader.is_empty(), Attention::Unavailable),
+            (
+                queue.replicas().iter().any(|node| down.contains(node)),
+                Attention::Degraded,
+            ),
             (ready > 0 && line.consumers == 0 && !is_stream, Attention::NoConsumers),
             (
                 ready > 0 && line.consumers > 0 && line.rate_out == 0.0 && !is_stream,
@@ -130,12 +146,7 @@ impl Line {
         named.filter_map(move |(one, name)| (attention & one as u8 != 0).then_some(name))
     }
 
-    fn row(&self, curve: Option<&QueueRow>) -> Value {
-        let curve = curve.map(|row| {
-            let samples = row.lengths.samples.iter().rev();
-            let messages = samples.map(|sample| sample.values.first().copied().unwrap_or_default());
-            messages.collect::<Vec<_>>()
-        });
+    fn row(&self) -> Value {
         json!({
             "name": self.queue.name.as_str(),
             "vhost": self.queue.vhost.as_str(),
@@ -154,7 +165,6 @@ impl Line {
             "attention": self.names().collect::<Vec<_>>(),
             "dead_letter_exchange": self.queue.settings.dead_letter_exchange.as_deref(),
             "dead_letter_routing_key": self.queue.settings.dead_letter_routing_key.as_deref(),
-            "curve": curve.unwrap_or_default(),
         })
     }
 
@@ -172,6 +182,7 @@ impl Line {
             "consumers" => self.consumers.cmp(&other.consumers),
             "rate_in" => self.rate_in.total_cmp(&other.rate_in),
             "rate_out" => self.rate_out.total_cmp(&other.rate_out),
+            "attention" => other.attention.trailing_zeros().cmp(&self.attention.trailing_zeros()),
             "growth" => self.growth.cmp(&other.growth),
             _ => return None,
         })
@@ -181,8 +192,24 @@ impl Line {
 /// The rows of all queues, in the order of virtual hosts and names.
 struct Lines {
     lines: Vec<Line>,
+    /// When collecting began.
     made: Instant,
+    /// The same in milliseconds since 1970.
+    collected_at: u64,
     cost: Duration,
+    /// The recent lengths of the queues that have been shown, by group.
+    curves: Mutex<BTreeMap<u64, Vec<u64>>>,
+    /// Response bodies, so that pages with the same view do not each filter and sort the rows.
+    responses: RefCell<BTreeMap<ResponseKey, Bytes>>,
+}
+
+/// The query, and the virtual hosts that the user may see.
+type ResponseKey = (Vec<(String, String)>, Vec<String>);
+
+impl Lines {
+    fn is_older_than(&self, age: Duration) -> bool {
+        self.made.elapsed() > age.max((self.cost * AGE_COST).min(AGE_MAX / 2))
+    }
 }
 
 /// See the module.
@@ -190,6 +217,8 @@ struct Lines {
 pub(in crate::management) struct Table {
     lines: RefCell<Option<Rc<Lines>>>,
     is_renewing: Cell<bool>,
+    /// Counts invalidations, so that a snapshot begun before one is not stored.
+    generation: Cell<u64>,
     /// Held while somebody waits for the first rows.
     first: Mutex<()>,
 }
@@ -198,16 +227,21 @@ impl Table {
     /// What was just changed shows in the next answer.
     pub(in crate::management) fn forget(&self) {
         self.lines.borrow_mut().take();
+        self.generation.set(self.generation.get() + 1);
     }
 
     fn known(&self) -> Option<Rc<Lines>> {
         let known = self.lines.borrow().clone();
-        known.filter(|known| known.made.elapsed() < AGE_MAX)
+        known.filter(|known| match known.lines.len() <= SMALL {
+            true => !known.is_older_than(SMALL_AGE),
+            false => !known.is_older_than(AGE_MAX),
+        })
     }
 }
 
 async fn renew(api: &Api) -> Rc<Lines> {
-    let began = Instant::now();
+    let (made, collected_at) = (Instant::now(), clock::wall_ms());
+    let generation = api.queue_table.generation.get();
     let spans = Spans {
         lengths: GROWTH,
         ..Spans::default()
@@ -219,6 +253,13 @@ async fn renew(api: &Api) -> Rc<Lines> {
         leaders.extend(rows.iter().map(|row| (row.group, (name.clone(), row))));
     }
     let (picture, unknown, nobody) = (api.admin.picture(), QueueRow::default(), Rc::from(""));
+    let running = api.admin.running();
+    let down = api
+        .admin
+        .nodes()
+        .into_iter()
+        .filter(|(_, name)| !running.contains(name));
+    let down: Vec<u64> = down.map(|(node, _)| node).collect();
     let mut lines = Vec::new();
     for vhost in picture.vhosts() {
         for queue in picture.queues(&vhost.name) {
@@ -227,13 +268,20 @@ async fn renew(api: &Api) -> Rc<Lines> {
                 || (Rc::clone(&nobody), &unknown),
                 |(leader, row)| (leader.clone(), *row),
             );
-            lines.push(Line::new(queue, leader, row));
+            lines.push(Line::new(queue, leader, row, &down));
         }
     }
-    let made = Instant::now();
-    let cost = made - began;
-    let lines = Rc::new(Lines { lines, made, cost });
-    *api.queue_table.lines.borrow_mut() = Some(lines.clone());
+    let lines = Rc::new(Lines {
+        lines,
+        made,
+        collected_at,
+        cost: made.elapsed(),
+        curves: Mutex::default(),
+        responses: RefCell::default(),
+    });
+    if generation == api.queue_table.generation.get() {
+        *api.queue_table.lines.borrow_mut() = Some(lines.clone());
+    }
     lines
 }
 
@@ -246,7 +294,7 @@ async fn lines(api: &Rc<Api>) -> Rc<Lines> {
             None => renew(api).await,
         };
     };
-    if known.made.elapsed() > AGE_MIN.max(known.cost * AGE_COST) && !table.is_renewing.replace(true) {
+    if known.is_older_than(AGE_MIN) && !table.is_renewing.replace(true) {
         let api = api.clone();
         actix_rt::spawn(async move {
             renew(&api).await;
@@ -263,6 +311,7 @@ fn number(call: &Call, key: &str, default: usize) -> Result<usize, Answer> {
 }
 
 /// One screen of the list. `search` has words that names must contain, `attention` one of the names of [`Attention`].
+/// The flags `curves`, `bindings` and `replicas` add these details to the rows.
 pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered {
     let (from, count) = (number(&call, "from", 0)?, number(&call, "count", COUNT)?.min(COUNT_MAX));
     let attention = match call.query("attention").filter(|name| !name.is_empty()) {
@@ -280,10 +329,18 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     let seen = picture.vhosts().filter(|known| may_see(user, &known.name, &picture));
     let seen: Vec<_> = seen.collect();
     let all = lines(&api).await;
+    let key: ResponseKey = (
+        call.query.clone(),
+        seen.iter().map(|known| known.name.to_string()).collect(),
+    );
+    let cached = all.responses.borrow().get(&key).cloned();
+    if let Some(body) = cached {
+        return Ok(Answer::text(body));
+    }
     let is_meant = |line: &&Line| {
-        let name = line.queue.name.to_lowercase();
+        let has_words = |name: String| words.iter().all(|word| name.contains(word));
         vhost.is_none_or(|vhost| *line.queue.vhost == *vhost)
-            && words.iter().all(|word| name.contains(word))
+            && (words.is_empty() || has_words(line.queue.name.to_lowercase()))
             && seen.binary_search_by(|known| known.name.cmp(&line.queue.vhost)).is_ok()
     };
     let mut found: Vec<&Line> = all.lines.iter().filter(is_meant).collect();
@@ -292,10 +349,7 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
         let count = found.iter().filter(|line| line.attention & one as u8 != 0).count();
         counts.insert(name.to_owned(), count.into());
     }
-    let mut leaders: BTreeMap<&str, u64> = BTreeMap::new();
-    for line in found.iter().filter(|line| !line.leader.is_empty()) {
-        *leaders.entry(&line.leader).or_default() += 1;
-    }
+    let nodes = call.is_set("replicas").then(|| count_by_node(&api, &found));
     let total = found.len();
     found.retain(|line| attention.is_none_or(|attention| line.attention & attention != 0));
     if let Some(column) = call.query("sort").filter(|column| !column.is_empty()) {
@@ -312,34 +366,126 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     }
     let matched = found.len();
     let shown: Vec<&Line> = found.into_iter().skip(from).take(count).collect();
-    let curves = match call.is_set("curves") && !shown.is_empty() {
-        true => {
-            let spans = Spans {
-                lengths: CURVE,
-                ..Spans::default()
-            };
-            let groups = shown.iter().map(|line| line.queue.group).collect();
-            api.queue_figures(groups, spans).await
-        }
-        false => BTreeMap::new(),
-    };
-    let items = shown.iter().map(|line| line.row(curves.get(&line.queue.group)));
-    Ok(Answer::json(&json!({
+    let mut items: Vec<Value> = shown.iter().map(|line| line.row()).collect();
+    if call.is_set("curves") {
+        add_curves(&api, &all, &shown, &mut items).await;
+    }
+    if call.is_set("replicas") {
+        add_replicas(&api, &shown, &mut items).await;
+    }
+    let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &picture));
+    let answer = Answer::json(&json!({
+        "collected_at": all.collected_at,
         "total": total,
         "matched": matched,
         "from": from,
         "attention": counts,
-        "leaders": leaders,
-        "items": items.collect::<Vec<_>>(),
-    })))
+        "nodes": nodes,
+        "bindings": bindings.map(|vhost| bindings_of(&picture, vhost, &shown)),
+        "items": items,
+    }));
+    let mut responses = all.responses.borrow_mut();
+    if responses.len() < RESPONSES_MAX {
+        responses.insert(key, answer.body.clone());
+    }
+    Ok(answer)
 }
 
-/// The number of messages of each queue, by virtual host and name.
-pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<(String, String), u64> {
+async fn add_curves(api: &Api, all: &Lines, shown: &[&Line], items: &mut [Value]) {
+    let mut curves = all.curves.lock().await;
+    let groups = shown.iter().map(|line| line.queue.group);
+    let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();
+    if !missing.is_empty() {
+        let spans = Spans {
+            lengths: CURVE,
+            ..Spans::default()
+        };
+        let rows = api.queue_figures(missing.clone(), spans).await;
+        for group in missing {
+            let samples = rows
+                .get(&group)
+                .into_iter()
+                .flat_map(|row| row.lengths.samples.iter().rev());
+            curves.insert(
+                group,
+                samples
+                    .map(|sample| sample.values.first().copied().unwrap_or_default())
+                    .collect(),
+            );
+        }
+    }
+    for (line, item) in shown.iter().zip(items) {
+        item["curve"] = json!(curves.get(&line.queue.group));
+    }
+}
+
+/// Adds the role of each replica, and by how many committed log entries it lags behind the leader.
+async fn add_replicas(api: &Api, shown: &[&Line], items: &mut [Value]) {
+    if shown.is_empty() {
+        return;
+    }
+    let groups = shown.iter().map(|line| line.queue.group).collect();
+    let replicas = api.admin.replicas(groups, false).await;
+    for (line, item) in shown.iter().zip(items) {
+        let found = replicas.get(&line.queue.group).map_or(&[][..], Vec::as_slice);
+        let commit = leader_of(found).and_then(|leader| leader.commit);
+        let describe = |node| {
+            let replica = found.iter().find(|replica| replica.node == node);
+            let role = replica.map_or("down", |replica| replica.role.as_str());
+            let lag = replica.and_then(|replica| Some(commit?.saturating_sub(replica.last_index?)));
+            (api.admin.name_of(node), json!({"role": role, "lag": lag}))
+        };
+        item["replicas"] = Value::Object(nodes_of(&line.queue).into_iter().map(describe).collect());
+    }
+}
+
+fn nodes_of(queue: &Queue) -> Vec<u64> {
+    queue
+        .home()
+        .map_or_else(|| queue.replicas().to_vec(), |run| vec![run.node])
+}
+
+/// The number of leaders and replicas on each node.
+fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
+    let placed: Vec<u64> = lines.iter().flat_map(|line| nodes_of(&line.queue)).collect();
+    let count = |(node, name): (u64, String)| {
+        let leaders = lines.iter().filter(|line| *line.leader == *name).count();
+        let replicas = placed.iter().filter(|other| **other == node).count();
+        (name, json!({"leaders": leaders, "replicas": replicas}))
+    };
+    api.admin.nodes().into_iter().map(count).collect()
+}
+
+/// The bindings to the shown queues and between exchanges, for the topology.
+fn bindings_of(picture: &Picture, vhost: &str, shown: &[&Line]) -> Vec<Value> {
+    let queues = shown.iter().map(|line| Destination::Queue(line.queue.name.clone()));
+    let exchanges = picture
+        .exchanges(vhost)
+        .map(|exchange| Destination::Exchange(exchange.name.clone()));
+    let destinations: Vec<Destination> = queues.chain(exchanges).collect();
+    let row = |binding: &Arc<Binding>| {
+        let (kind, name) = match &binding.destination {
+            Destination::Queue(name) => ("queue", name.as_str()),
+            Destination::Exchange(name) => ("exchange", name.as_str()),
+        };
+        json!({
+            "source": binding.source.as_str(),
+            "destination": name,
+            "destination_type": kind,
+            "routing_key": binding.routing_key.as_str(),
+        })
+    };
+    let bindings = destinations
+        .iter()
+        .flat_map(|destination| picture.bindings_to(vhost, destination));
+    bindings.map(row).collect()
+}
+
+/// The number of messages in each queue, by group.
+pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<u64, u64> {
     let all = lines(api).await;
-    let key = |line: &Line| (line.queue.vhost.to_string(), line.queue.name.to_string());
     all.lines
         .iter()
-        .map(|line| (key(line), line.figures.messages))
+        .map(|line| (line.queue.group, line.figures.messages))
         .collect()
 }

@@ -31,8 +31,10 @@ use crate::management::{Api, queues};
 const UNCONFIRMED_MAX: usize = 256;
 /// Messages that were not chosen and wait for the end, so that the queue does not hand them out again.
 const KEPT_MAX: u64 = 500_000;
-/// If nothing comes for so long, others have taken the rest.
-const IDLE: Duration = Duration::from_secs(2);
+/// The replay ends if no delivery arrives for this long. Longer than a leader election.
+const IDLE: Duration = Duration::from_secs(15);
+const CATCH_UP: Duration = Duration::from_millis(20);
+const CONSUMER_TAG: &str = "console-replay";
 /// How often the progress is noted.
 const PROGRESS: Duration = Duration::from_millis(200);
 
@@ -173,7 +175,8 @@ fn copied(properties: &Properties, user: &str) -> Properties {
 pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
     let queue = queues::known(&picture, &call)?;
-    let order = Order::read(&call.fields()?)?;
+    let fields = call.fields()?;
+    let order = Order::read(&fields)?;
     if let Target::Queue(name) = &order.target {
         let missing = || Answer::missing(format!("queue_not_found: {name}"));
         let target = picture.queue(&queue.vhost, name).ok_or_else(missing)?;
@@ -195,21 +198,31 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let Method::QueueDeclareOk { message_count, .. } = client.ask(&declare).await? else {
         return Err(Answer::unavailable("the queue did not answer"));
     };
-    client.consume(&name).await?;
     let mut target = api.client(&call, &vhost).await?;
     target.begin_confirms().await?;
+    let consume = Method::BasicConsume {
+        queue: short(&name)?,
+        consumer_tag: CONSUMER_TAG.into(),
+        no_local: false,
+        no_ack: false,
+        exclusive: false,
+        no_wait: false,
+        arguments: Table::new(),
+    };
+    client.ask(&consume).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
         node: api.admin.own_name().to_owned(),
         vhost,
         queue: name,
         target: match &order.target {
-            Target::Origin => "where they died".to_owned(),
+            Target::Origin => "the original queues".to_owned(),
             Target::Queue(name) => name.clone(),
             Target::Nowhere => "nowhere".to_owned(),
         },
         total: message_count.into(),
         started_at: clock::wall_ms(),
+        request: fields.0,
         ..ReplayRow::default()
     };
     let id = row.id;
@@ -226,7 +239,6 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
             unconfirmed: BTreeMap::new(),
             published: 0,
             kept: 0,
-            last: 0,
         };
         let outcome = replay.run().await;
         let row = replay.end(outcome).await;
@@ -250,24 +262,29 @@ struct Replay {
     published: u64,
     /// Messages that were not moved and are held until the end.
     kept: u64,
-    /// The last delivery.
-    last: u64,
 }
 
 impl Replay {
     async fn run(&mut self) -> Result<(), Fault> {
         let mut next = Instant::now();
-        while self.row.looked_at < self.row.total && !self.order.is_done() && self.kept < KEPT_MAX {
+        while self.row.looked_at < self.row.total && !self.order.is_done() {
+            if self.kept == KEPT_MAX {
+                self.row.reason = format!("A replay skips at most {KEPT_MAX} messages");
+                self.row.state = ReplayState::Stopped;
+                break;
+            }
             if !self.source.has_news(IDLE).await {
+                self.row.reason = "The queue delivered no more messages".to_owned();
+                self.row.state = ReplayState::Stopped;
                 break;
             }
             let got = self.source.delivery().await?;
-            self.last = got.delivery_tag;
             self.row.looked_at += 1;
             if self.order.takes(&got) {
                 if let Some(pace) = self.order.pace {
                     sleep_until(next).await;
-                    next = next.max(Instant::now()) + pace;
+                    // Timers are coarser than a fast pace, so the replay may catch up on a short delay.
+                    next = (next + pace).max(Instant::now() - CATCH_UP);
                 }
                 self.order.limit -= 1;
                 self.pass_on(got).await?;
@@ -303,7 +320,7 @@ impl Replay {
             // It stays where it is.
             self.row.left += 1;
             self.row.reason = match queue.as_str() {
-                "" => "Some messages do not say where they died".to_owned(),
+                "" => "Some messages have no original queue".to_owned(),
                 name => format!("The queue '{name}' does not exist any more"),
             };
             self.kept += 1;
@@ -331,7 +348,7 @@ impl Replay {
         self.source.acknowledge(safe).await
     }
 
-    /// What is still held goes back to its place in the queue.
+    /// Returns the final progress report.
     async fn end(mut self, outcome: Result<(), Fault>) -> ReplayRow {
         if let Err(fault) = outcome {
             self.row.reason = fault.text;
@@ -339,18 +356,29 @@ impl Replay {
         } else if self.row.state == ReplayState::Running {
             self.row.state = ReplayState::Done;
         }
-        let (delivery_tag, multiple, requeue) = (self.last, true, true);
-        let nack = Method::BasicNack {
-            delivery_tag,
-            multiple,
-            requeue,
-        };
-        // Without the connection the queue has them back already.
-        if self.last > 0 && self.source.tell(&nack).await.is_ok() {
-            drop(self.source.close().await);
-        }
+        // If this fails, the connection is gone and the queue has requeued the messages itself.
+        drop(release(self.source).await);
         self.row
     }
+}
+
+/// Requeues the messages that were not moved. Closing the channel alone would count as a failed delivery of each, and repeated
+/// replays would push them over the queue's delivery limit. A nack does not count.
+async fn release(mut source: Client) -> Result<(), Fault> {
+    let cancel = Method::BasicCancel {
+        consumer_tag: CONSUMER_TAG.into(),
+        no_wait: false,
+    };
+    source.tell(&cancel).await?;
+    // Skips the deliveries in flight, up to and including basic.cancel-ok.
+    while source.delivery().await.is_ok() {}
+    let nack_all = Method::BasicNack {
+        delivery_tag: 0,
+        multiple: true,
+        requeue: true,
+    };
+    source.tell(&nack_all).await?;
+    source.close().await
 }
 
 /// The replays of virtual hosts that the user may see.

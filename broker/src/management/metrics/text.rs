@@ -91,7 +91,12 @@ impl Text {
             self.written.push_str(labels);
             self.written.push('}');
         }
-        add(&mut self.written, format_args!(" {value}\n"));
+        // Most values are 0, and formatting takes longer than the rest of the line.
+        if matches!(value, Number::Whole(0) | Number::Part(0.0)) {
+            self.written.push_str(" 0\n");
+        } else {
+            add(&mut self.written, format_args!(" {value}\n"));
+        }
     }
 
     /// Sends what is written, if it is enough for a piece.
@@ -114,7 +119,10 @@ fn add(text: &mut String, more: fmt::Arguments<'_>) {
 
 /// `name="value",other="value"`
 pub(super) fn labels<const N: usize>(pairs: [(&str, &str); N]) -> String {
-    let mut labels = String::new();
+    let len = pairs
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + r#"="","#.len());
+    let mut labels = String::with_capacity(len.sum());
     for (name, value) in pairs {
         if !labels.is_empty() {
             labels.push(',');

@@ -208,7 +208,9 @@ impl QueueClient {
     /// arrives, a resync follows.
     pub fn take_credit(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
         // A pending resync contains the credit as well. Newer credit is sent after its answer.
-        let waits = self.needs_resync || matches!(self.pending_resync, Some(PendingResync { is_resync: true, .. }));
+        let waits = self.needs_resync
+            || self.is_behind
+            || matches!(self.pending_resync, Some(PendingResync { is_resync: true, .. }));
         if !self.is_stream || waits {
             return None;
         }

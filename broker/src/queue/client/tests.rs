@@ -251,7 +251,7 @@ fn deliveries_are_accepted_once_and_in_order() {
     receive(&mut client, &events, 2);
     assert_eq!(
         client.take_resync(Share::of(1), 2).expect("due").consumers,
-        [delivery_request(9, 1)]
+        [super::resync::delivery_request(9, 1)]
     );
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Deliver);
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);
@@ -283,7 +283,7 @@ fn a_resync_is_repeated_until_it_is_answered() {
     let second = client.take_resync(Share::of(1), 1_100).expect("due again");
     assert!(second.number > first.number);
     let answer = |number| Events {
-        replies: vec![(number, reply(Reply::Resynced(queue::Resynced {})))],
+        replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))],
         ..applied(1)
     };
     receive(&mut client, &answer(first.number), 1_200);

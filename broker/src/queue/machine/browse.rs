@@ -37,6 +37,8 @@ pub struct BrowsedMessage {
     pub time_ms: u64,
     /// The publish payload.
     pub payload: Bytes,
+    /// How many bytes at the end of the body are missing from `payload`.
+    pub truncated_bytes: usize,
 }
 
 /// A part of the queue's messages.

@@ -404,9 +404,9 @@ impl QueueMachine {
     /// all its consumers: the queue was told that the session had ended, or a forced recovery has lost it.
     pub fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
         let session = request.session();
-        self.redeliver(session, request, out);
+        let is_partial = self.redeliver(session, request, out);
         if request.number > 0 {
-            let kind = Some(ReplyKind::Resynced(queue::Resynced {}));
+            let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
             out.push(Effect::Reply {
                 session,
                 seq: request.number,
@@ -415,17 +415,18 @@ impl QueueMachine {
         }
     }
 
-    fn redeliver(&self, id: SessionId, request: &queue::Resync, out: &mut Vec<Effect>) {
+    /// Returns whether deliveries were left out because of the request's size limit.
+    fn redeliver(&self, id: SessionId, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
         let Some(&slot) = self.session_slots.get(&id) else {
             if !self.ended {
                 let asked = request.consumers.iter().map(|asked| asked.consumer);
                 out.extend(asked.map(|consumer| Effect::ConsumerTimedOut { session: id, consumer }));
             }
-            return;
+            return false;
         };
         let session = &self.sessions[slot];
         // The number of the first delivery to repeat, by the consumer's slot.
-        let mut wanted = BTreeMap::from([(Unacked::GET, 0)]);
+        let mut wanted = BTreeMap::from([(Unacked::GET, request.first_get)]);
         for asked in &request.consumers {
             let consumer = session.consumers.get(&asked.consumer).copied();
             if let Some(consumer) = consumer {
@@ -444,7 +445,7 @@ impl QueueMachine {
             }
         }
         if session.unacked == 0 {
-            return;
+            return false;
         }
         let mut again: Vec<_> = self
             .unacked
@@ -458,6 +459,7 @@ impl QueueMachine {
             .map(|(number, unacked)| (self.consumer_number(unacked), unacked.delivery, number, unacked))
             .collect();
         again.sort_unstable_by_key(|(consumer, delivery, _, _)| (*consumer, *delivery));
+        let is_partial = request.bytes_max > 0 && keep_oldest(&mut again, request.bytes_max);
         let ready = self.ready.len() as u64;
         for (_, delivery, number, unacked) in again {
             out.push(self.deliver(number, unacked));
@@ -465,6 +467,7 @@ impl QueueMachine {
                 self.reply(slot, delivery, ReplyKind::GetOk(queue::GetOk { ready }), out);
             }
         }
+        is_partial
     }
 
     fn consumer_number(&self, unacked: &Unacked) -> u32 {
@@ -474,6 +477,36 @@ impl QueueMachine {
             self.consumers.get(unacked.consumer).attach.consumer
         }
     }
+}
+
+/// A delivery to repeat: the numbers of the consumer (0 for basic.get), the delivery and the message.
+type Repeated<'a> = (u32, u64, u64, &'a Unacked);
+
+/// Keeps the deliveries of the oldest messages up to about `bytes_max`, so that no consumer starves, and all for
+/// basic.get. `deliveries` must be sorted by consumer and delivery number. Returns whether any were removed.
+fn keep_oldest(deliveries: &mut Vec<Repeated<'_>>, bytes_max: u64) -> bool {
+    let count = deliveries.len();
+    let mut by_age = Vec::with_capacity(count);
+    for of_consumer in deliveries.chunk_by(|one, other| one.0 == other.0) {
+        // A consumer's deliveries stay in order, so a requeued message counts as no older than those before it.
+        let mut newest = 0;
+        for repeated @ (_, _, message, _) in of_consumer {
+            newest = newest.max(*message);
+            by_age.push((newest, *repeated));
+        }
+    }
+    by_age.sort_by_key(|(newest, _)| *newest);
+    deliveries.clear();
+    let mut bytes = 0;
+    for (_, repeated @ (consumer, _, _, unacked)) in by_age {
+        if consumer == 0 {
+            deliveries.push(repeated);
+        } else if bytes < bytes_max {
+            bytes += u64::from(unacked.log_ref.len);
+            deliveries.push(repeated);
+        }
+    }
+    deliveries.len() < count
 }
 
 pub(super) fn more_waits_effect(session: SessionId, consumer: u32) -> Effect {

@@ -484,6 +484,8 @@ fn readers_of_ended_consumers_are_removed() {
 /// A request for one message at this offset.
 fn request(session: SessionId, offset: u64, next: u64) -> Resync {
     Resync {
+        bytes_max: 0,
+        first_get: 0,
         node: session.node,
         incarnation: session.incarnation,
         id: session.id,

@@ -5,7 +5,7 @@ use crate::admin::definitions::entry::NAME_LEN_MAX;
 use crate::exchange;
 use crate::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
-    fill_in_type, place_delays, place_replicas, predeclared, validate_exchange,
+    fill_in_type, place_delays, predeclared, validate_exchange,
 };
 
 impl Importer<'_> {
@@ -88,7 +88,7 @@ impl Importer<'_> {
                 group_size,
                 ..
             } = *self.target;
-            declare.placement = place_replicas(self.picture, home.node, members, group_size, &declare);
+            declare.placement = self.placer.place(home.node, members, group_size, &declare);
         }
         *self.new_queues.entry(vhost).or_default() += 1;
         self.queues.insert(key, Kind::of(&declare.arguments));

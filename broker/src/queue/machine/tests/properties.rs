@@ -434,6 +434,8 @@ impl World {
                 consumers.iter_mut().for_each(|(_, id)| *id = id.saturating_sub(*next));
                 consumers.push((77, 0));
                 let request = queue::Resync {
+                    bytes_max: 0,
+                    first_get: 0,
                     node: session.node,
                     incarnation: session.incarnation,
                     id: session.id,

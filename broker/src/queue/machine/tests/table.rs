@@ -234,6 +234,8 @@ impl World {
                 let consumers = consumers.iter().map(consumer).collect();
                 self.machine.resync(
                     &queue::Resync {
+                        bytes_max: 0,
+                        first_get: 0,
                         node,
                         incarnation,
                         id,

@@ -1,0 +1,48 @@
+//! Requests while nodes are unreachable: each waits for them at most once, and an error names them.
+
+use std::rc::Rc;
+
+use futures_util::future::LocalBoxFuture;
+use serde_json::Value;
+
+use super::Api;
+use super::answer::{Answer, Answered};
+use crate::admin::with_one_timeout;
+
+/// Runs a handler. If it answers [`Answer::unavailable`] while nodes are unreachable, the reason names them.
+pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>) -> Answered {
+    let answer = match with_one_timeout(handler).await {
+        Err(answer) if answer.status == 503 => answer,
+        other => return other,
+    };
+    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let (reason, missing) = (
+        body["reason"].as_str().unwrap_or_default(),
+        unreachable(&api).join(", "),
+    );
+    // Failed health checks have the same status, with a body of their own.
+    if body["error"] != "unavailable" || missing.is_empty() {
+        return Err(answer);
+    }
+    let consequence = if has_majority(&api) {
+        ""
+    } else {
+        ", so it has no majority"
+    };
+    Err(Answer::unavailable(format!(
+        "{reason}; this node cannot reach {missing}{consequence}"
+    )))
+}
+
+/// Whether this node reaches more than half of the cluster, itself included.
+pub(super) fn has_majority(api: &Api) -> bool {
+    2 * unreachable(api).len() < api.admin.nodes().len()
+}
+
+fn unreachable(api: &Api) -> Vec<String> {
+    let running = api.admin.running();
+    let mut names: Vec<String> = api.admin.nodes().into_values().collect();
+    names.retain(|name| !running.contains(name));
+    names.sort_unstable();
+    names
+}

@@ -1,0 +1,68 @@
+//! Estimates of the memory that queues, exchanges and bindings take on every node, in bytes, without messages.
+//!
+//! Sessions compare the sums with a limit before they propose a declaration. The state machine never refuses anything
+//! because of them, so builds with different estimates can be in one cluster.
+
+use super::edit::predeclared;
+use super::{Exchange, Picture, Queue};
+use crate::amqp::Table;
+use crate::exchange::Kind;
+
+/// With the actor, Raft state and statistics.
+const QUEUE_BYTES: usize = 16 << 10;
+/// With the actor.
+const EXCHANGE_BYTES: usize = 3 << 10;
+/// With its entries in two indexes and in a matcher.
+const BINDING_BYTES: usize = 1 << 10;
+/// Arguments are also in index keys, in matchers, in the log's cache and in snapshots that are being written.
+const COPIES: usize = 8;
+/// A decoded value in a matcher.
+const VALUE_BYTES: usize = 80;
+/// A node of the topic trie.
+const WORD_BYTES: usize = 1_280;
+/// Patterns mostly share their first words with others.
+const SHARED_WORDS: usize = 3;
+
+pub(super) fn of_queue(queue: &Queue) -> usize {
+    QUEUE_BYTES + COPIES * queue.arguments.encoded_len()
+}
+
+pub(super) fn of_exchange(exchange: &Exchange) -> usize {
+    if predeclared(&exchange.name).is_some() {
+        return 0;
+    }
+    let hidden_queue = exchange.own_group().map_or(0, |_| QUEUE_BYTES);
+    EXCHANGE_BYTES + hidden_queue + COPIES * exchange.arguments.encoded_len()
+}
+
+pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table) -> usize {
+    let words = match source.kind {
+        // A delayed exchange may route by topic.
+        Kind::Topic | Kind::Delayed => routing_key.split('.').skip(SHARED_WORDS).count(),
+        _ => 0,
+    };
+    let encoded = routing_key.len() + arguments.to_bytes().len();
+    BINDING_BYTES + words * WORD_BYTES + COPIES * encoded + VALUE_BYTES * arguments.count_values()
+}
+
+/// See the module's documentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TopologyMemory {
+    /// Of one virtual host.
+    pub vhost: usize,
+    /// Of all virtual hosts.
+    pub total: usize,
+    /// The number of virtual hosts.
+    pub vhosts: usize,
+}
+
+impl Picture {
+    /// The estimated memory of what was declared. Predeclared exchanges do not count.
+    pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
+        TopologyMemory {
+            vhost: self.vhosts.get(vhost).map_or(0, |space| space.memory),
+            total: self.vhosts.values().map(|space| space.memory).sum(),
+            vhosts: self.vhosts.len(),
+        }
+    }
+}

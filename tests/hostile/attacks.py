@@ -1,0 +1,564 @@
+"""The attacks. Each gets the time at which it shall end and a name of its own, and starts over if the broker ends it."""
+
+import contextlib
+import itertools
+import random
+import socket
+import struct
+import time
+from base64 import b64encode
+
+import amqp
+from amqp import Closed, Connection, frame, method, publish, short, table
+from nodes import CLUSTER, HTTP, METRICS, PORTS
+
+# The attacks by name, each with what it needs first, which does not count as part of it.
+CASES = {}
+# The queue of `with_messages`.
+BACKLOG = "hostile.backlog"
+
+
+def case(attack):
+    CASES[attack.__name__] = (None, attack)
+    return attack
+
+
+def with_messages(count, size):
+    """An attack on a queue that holds these messages."""
+
+    def register(attack):
+        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size), attack)
+        return attack
+
+    return register
+
+
+def until(end):
+    while time.monotonic() < end:
+        yield
+
+
+def repeat(end, act):
+    """Calls `act` until the end, or until the broker closes the connection."""
+    for _ in until(end):
+        act()
+
+
+def flood(end, connection, data):
+    """Writes `data` again and again, and reads nothing."""
+    connection.socket.settimeout(0.5)
+    rest = b""
+    for _ in until(end):
+        rest = rest or memoryview(data)
+        with contextlib.suppress(TimeoutError):
+            rest = rest[connection.socket.send(rest) :]
+
+
+def stay(end):
+    """Keeps the attacker's connections open."""
+    time.sleep(max(0, end - time.monotonic()))
+
+
+def crowd(count=80):
+    """Connections to the bystander's node. Those of both attackers together are nearly all that it accepts."""
+    return [Connection(PORTS[0]) for _ in range(count)]
+
+
+def with_channels(count):
+    """A connection with the channels 1 to `count`."""
+    connection = Connection(port())
+    connection.send(b"".join(method(number, 20, 10, b"\0") for number in range(2, count + 1)))
+    for _ in range(count - 1):
+        connection.expect(20, 11)
+    return connection
+
+
+def request_without_end(end, request, answer):
+    """Sends `request(channel, name)` with a new name each time, on 100 channels at once."""
+    connection = with_channels(100)
+    for _ in until(end):
+        connection.send(b"".join(request(channel, random.randbytes(6).hex()) for channel in range(1, 101)))
+        for _ in range(100):
+            connection.expect(*answer)
+
+
+def port():
+    return random.choice(PORTS)
+
+
+# Clients that do not read.
+
+
+def fill(queue, count, size):
+    connection = Connection(port())
+    connection.queue(queue)
+    connection.confirm()
+    for _ in range(count):
+        connection.send(publish(1, queue, bytes(size)))
+    while struct.unpack(">Q", connection.expect(60, 80)[:8])[0] < count:
+        pass
+    connection.close()
+
+
+@with_messages(1000, 250_000)
+def a_consumer_without_limit_reads_nothing(end, me):
+    queue = BACKLOG
+    connections = []
+    for _ in range(5):
+        connection = Connection(port())
+        connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        connection.consume(queue, 0)
+        connections.append(connection)
+    stay(end)
+
+
+@with_messages(1000, 250_000)
+def a_consumer_with_the_largest_prefetch_reads_nothing(end, me):
+    queue = BACKLOG
+    connection = Connection(port())
+    connection.consume(queue, 65_535)
+    stay(end)
+
+
+@with_messages(1000, 250_000)
+def gets_are_sent_and_no_answer_is_read(end, me):
+    queue = BACKLOG
+    connection = Connection(port())
+    flood(end, connection, method(1, 60, 70, b"\0\0" + short(queue) + b"\0") * 100)
+
+
+@with_messages(1000, 250_000)
+def gets_are_sent_on_a_thousand_channels_and_not_read(end, me):
+    gets = (method(channel, 60, 70, b"\0\0" + short(BACKLOG) + b"\0") for channel in range(1, 1001))
+    flood(end, with_channels(1000), b"".join(gets))
+
+
+@with_messages(1000, 250_000)
+def many_consumers_on_one_connection_read_nothing(end, me):
+    connection = with_channels(200)
+    connection.send(b"".join(amqp.consume(channel, BACKLOG) for channel in range(1, 201)))
+    stay(end)
+
+
+@with_messages(2000, 250_000)
+def many_connections_consume_and_read_nothing(end, me):
+    connections = crowd()
+    for connection in connections:
+        connection.send(amqp.consume(1, BACKLOG))
+    stay(end)
+
+
+@with_messages(40, 15 << 20)
+def the_largest_messages_are_consumed_and_not_read(end, me):
+    many_connections_consume_and_read_nothing(end, me)
+
+
+@case
+def many_consumers_of_a_stream_read_nothing(end, me):
+    publisher, connection = Connection(port()), Connection(port())
+    publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
+    for _ in range(500):
+        connection.consume(f"hostile.{me}", 100)
+    publisher.send(publish(1, f"hostile.{me}", bytes(1 << 20)))
+    stay(end)
+
+
+@case
+def direct_replies_are_not_read(end, me):
+    replier, requesters, replies = Connection(port()), crowd(10), b""
+    replier.queue(f"hostile.{me}")
+    replier.consume(f"hostile.{me}", 0, no_ack=True)
+    for requester in requesters:
+        requester.consume("amq.rabbitmq.reply-to", 0, no_ack=True)
+        requester.send(publish(1, f"hostile.{me}", b"", reply_to="amq.rabbitmq.reply-to"))
+        replier.expect(60, 60)
+        _, _, header = replier.frame()
+        replies += publish(1, header[header.index(b"amq.rabbitmq.reply-to.") :], bytes(100_000))
+    flood(end, replier, replies)
+
+
+@case
+def requests_are_sent_and_no_answer_is_read(end, me):
+    flood(end, Connection(port()), amqp.declare(1, f"hostile.{me}") * 100)
+
+
+@case
+def errors_are_provoked_and_no_answer_is_read(end, me):
+    connection = Connection(port())
+    flood(end, connection, method(1, 20, 20, b"\1") + method(0, 10, 70, short("x") * 2))
+
+
+# What a client makes a node hold.
+
+
+@case
+def bindings_have_large_tables(end, me):
+    queue, number = f"hostile.{me}", iter(range(100))
+    connection = Connection(port())
+    connection.queue(queue)
+
+    def bind():
+        key = next(number, None)
+        if key is None:
+            return time.sleep(0.1)
+        return connection.call(amqp.bind(1, queue, "amq.fanout", str(key), {"a": [None] * 120_000}), 50, 21)
+
+    repeat(end, bind)
+
+
+@case
+def queues_have_large_tables(end, me):
+    number = iter(range(100))
+    connection = Connection(port())
+
+    def declare():
+        key = next(number, None)
+        if key is None:
+            return time.sleep(0.1)
+        return connection.queue(f"hostile.{me}.{key}", arguments={"a": [None] * 120_000})
+
+    repeat(end, declare)
+
+
+def bind_without_end(end, me, kind, key, arguments):
+    name, connection = f"hostile.{me}", Connection(port())
+    connection.queue(name)
+    connection.call(amqp.exchange(1, name, kind), 40, 11)
+    request_without_end(end, lambda channel, new: amqp.bind(channel, name, name, new + key, {new: 1} | arguments), (50, 21))
+
+
+@case
+def bindings_have_long_texts(end, me):
+    bind_without_end(end, me, "headers", "", {"a": bytes(120_000)})
+
+
+@case
+def bindings_have_long_patterns(end, me):
+    bind_without_end(end, me, "topic", ".a" * 120, {})
+
+
+@case
+def bindings_are_made_without_end(end, me):
+    bind_without_end(end, me, "direct", "", {})
+
+
+@case
+def exchanges_are_declared_without_end(end, me):
+    request_without_end(end, lambda channel, new: amqp.exchange(channel, new, "direct"), (40, 11))
+
+
+@case
+def queues_are_declared_without_end(end, me):
+    request_without_end(end, amqp.declare, (50, 11))
+
+
+@case
+def consumers_have_large_arguments(end, me):
+    Connection(port()).queue(f"hostile.{me}")
+    request_without_end(end, lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}), (60, 21))
+
+
+@case
+def every_connection_opens_all_channels(end, me):
+    connections = []
+    while len(connections) < 200 and time.monotonic() < end:
+        with contextlib.suppress(Closed):
+            connections.append(with_channels(2047))
+    stay(end)
+
+
+@case
+def clients_describe_themselves_at_length(end, me):
+    strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "guest", {"a": [None] * 60_000}))
+
+
+@case
+def sockets_stay_open_after_close_ok(end, me):
+    connections = []
+    for _ in until(end):
+        connections = connections[-1500:] + [Connection(PORTS[0])]
+        connections[-1].call(method(0, 10, 50, struct.pack(">H", 200) + short("") + bytes(4)), 10, 51)
+
+
+@case
+def every_routing_key_is_new(end, me):
+    messages = b"".join(publish(1, f"{number:0250}", b"") for number in range(16_000))
+    for connection, _ in zip(itertools.cycle(crowd()), until(end)):
+        connection.send(messages)
+
+
+@case
+def many_connections_publish_large_messages(end, me):
+    connections, message = crowd(), publish(1, f"hostile.{me}", bytes(1 << 20))
+    connections[0].queue(f"hostile.{me}", arguments={"x-max-length": 100})
+    for connection, _ in zip(itertools.cycle(connections), until(end)):
+        connection.send(message)
+
+
+@case
+def messages_have_large_headers_and_no_body_follows(end, me):
+    connection, body = with_channels(2047), frame(amqp.BODY, 1, b"x")
+    for channel in range(1, 2048):
+        connection.send(publish(channel, "none", b"x", headers={"a": bytes(120_000)})[: -len(body)])
+    stay(end)
+
+
+@case
+def messages_are_begun_and_not_finished(end, me):
+    connection = Connection(port())
+    begun = method(1, 60, 40, b"\0\0" + short("") + short("none") + b"\0")
+    header = struct.pack(">HHQH", 60, 0, 15 << 20, 0)
+    for channel in range(2, 2000):
+        connection.open(channel)
+        data = begun[:1] + struct.pack(">H", channel) + begun[3:]
+        connection.send(data + frame(amqp.HEADER, channel, header) + frame(amqp.BODY, channel, bytes(100_000)))
+        if time.monotonic() > end:
+            break
+
+
+@case
+def transactions_are_not_committed(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.{me}")
+    connection.call(method(1, 90, 10), 90, 11)
+    flood(end, connection, publish(1, f"hostile.{me}", bytes(100_000)))
+
+
+@case
+def nobody_consumes_what_is_published(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.{me}")
+    flood(end, connection, publish(1, f"hostile.{me}", bytes(1000)) * 100)
+
+
+@case
+def one_message_goes_to_hundreds_of_queues(end, me):
+    connection = Connection(port())
+    connection.call(amqp.exchange(1, f"hostile.{me}", "fanout"), 40, 11)
+    for number in range(200):
+        connection.queue(f"hostile.{me}.{number}", durable=False, exclusive=True)
+        connection.call(amqp.bind(1, f"hostile.{me}.{number}", f"hostile.{me}", ""), 50, 21)
+        if time.monotonic() > end:
+            break
+    flood(end, connection, publish(1, "", bytes(200_000), f"hostile.{me}"))
+
+
+@case
+def consumers_are_started_by_the_thousand(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.{me}")
+    request = b"\0\0" + short(f"hostile.{me}") + short("") + b"\0" + table({})
+    repeat(end, lambda: connection.call(method(1, 60, 20, request), 60, 21))
+
+
+@case
+def channels_are_opened_and_closed(end, me):
+    connection = Connection(port())
+
+    def cycle():
+        connection.open(2)
+        connection.call(method(2, 20, 40, struct.pack(">H", 200) + short("") + bytes(4)), 20, 41)
+
+    repeat(end, cycle)
+
+
+# Work that takes long.
+
+
+@case
+def routing_keys_have_thousands_of_words(end, me):
+    connection = Connection(port())
+    connection.call(amqp.exchange(1, f"hostile.{me}", "topic"), 40, 11)
+    connection.queue(f"hostile.{me}")
+    for number in range(100):
+        pattern = ".".join(["#"] + ["a"] * number + ["*"] + ["a"] * (110 - number) + ["b"])
+        connection.call(amqp.bind(1, f"hostile.{me}", f"hostile.{me}", pattern), 50, 21)
+    keys = [".".join(["a"] * 127)] * 500
+    repeat(end, lambda: connection.send(publish(1, "x", b"", f"hostile.{me}", {"CC": keys})))
+
+
+@case
+def headers_are_compared_by_the_thousand(end, me):
+    connection = Connection(port())
+    connection.call(amqp.exchange(1, f"hostile.{me}", "headers"), 40, 11)
+    connection.queue(f"hostile.{me}")
+    for number in range(200):
+        arguments = {"x-match": "any"} | {f"{number}.{name}": name for name in range(100)}
+        connection.call(amqp.bind(1, f"hostile.{me}", f"hostile.{me}", str(number), arguments), 50, 21)
+        if time.monotonic() > end:
+            break
+    message = publish(1, "x", b"", f"hostile.{me}", {f"other.{name}": name for name in range(4000)})
+    repeat(end, lambda: connection.send(message))
+
+
+@with_messages(2000, 10)
+def messages_are_requeued_at_full_speed(end, me):
+    queue = BACKLOG
+    connection = Connection(port())
+    connection.consume(queue, 0)
+
+    def requeue():
+        connection.expect(60, 60)
+        connection.send(method(1, 60, 120, struct.pack(">Q", 0) + b"\3"))
+
+    repeat(end, requeue)
+
+
+@case
+def many_messages_expire_at_once(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.{me}")
+    flood(end, connection, publish(1, f"hostile.{me}", b"", expiration="500") * 500)
+
+
+@case
+def a_dead_letter_key_is_too_long(end, me):
+    connection = Connection(port())
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "k" * 256, "x-message-ttl": 0}
+    connection.queue(f"hostile.{me}", arguments=arguments)
+    flood(end, connection, publish(1, f"hostile.{me}", b""))
+
+
+@with_messages(1_000_000, 0)
+def a_million_messages_are_purged(end, me):
+    Connection(port()).call(method(1, 50, 30, b"\0\0" + short(BACKLOG) + b"\0"), 50, 31)
+
+
+@case
+def dead_letters_go_in_circles(end, me):
+    connection = Connection(port())
+    arguments = {"x-dead-letter-exchange": "", "x-message-ttl": 1}
+    for own, other in (("a", "b"), ("b", "a")):
+        routing = {"x-dead-letter-routing-key": f"hostile.{me}.{other}"}
+        connection.queue(f"hostile.{me}.{own}", arguments=arguments | routing)
+    flood(end, connection, publish(1, f"hostile.{me}.a", b"") * 100)
+
+
+@case
+def a_long_queue_is_purged_and_filled(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.{me}")
+    connection.confirm()
+
+    def cycle():
+        connection.send(publish(1, f"hostile.{me}", b"") * 5000)
+        connection.call(method(1, 50, 30, b"\0\0" + short(f"hostile.{me}") + b"\0"), 50, 31)
+
+    repeat(end, cycle)
+
+
+@case
+def queues_come_and_go(end, me):
+    connection = Connection(port())
+
+    def cycle():
+        name = f"hostile.{me}.{random.random()}"
+        connection.queue(name)
+        connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
+
+    repeat(end, cycle)
+
+
+# Strangers, before any login.
+
+
+def strangers(end, ports, data=b""):
+    """Opens connections and keeps them, until the system gives no more."""
+    sockets = []
+    for _ in until(end):
+        try:
+            stranger = amqp.connect(random.choice(ports), 1)
+            stranger.sendall(data)
+            sockets.append(stranger)
+        except OSError:
+            time.sleep(0.01)
+        if len(sockets) > 1500:
+            sockets = sockets[500:]
+
+
+@case
+def strangers_connect_and_say_nothing(end, me):
+    strangers(end, PORTS)
+
+
+@case
+def strangers_begin_a_login(end, me):
+    strangers(end, PORTS, b"AMQP\0\0\x09\x01")
+
+
+@case
+def strangers_announce_a_large_frame(end, me):
+    strangers(end, PORTS, b"AMQP\0\0\x09\x01" + struct.pack(">BHI", 1, 0, 0xFFFF_FFF0) + bytes(4000))
+
+
+@case
+def strangers_connect_to_the_cluster_port(end, me):
+    strangers(end, CLUSTER)
+
+
+@case
+def strangers_speak_http2_to_the_cluster_port(end, me):
+    strangers(end, CLUSTER, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
+
+
+@case
+def strangers_connect_to_the_http_port(end, me):
+    strangers(end, HTTP, b"GET /api/overview HTTP/1.1\r\nhost: x\r\n")
+
+
+@case
+def strangers_send_endless_http_headers(end, me):
+    strangers(end, HTTP + METRICS, b"GET / HTTP/1.1\r\nhost: " + b"x" * 400_000)
+
+
+@case
+def strangers_send_http_bodies(end, me):
+    strangers(end, HTTP, b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999))
+
+
+@case
+def strangers_ask_for_metrics_and_read_nothing(end, me):
+    strangers(end, METRICS, b"GET /metrics/per-object HTTP/1.1\r\nhost: x\r\n\r\n" * 200)
+
+
+@case
+def strangers_stay_after_a_refused_login(end, me):
+    properties = {"capabilities": {"authentication_failure_close": True}}
+    strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "wrong", properties))
+
+
+@case
+def passwords_are_guessed(end, me):
+    repeat(end, lambda: Connection(port(), password=str(random.random())))
+
+
+@case
+def passwords_are_guessed_over_http(end, me):
+    credentials = b64encode(b"guest:" + random.randbytes(9).hex().encode())
+    strangers(end, HTTP, b"GET /api/whoami HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % credentials)
+
+
+@case
+def bytes_are_random(end, me):
+    def send():
+        with amqp.connect(random.choice(PORTS + CLUSTER + HTTP), 1) as stranger:
+            stranger.sendall(random.choice([b"", b"AMQP\0\0\x09\x01"]) + random.randbytes(10_000))
+
+    repeat(end, send)
+
+
+@case
+def methods_are_random(end, me):
+    def send():
+        connection = Connection(port())
+        for _ in range(100):
+            ids = random.choice([10, 20, 40, 50, 60, 85, 90]), random.randrange(130)
+            connection.send(method(random.randrange(3), *ids, random.randbytes(random.randrange(40))))
+        connection.expect(0, 0)
+
+    repeat(end, send)
+
+
+@case
+def connections_come_and_go(end, me):
+    repeat(end, lambda: Connection(port()).close())

@@ -1,0 +1,86 @@
+"""The integration tests of rabbitmq_http_client or of rabbitmqadmin, through a node that leads none of their durable queues.
+
+    rust_suites.py DIRECTORY client|admin
+
+DIRECTORY is where run.py has built them.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from common import check, equal
+from private_cluster import Cluster, make_certificate, node_name, run, until
+
+# For each suite, the reasons why tests do not apply, with patterns of their names.
+LEFT_OUT = {
+    "client": {
+        "Warren has no shovels": ["_dynamic_shovel_tests::"],
+        "Warren has no federation": ["_queue_federation_tests::.*_federation_upstream($|_with|_fetch)"],
+        "Warren does not serve the stream protocol": ["_health_check_protocol_listener_succeeds$"],
+    },
+    "admin": {
+        "Warren has no shovels": [r"^shovel_\w*tests::"],
+        "Warren has no federation": [
+            r"federation_\w*tests::",
+            # Their parameters are federation upstreams.
+            "^runtime_parameters_tests::test_(runtime_)?parameters_",
+        ],
+        "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],
+    },
+}
+# New queues are led by the node that leads the fewest. Node 1 gets more idle ones than the tests give any other node.
+FILLERS = 40
+
+built, suite = Path(sys.argv[1]), sys.argv[2]
+program = built / "bin" / suite
+tests = re.findall(r"^(\S+): test$", subprocess.check_output([program, "--list"], text=True), re.MULTILINE)
+for reason, patterns in LEFT_OUT[suite].items():
+    before = len(tests)
+    for pattern in patterns:
+        check(any(re.search(pattern, test) for test in tests), "a test matches " + pattern)
+        tests = [test for test in tests if not re.search(pattern, test)]
+    print("%d left out: %s" % (before - len(tests), reason))
+
+# No node fails here, so a busy machine must not look like a failure.
+with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 10000}) as cluster:
+
+    def check_that_node_1_gets_no_leaders():
+        cluster.api("PUT", "/queues/~fillers/probe", {"durable": True})
+        others = (node_name(2), node_name(3))
+        until("another node leads a new queue", lambda: cluster.api("GET", "/queues/~fillers/probe").get("leader") in others)
+        cluster.api("DELETE", "/queues/~fillers/probe")
+
+    for vhost in ("~fillers", "rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):
+        cluster.api("PUT", "/vhosts/" + vhost)
+    # A test of rabbitmqadmin deletes every virtual host that it can.
+    cluster.api("POST", "/vhosts/~fillers/deletion/protection")
+    cluster.api("PUT", "/users/rust3", {"password": "rust3", "tags": ""})
+    cluster.api("PUT", "/permissions/%2F/rust3", {"configure": ".*", "write": ".*", "read": ".*"})
+    cluster.api("PUT", "/cluster-name", {"name": "rabbitmq@localhost"})
+    local = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1, "x-queue-leader-locator": "client-local"}
+    fillers = [{"name": "filler.%d" % number, "arguments": local} for number in range(FILLERS)]
+    cluster.api("POST", "/definitions/~fillers", {"queues": fillers})
+    make_certificate("client")
+    run(
+        "openssl", "pkcs12", "-export", "-in", "client_certificate.pem", "-inkey", "client_key.pem", "-passout", "pass:",
+        "-out", "client_identity.p12",
+    )
+    here = os.getcwd()
+    environment = {
+        "PATH": os.environ["PATH"],
+        "HOME": here,
+        "TLS_CERTS_DIR": here,
+        # Otherwise every client parses all of the system's certificates.
+        "SSL_CERT_FILE": here + "/ca_certificate.pem",
+        "SSL_CERT_DIR": here,
+        # With few queues, listings are current: the tests need not wait for statistics.
+        "TEST_STATS_DELAY": "0",
+    }
+    check_that_node_1_gets_no_leaders()
+    # One at a time, because they share names. The ignored ones are those for TLS.
+    command = [program, "--test-threads=1", "--include-ignored", "--exact", *tests]
+    equal(subprocess.run(command, cwd=built, env=environment).returncode, 0, "the suite's exit status")
+    check_that_node_1_gets_no_leaders()

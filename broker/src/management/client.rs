@@ -270,20 +270,6 @@ impl Client {
         !self.input.is_empty() || timeout(within, self.stream.peek(&mut [0])).await.is_ok()
     }
 
-    /// Subscribes to a queue, without a limit of unacknowledged messages.
-    pub(super) async fn consume(&mut self, queue: &str) -> Result<(), Fault> {
-        let consume = Method::BasicConsume {
-            queue: short(queue)?,
-            consumer_tag: ShortStr::default(),
-            no_local: false,
-            no_ack: false,
-            exclusive: false,
-            no_wait: false,
-            arguments: Table::new(),
-        };
-        self.ask(&consume).await.map(drop)
-    }
-
     /// The next message of the subscription.
     pub(super) async fn delivery(&mut self) -> Result<Got, Fault> {
         match self.answer().await? {

@@ -637,7 +637,9 @@ impl NodeRun {
         loop {
             session.outcomes_to_core();
             let waiting = session.input.len();
-            if session.core.wants_input() && waiting > 0 {
+            if session.core.has_unfinished_work() {
+                session.core.on_input(&mut session.input, 0);
+            } else if session.core.wants_input() && waiting > 0 {
                 session.core.on_input(&mut session.input, waiting);
             }
             let moved = session.input.len() < waiting;

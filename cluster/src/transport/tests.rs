@@ -399,12 +399,15 @@ impl Process {
         };
         let (listen, at1) = addresses.split_once(' ').expect("two addresses");
         let peers = vec![peer(1, at1.parse().expect("an address"))];
-        let (_handle, _recorder) = start(
+        let (handle, recorder) = start(
             identity(2, 1, "s"),
             listen.parse().expect("an address"),
             peers,
             patient(),
         );
+        // The envelope tells the test that the stream from this node is open, too.
+        recorder.wait_for(&Seen::Writable(1));
+        handle.transport().send(1, envelope(7, 10)).expect("room");
         let _end = std::io::stdin().read(&mut [0]);
         true
     }
@@ -435,6 +438,7 @@ fn a_killed_process_is_dead_without_having_been_silent() {
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let mut process = Process::start(at2, at1);
     r1.wait_for(&Seen::Writable(2));
+    r1.wait_for(&Seen::Envelope(2, envelope(7, 10)));
     process.0.kill().expect("SIGKILL");
     let seen = r1.wait_for(&dead(2, 1));
     assert!(!seen.contains(&silent(2, 1)));
@@ -450,6 +454,7 @@ fn a_frozen_process_is_silent_until_it_goes_on() {
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
     let process = Process::start(at2, at1);
     r1.wait_for(&Seen::Writable(2));
+    r1.wait_for(&Seen::Envelope(2, envelope(7, 10)));
     process.signal("-STOP");
     let seen = r1.wait_for(&silent(2, 1));
     let frozen_at = seen.len();

@@ -76,12 +76,13 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     put_publish(&mut bytes, 1, "amq.fanout", "", false, &Properties::default(), b"next");
     put_method(&mut bytes, 1, &get("q0", true));
     broker.wire.is_full = true;
-    broker.bytes(at, &bytes);
+    broker.feed(at, &bytes);
     let unapplied = broker.clients[at].core.describe().connection.unapplied_bytes;
     assert!((200_000..350_000).contains(&unapplied), "{unapplied}");
     assert!(!broker.clients[at].core.wants_input());
     broker.wire.is_full = false;
     broker.tick(20);
+    broker.feed(at, &[]);
     for n in 1..QUEUES {
         assert_eq!(broker.stats(&name(n)).ready, 2, "{n}");
     }

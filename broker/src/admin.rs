@@ -1,7 +1,7 @@
-//! The node's answers to its operator's tool. The documents are [`protocol`]'s.
+//! Answers the requests of the command-line tools. [`protocol`] defines the requests and answers.
 //!
-//! What only one node knows (a queue's leader, a connection) every node is asked for, in one round; a node that does
-//! not answer in time is left out of listings.
+//! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in one round. A
+//! node that does not answer in time is left out of listings.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +65,7 @@ mod statistics;
 
 pub(crate) use api::NodeFacts;
 
-/// How long the other nodes are waited for.
+/// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
@@ -78,21 +78,21 @@ pub(crate) async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
     TIMED_OUT.scope(RefCell::default(), request).await
 }
 
-/// What other nodes' questions and answers are handed to.
+/// Receives admin queries and answers from other nodes.
 pub trait Forwarded: Send + Sync {
-    /// A node asks for what only this one knows.
+    /// Another node queries this node's local state.
     fn asked(&self, from: NodeId, forward: AdminForward);
-    /// A node answers what this one asked.
+    /// Another node answers a query of this node.
     fn answered(&self, from: NodeId, rows: AdminRows);
 }
 
-/// What calls fail with that need a majority.
+/// The error text for calls that need a majority and do not get one.
 const NO_MAJORITY: &str = "no majority of the cluster answered in time";
 
-/// Why a call ends without having done what it asked for.
+/// Why a call has failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// Of [`status`].
+    /// An exit status from [`status`].
     pub(crate) status: u8,
     pub(crate) text: String,
 }
@@ -109,7 +109,7 @@ impl Failure {
         Self::new(status::UNAVAILABLE, NO_MAJORITY)
     }
 
-    /// Whether it would have been done with a majority, or later.
+    /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
     pub(crate) fn is_passing(&self) -> bool {
         self.status == status::TEMPORARY || self.text == NO_MAJORITY
     }
@@ -117,10 +117,10 @@ impl Failure {
 
 type Rows = Result<Vec<String>, Failure>;
 
-/// Who gathers the nodes' answers, by the number of the question.
+/// Where to send the nodes' answers, by request id.
 type Rounds = BTreeMap<u64, mpsc::UnboundedSender<(NodeId, Vec<String>)>>;
 
-/// The parts of the node that answers need.
+/// The node's components that are needed to answer requests.
 pub struct Parts {
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,
@@ -131,22 +131,22 @@ pub struct Parts {
     pub certificates: Vec<Credentials>,
 }
 
-/// What this node says of itself.
+/// This node's identity and settings.
 struct Facts {
     name: String,
     cluster: String,
     data_dir: String,
     /// All configured nodes by id, this one included.
     names: BTreeMap<NodeId, String>,
-    /// Replicas of a queue that does not say.
+    /// The default number of replicas of a queue.
     group_size: usize,
-    /// Of queues that name no type.
+    /// The type of queues that are declared without one.
     default_queue_type: crate::metadata::Kind,
-    /// Virtual hosts with which no more is created; 0: no limit.
+    /// Maximum number of virtual hosts; 0: no limit.
     vhosts_max: u64,
     /// For new passwords.
     password_hashing: Algorithm,
-    /// What it was configured with.
+    /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
     /// See [`Limits::consumer_timeout_ms`](crate::session::Limits).
@@ -156,7 +156,7 @@ struct Facts {
     started: Instant,
 }
 
-/// Where clients come in.
+/// An open AMQP listener.
 #[derive(Clone)]
 struct Open {
     address: SocketAddr,
@@ -165,7 +165,7 @@ struct Open {
     door: listener::Door,
 }
 
-/// See the module. Clones are the same.
+/// Handles admin requests. Clones share their state.
 #[derive(Clone)]
 pub struct Admin {
     inner: Arc<Inner>,
@@ -184,7 +184,7 @@ struct Inner {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     transport: Arc<dyn Transport>,
-    /// Where calls are worked on.
+    /// The arbiter that runs the calls.
     arbiter: ArbiterHandle,
     view: View,
     facts: Facts,
@@ -193,14 +193,14 @@ struct Inner {
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
     passwords: Arc<Passwords>,
-    /// Clients have been let in.
+    /// Whether the node has begun to accept clients.
     started: AtomicBool,
-    /// Where clients come in, each with its connections.
+    /// The AMQP listeners, each with its connections.
     listeners: RwLock<Vec<Open>>,
-    /// Of other protocols.
+    /// Listeners for other protocols, such as HTTP.
     other_listeners: Mutex<Vec<Listener>>,
     next: AtomicU64,
-    /// Rounds of questions under way.
+    /// Cluster-wide queries in progress.
     rounds: Mutex<Rounds>,
     /// A rebalance is under way.
     balancing: AtomicBool,
@@ -211,7 +211,7 @@ struct Inner {
 }
 
 impl Admin {
-    /// Works on calls on the arbiter of the caller.
+    /// Calls will run on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
         let Parts {
             directory,
@@ -275,7 +275,7 @@ impl Admin {
         self.inner.facts.traces.clone()
     }
 
-    /// Checks the passwords of all who log in to this node.
+    /// The password checker for all logins on this node.
     pub fn passwords(&self) -> Arc<Passwords> {
         self.inner.passwords.clone()
     }
@@ -285,7 +285,7 @@ impl Admin {
         self.inner.hash_password(password).await
     }
 
-    /// How long a message may stay unacknowledged if neither its queue nor its consumer says, as set on this node last.
+    /// This node's current consumer timeout. It applies unless the queue or the consumer sets its own.
     pub fn consumer_timeout_ms(&self) -> Arc<AtomicU64> {
         self.inner.facts.consumer_timeout_ms.clone()
     }
@@ -295,12 +295,12 @@ impl Admin {
         let mut orders = self.inner.orders.subscribe();
         match orders.wait_for(Option::is_some).await.map(|order| *order) {
             Ok(Some(order)) => order,
-            // The sending end is this admin's.
+            // Cannot happen: `self` owns the sender.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
 
-    /// Clients are served there from now on, and nowhere else.
+    /// Replaces the list of AMQP listeners, and marks the node as started.
     pub fn serves_clients(&self, listeners: &[listener::Listener]) {
         let open = listeners
             .iter()
@@ -339,7 +339,7 @@ impl Inner {
             .unwrap_or_else(|| node.to_string())
     }
 
-    /// The cluster's nodes, and those that are to begin it together.
+    /// The cluster's members, plus the configured seeds that have not been removed from it.
     fn names(&self) -> BTreeMap<NodeId, String> {
         let picture = self.view.picture();
         let mut names = self.facts.names.clone();
@@ -348,7 +348,7 @@ impl Inner {
         names
     }
 
-    /// The nodes that are heard, this one included.
+    /// The reachable nodes, including this one.
     fn running(&self) -> Vec<NodeId> {
         let mut running = vec![self.directory.node()];
         let peers = self.transport.peers().into_iter();
@@ -392,7 +392,7 @@ impl Inner {
         rows
     }
 
-    /// The same question to every node that is heard, this one included; the rows of those that answer in time.
+    /// Queries every reachable node, including this one. Returns the rows of those that answer in time.
     async fn ask_all(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
         let own = self.directory.node();
         let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
@@ -610,13 +610,13 @@ impl Forwarded for Admin {
 
     fn answered(&self, from: NodeId, rows: AdminRows) {
         if let Some(round) = self.inner.rounds().get(&rows.request) {
-            // Whoever asked may have stopped waiting.
+            // The caller may have stopped waiting.
             let _ = round.send((from, rows.rows));
         }
     }
 }
 
-/// A row or question as it is sent.
+/// Serialises a row or a query.
 fn json(row: &impl Serialize) -> String {
     serde_json::to_string(row).expect("rows are structs of text and numbers")
 }

@@ -5,7 +5,8 @@
 //! other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
 //!
 //! What was accepted before an alarm still has to be written. So the faster a node writes, the earlier its disk alarm
-//! comes: see [`WriteRate`]. A node that runs out of space all the same starts again when there is some: see `reserve.rs`.
+//! comes: see [`WriteRate`]. A node that runs out of space all the same starts again when there is some: see
+//! `reserve.rs`.
 //!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
 //! `connection/blocking.rs`.
@@ -27,15 +28,15 @@ mod reserve;
 pub(crate) use self::host::{memory_bytes, resident_bytes};
 pub(crate) use self::reserve::Reserve;
 
-/// How often a node measures its resources, at least and at most.
+/// The longest and the shortest interval between two measurements.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// The same while it has an alarm.
+/// The interval during an alarm.
 const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
 /// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes before they can have
 /// used up what is left.
 const FILL_RATE_MAX: u64 = 2 << 30;
-/// The disk alarm comes while a node could still write this long, in addition to the limit.
+/// The disk alarm is raised early, leaving this many seconds of writes above the limit.
 const WRITE_MARGIN_S: u64 = 2;
 /// The margin is at most 1/8 of the file system.
 const WRITE_MARGIN_PART: u64 = 8;
@@ -135,8 +136,8 @@ impl Usage {
     }
 }
 
-/// How fast this node writes, in bytes per second: the fastest of the last seconds, which counts half as much after
-/// [`WriteRate::HALF_LIFE_MS`]. The alarm would end at once if it only depended on the current rate.
+/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`]. The alarm would end
+/// at once if it only depended on the current rate.
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteRate {
     /// At the last measurement: the number of bytes that were written since the start, and the time in milliseconds.

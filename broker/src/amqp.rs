@@ -11,10 +11,10 @@
 //! ```
 //!
 //! Invariants:
-//! - Nothing here panics on bytes from a peer, and no length is believed before it is compared with what is at hand.
+//! - Nothing here panics on bytes from a peer, and every length is checked against the available input before use.
 //! - Decoding never copies: strings, long strings and bodies are slices of the read buffer and keep it alive.
-//!   Whoever stores one beyond the message it came with calls `detach`.
-//! - What the broker does not change it relays byte for byte: [`content::Header`] keeps properties undecoded.
+//!   Code that stores one for longer than its message must call `detach`.
+//! - The broker relays unchanged data byte for byte: [`content::Header`] keeps properties undecoded.
 
 pub mod content;
 pub mod frame;

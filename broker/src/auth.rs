@@ -1,6 +1,6 @@
-//! Who somebody is: password hashes, SASL responses, and who may come only from this machine.
+//! Authentication: password hashes, SASL responses and loopback users.
 //!
-//! Pure, except for `passwords.rs`: salts are drawn and users looked up elsewhere.
+//! Pure, except for `passwords.rs`: callers generate salts and look up users.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -27,7 +27,7 @@ pub enum Algorithm {
     Sha256,
     Sha512,
     Md5,
-    /// Whoever has stolen such a hash needs much time and memory for each guess. See [`ARGON2ID`].
+    /// Memory-hard and slow, so that a stolen hash is expensive to crack. See [`ARGON2ID`].
     Argon2id,
 }
 
@@ -47,7 +47,7 @@ impl Algorithm {
         }
     }
 
-    /// The algorithm that `name` spells.
+    /// The algorithm with this name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
     }
@@ -81,7 +81,7 @@ impl Algorithm {
 impl FromStr for Algorithm {
     type Err = String;
 
-    /// As the configuration names those that new hashes may be made with.
+    /// Parses the configuration's name of an algorithm for new hashes.
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "argon2id" => Ok(Self::Argon2id),
@@ -109,11 +109,11 @@ fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
 
 const SALT_LEN_MAX: usize = 16;
 
-/// As lenient as RabbitMQ with the last character; white space is passed over before.
+/// Like RabbitMQ, allows trailing bits in the last character. The caller strips white space first.
 const LENIENT_BASE64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// A text that should be base64 is not.
+/// The text is not valid base64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no base64")]
 pub struct NotBase64;
@@ -137,7 +137,7 @@ impl PasswordHash {
         }
     }
 
-    /// Takes salt and digest as stored; `None` if they have not the algorithm's length.
+    /// Takes salt and digest as stored; `None` if the length is wrong for the algorithm.
     pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
         (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
     }
@@ -147,8 +147,8 @@ impl PasswordHash {
         Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
     }
 
-    /// Takes a hash from a definitions file, of whichever algorithm makes hashes of its length if none is named. `None`: it is
-    /// no salted hash of that algorithm. RabbitMQ takes such users as well; no password is theirs.
+    /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length. Returns `None` if
+    /// the length does not fit. RabbitMQ imports such users too, but no password works for them.
     pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
         let text: String = text.split_ascii_whitespace().collect();
         let salted: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
@@ -161,7 +161,7 @@ impl PasswordHash {
             .find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
     }
 
-    /// The same of whichever algorithm makes hashes of that length.
+    /// Parses a base64 hash, inferring the algorithm from its length.
     pub fn of_any_algorithm(text: &str) -> Option<Self> {
         Algorithm::ALL
             .into_iter()
@@ -181,7 +181,7 @@ impl PasswordHash {
         BASE64.encode(&self.salted)
     }
 
-    /// Whether `password` is the one that was hashed. Takes the same time wherever the digests differ.
+    /// Whether `password` is the one that was hashed. The comparison takes constant time.
     pub fn verify(&self, password: &[u8]) -> bool {
         let (salt, digest) = self.salted.split_at(self.algorithm.salt_len());
         self.algorithm.digest(salt, password).ct_eq(digest).into()
@@ -193,9 +193,9 @@ impl PasswordHash {
 pub enum Mechanism {
     Plain,
     Amqplain,
-    /// The client's certificate says who it is.
+    /// The user name comes from the client's certificate.
     External,
-    /// The node's configuration says who it is.
+    /// The user comes from the node's configuration.
     Anonymous,
 }
 
@@ -203,8 +203,8 @@ impl Mechanism {
     /// In order of preference.
     const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
 
-    /// What connection.start offers to a client that has, or has not, shown a certificate, by a node that has, or has not,
-    /// a user for those who say nothing.
+    /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and ANONYMOUS a configured
+    /// anonymous user.
     pub fn offer(is_certified: bool, has_anonymous: bool) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |mechanism| match mechanism {
             Self::Plain | Self::Amqplain => true,
@@ -231,7 +231,7 @@ pub enum CertLogin {
     DistinguishedName,
     /// The subject's common name; several are joined with commas.
     CommonName,
-    /// A subject alternative name, of a type and at a place that are options of their own.
+    /// A subject alternative name. Separate options select its type and index.
     SubjectAlternativeName,
 }
 
@@ -281,7 +281,7 @@ impl FromStr for CertLogin {
     }
 }
 
-/// A user name and the password that shall prove it.
+/// A user name and a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     pub user: String,
@@ -302,7 +302,7 @@ impl std::fmt::Debug for Credentials {
 pub struct Malformed(pub Mechanism);
 
 impl Credentials {
-    /// Reads the response of connection.start-ok. Those of EXTERNAL and ANONYMOUS hold none.
+    /// Reads the response of connection.start-ok. EXTERNAL and ANONYMOUS responses carry no credentials.
     pub fn parse(mechanism: Mechanism, response: &Bytes) -> Result<Self, Malformed> {
         let credentials = match mechanism {
             Mechanism::Plain => Self::plain(response),
@@ -312,7 +312,7 @@ impl Credentials {
         credentials.ok_or(Malformed(mechanism))
     }
 
-    /// NUL, user, NUL, password: the identity to act as, which would come first, must be empty.
+    /// NUL, user, NUL, password. The leading authorization identity must be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);
         let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
@@ -325,7 +325,7 @@ impl Credentials {
         })
     }
 
-    /// The fields of a table without its length: LOGIN and PASSWORD.
+    /// A field table without its length prefix, with the fields LOGIN and PASSWORD.
     fn amqplain(response: &Bytes) -> Option<Self> {
         let table = Table::decode_fields(response).ok()?;
         let text = |name| match table.get(name) {
@@ -340,7 +340,7 @@ impl Credentials {
     }
 }
 
-/// Whether `user` may connect from `peer`, where `loopback_users` may only from this machine.
+/// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback address.
 pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users: &[N]) -> bool {
     peer.to_canonical().is_loopback() || !loopback_users.iter().any(|name| name.as_ref() == user)
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! Certificates ─▶ Data ─────────────▶ Node ──────────────────────▶ Member ─────────▶ serves clients
 //!                 the log is open,    links, log writer and        its cluster has
-//!                 the run has its     replicas run, operators      taken this run in
-//!                 number              can call
+//!                 the incarnation     replicas run, operators      marked it alive
+//!                 is assigned         can call
 //! ```
 //!
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles for what it needs.
@@ -90,7 +90,8 @@ impl Orders {
         }
     }
 
-    /// Waits for the order to end. Returns as [`run`]. Not to be called again after that.
+    /// Waits for a signal or an operator's command to stop. The result is that of [`run`]. Must not be called again
+    /// after it has returned.
     async fn next(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),

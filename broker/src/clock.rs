@@ -1,11 +1,10 @@
-//! The node's clock: the wall clock as it was when the process began, and what has passed since, also while the machine
-//! was suspended.
+//! The node's clock: the wall-clock time at process start plus the elapsed time, including system suspend.
 //!
-//! It does not jump when somebody sets the wall clock, so nothing comes due by that. It follows the wall clock, at most
-//! one part in [`EASE`] faster or slower than time passes.
+//! It does not jump when the wall clock is set, so that cannot trigger deadlines. Instead it slews towards the wall
+//! clock by at most one part in [`SLEW_DIVISOR`].
 //!
-//! A node that was started with a wrong wall clock uses the time of the other nodes. They tell it theirs before it can lead
-//! a queue, so that no message expires too early.
+//! A node that was started with a wrong wall clock uses the time of the other nodes. They tell it theirs before it can
+//! lead a queue, so that no message expires too early.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -15,21 +14,21 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::time::{ClockId, clock_gettime};
 use warren_cluster::NodeId;
 
-/// Of so many milliseconds, at most one is added or left out.
-const EASE: i64 = 100;
-/// How often the wall clock is looked at, in milliseconds.
-const LOOK_MS: u64 = 100;
-/// A difference that operators are told of, in milliseconds.
-const NOTABLE_MS: u64 = 60_000;
+/// The clock is slewed by at most 1 ms in this many.
+const SLEW_DIVISOR: i64 = 100;
+/// How often the wall clock is sampled, in milliseconds.
+const SAMPLE_MS: u64 = 100;
+/// A wall-clock jump of this many milliseconds or more is logged.
+const JUMP_WARN_MS: u64 = 60_000;
 
-/// When the process began, since the machine did; and the clock.
+/// The system's uptime at process start, and the clock.
 static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wall_ms())));
 
-/// A difference between the nodes' clocks that is corrected, in milliseconds. Smaller ones are left to the operators, because
-/// what a node is told is old by the time that it takes to arrive.
-const WRONG_MS: u64 = 10_000;
+/// The smallest clock skew between nodes that is corrected, in milliseconds. Less is left to the operators, because
+/// network delay distorts the measurement.
+const SKEW_MIN_MS: u64 = 10_000;
 
-/// How far the other nodes' clocks were ahead of this one's when they last told.
+/// How far the other nodes' clocks were ahead of this one's at their last reports.
 static OTHERS: Mutex<BTreeMap<NodeId, i64>> = Mutex::new(BTreeMap::new());
 /// What is added to this node's clock, in milliseconds.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
@@ -51,7 +50,7 @@ pub(crate) fn compare(node: NodeId, time_ms: u64) {
     others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
     let correction_ms = correction(&others);
     let before_ms = CORRECTION_MS.swap(correction_ms, Ordering::Relaxed);
-    if correction_ms.abs_diff(before_ms) >= WRONG_MS {
+    if correction_ms.abs_diff(before_ms) >= SKEW_MIN_MS {
         let off_s = -correction_ms / 1_000;
         tracing::warn!(
             off_s,
@@ -60,24 +59,24 @@ pub(crate) fn compare(node: NodeId, time_ms: u64) {
     }
 }
 
-/// What corrects a clock that most others differ from, given how far they are ahead.
+/// The correction for this node's clock: the median offset of all nodes, or 0 if that is small.
 fn correction(others: &BTreeMap<NodeId, i64>) -> i64 {
     let mut all: Vec<i64> = others.values().copied().chain([0]).collect();
     all.sort_unstable();
-    // Of two in the middle, the one that asks for less.
+    // Of two medians, take the one closer to zero.
     let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
     let median = middle.into_iter().min_by_key(|off_ms| off_ms.abs()).unwrap_or_default();
-    if median.unsigned_abs() >= WRONG_MS { median } else { 0 }
+    if median.unsigned_abs() >= SKEW_MIN_MS { median } else { 0 }
 }
 
-/// Since the machine began.
+/// The system's uptime, including suspend.
 fn up_ms() -> u64 {
     let up = clock_gettime(ClockId::Boottime);
     // Neither is ever negative.
     up.tv_sec.cast_unsigned() * 1_000 + up.tv_nsec.cast_unsigned() / 1_000_000
 }
 
-/// What the wall clock says, in milliseconds since 1970: for what others are told or have written. It may jump.
+/// The wall clock, in milliseconds since 1970, for timestamps that are exchanged with the outside. It may jump.
 pub(crate) fn wall_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
@@ -87,11 +86,11 @@ pub(crate) fn wall_ms() -> u64 {
 struct Clock {
     /// The wall clock at the beginning.
     start_ms: u64,
-    /// What was added to what has passed.
-    eased_ms: AtomicI64,
-    /// What had passed when the wall clock was last looked at.
-    looked_ms: AtomicU64,
-    /// How far the wall clock was off then.
+    /// The accumulated slew.
+    slew_ms: AtomicI64,
+    /// The elapsed time at the last sample of the wall clock.
+    sampled_ms: AtomicU64,
+    /// The wall clock's offset at that sample.
     off_ms: AtomicI64,
 }
 
@@ -99,29 +98,29 @@ impl Clock {
     fn new(start_ms: u64) -> Self {
         Self {
             start_ms,
-            eased_ms: AtomicI64::new(0),
-            looked_ms: AtomicU64::new(0),
+            slew_ms: AtomicI64::new(0),
+            sampled_ms: AtomicU64::new(0),
             off_ms: AtomicI64::new(0),
         }
     }
 
     /// The time, when `passed_ms` have passed since the beginning.
     fn read(&self, passed_ms: u64, wall_ms: impl FnOnce() -> u64) -> u64 {
-        let looked_ms = self.looked_ms.load(Ordering::Relaxed);
-        let since_ms = passed_ms.saturating_sub(looked_ms);
-        // Of several threads that see that it is time, one looks.
-        let looks = since_ms >= LOOK_MS
+        let sampled_ms = self.sampled_ms.load(Ordering::Relaxed);
+        let since_ms = passed_ms.saturating_sub(sampled_ms);
+        // If several threads find a sample due, only one takes it.
+        let looks = since_ms >= SAMPLE_MS
             && self
-                .looked_ms
-                .compare_exchange(looked_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
+                .sampled_ms
+                .compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok();
         if looks {
             let off_ms = wall_ms()
                 .cast_signed()
                 .saturating_sub(self.time(passed_ms).cast_signed());
-            // Not more after a silence: threads that read meanwhile would see a jump.
-            let most_ms = LOOK_MS.cast_signed() / EASE;
-            self.eased_ms
+            // The step stays this small even after a long idle time, or concurrent readers would see a jump.
+            let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
+            self.slew_ms
                 .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
             self.tell(off_ms);
         }
@@ -130,13 +129,13 @@ impl Clock {
 
     fn time(&self, passed_ms: u64) -> u64 {
         let steady_ms = self.start_ms.saturating_add(passed_ms);
-        steady_ms.saturating_add_signed(self.eased_ms.load(Ordering::Relaxed))
+        steady_ms.saturating_add_signed(self.slew_ms.load(Ordering::Relaxed))
     }
 
-    /// Once for each jump.
+    /// Logs a warning, once for each jump of the wall clock.
     fn tell(&self, off_ms: i64) {
         let before_ms = self.off_ms.swap(off_ms, Ordering::Relaxed);
-        if off_ms.abs_diff(before_ms) >= NOTABLE_MS {
+        if off_ms.abs_diff(before_ms) >= JUMP_WARN_MS {
             tracing::warn!(
                 off_s = off_ms / 1_000,
                 "the wall clock was set; the node's time follows it slowly, and takes it over at the next start"

@@ -1,9 +1,9 @@
-//! What a node is told when it starts: built-in defaults, then one TOML file ([`DEFAULT_FILE`] unless another one is
-//! named), then `RABBITMQ_*` and `WARREN_*` variables, then flags; each layer overrides the one before it.
+//! A node's configuration: built-in defaults, then one TOML file ([`DEFAULT_FILE`] unless another one is given), then
+//! `RABBITMQ_*` and `WARREN_*` variables, then flags. Each layer overrides the one before it.
 //!
-//! Every option stands once in [`options`], which the file's keys, the variables, the flags, the help text and
-//! `deploy/warren.toml` are all checked against. A key that is not there, or a value that does not fit, is an error that
-//! names where it was given; nothing is ignored in silence. Secrets never show in `Debug` or in an error.
+//! Every option is defined once, in [`options`]. The file's keys, the variables, the flags, the help text and
+//! `deploy/warren.toml` are all checked against that list. An unknown key or an invalid value is an error that says
+//! where it was set; nothing is silently ignored. Secrets never appear in `Debug` output or in errors.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,7 @@ pub const DEFAULT_FILE: &str = "/etc/warren/warren.toml";
 /// A shorter secret can be guessed.
 pub const SECRET_LEN_MIN: usize = 16;
 
-/// Everything a node is told at its start. `Debug` shows no secret, so it may be logged.
+/// A node's whole configuration. `Debug` redacts secrets, so it may be logged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Config {
     pub node: Node,
@@ -61,19 +61,19 @@ pub struct Node {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// Nodes of another name are refused.
+    /// Nodes with a different cluster name are refused.
     pub name: String,
-    /// Where links from other nodes and `warrenctl` come in.
+    /// The listener for links from other nodes and for `warrenctl`.
     pub listen: Address,
     /// Every node of the cluster, this one included, names and addresses distinct. Empty: a cluster of one.
     pub seeds: Vec<Member>,
-    /// With an empty data directory, the node joins the cluster of the other `seeds` rather than to begin one with them.
+    /// With an empty data directory, join the existing cluster of the other `seeds` instead of bootstrapping a new one.
     pub join: bool,
     /// At least [`SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
     /// Read from `secret_file` when that is given.
     pub secret: Secret,
     pub secret_file: Option<PathBuf>,
-    /// The three go together: with them, nodes and `warrenctl` only talk over mutual TLS.
+    /// Set all three TLS files or none. With them, nodes and `warrenctl` use only mutual TLS.
     pub tls_cert_file: Option<PathBuf>,
     pub tls_key_file: Option<PathBuf>,
     pub tls_ca_file: Option<PathBuf>,
@@ -81,12 +81,12 @@ pub struct Cluster {
     pub silence_ms: u64,
     /// Replicas of a new durable queue; never more than there are nodes.
     pub group_size: usize,
-    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    /// Which node leads a new durable queue, unless its arguments or a policy override it.
     pub queue_leader_locator: LeaderLocator,
-    /// The newest version of the log's entries that this node agrees to; 0: all that it knows. With an older one, the
-    /// cluster can go back to the older build.
+    /// The highest entry version that this node agrees to; 0: the latest it supports. Pinning an older version keeps a
+    /// downgrade to the older build possible.
     pub version_max: u16,
-    /// Beyond these none can be declared by clients of this node; 0: no limit.
+    /// This and the next two are cluster-wide limits, enforced for declarations through this node; 0: no limit.
     pub queues_max: u64,
     pub exchanges_max: u64,
     pub vhosts_max: u64,
@@ -100,15 +100,15 @@ pub struct Amqp {
     /// 0: no heartbeats.
     pub heartbeat_s: u16,
     pub connections_max: usize,
-    /// Of all clients of this node; 0: no limit.
+    /// Maximum number of channels on this node; 0: no limit.
     pub channels_max: u64,
-    /// Of one channel; 0: no limit.
+    /// Maximum number of consumers per channel; 0: no limit.
     pub consumers_max: usize,
-    /// Of a durable queue that names none, where its virtual host names none either.
+    /// The type of a durable queue if neither its declaration nor its virtual host specifies one.
     pub default_queue_type: QueueType,
     pub message_size_max: u64,
     pub handshake_timeout_ms: u64,
-    /// How long a consumer of a quorum queue may hold a message, where neither says; 0: for ever.
+    /// How long a consumer of a quorum queue may hold a message, unless it or the queue sets a timeout; 0: no limit.
     pub consumer_timeout_ms: u64,
     /// A publish that could not be committed for this long is nacked.
     pub publish_timeout_ms: u64,
@@ -117,15 +117,15 @@ pub struct Amqp {
 /// Clients' connections over TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tls {
-    /// Each needs the certificate and its key.
+    /// The TLS listeners. They require `cert_file` and `key_file`.
     pub listen: Vec<Address>,
     pub cert_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
     /// Needed to verify clients.
     pub ca_file: Option<PathBuf>,
-    /// Clients are asked for a certificate; one that does not hold is refused.
+    /// Ask clients for a certificate, and refuse invalid ones.
     pub verify_peer: bool,
-    /// Clients without one are refused. Needs `verify_peer`.
+    /// Refuse clients without a certificate. Requires `verify_peer`.
     pub fail_if_no_peer_cert: bool,
     pub cert_name: CertName,
 }
@@ -134,19 +134,19 @@ pub struct Tls {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Management {
     pub listen: Vec<Address>,
-    /// HTTPS, with the certificate that clients see.
+    /// HTTPS listeners. They use the same certificate as AMQP over TLS.
     pub tls_listen: Vec<Address>,
-    /// Stands before every path: empty, or `/prefix` without a slash at its end.
+    /// The prefix of all paths: empty, or `/prefix` without a trailing slash.
     pub path_prefix: String,
 }
 
-/// Metrics for Prometheus, under the names of RabbitMQ's.
+/// Metrics for Prometheus, with RabbitMQ's metric names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prometheus {
     pub listen: Vec<Address>,
-    /// HTTPS, with the certificate that clients see.
+    /// HTTPS listeners. They use the same certificate as AMQP over TLS.
     pub tls_listen: Vec<Address>,
-    /// Whether `/metrics` has a series for each queue, connection and so on, and not their sums.
+    /// Whether `/metrics` has a series for each queue, connection and so on, instead of aggregates.
     pub return_per_object_metrics: bool,
 }
 
@@ -160,28 +160,29 @@ pub struct Users {
     pub password_hashing: Algorithm,
     /// Users who may only connect from this machine.
     pub loopback_users: Vec<String>,
-    /// Who logs in with ANONYMOUS; empty: nobody can.
+    /// The user for the ANONYMOUS mechanism; empty disables it.
     pub anonymous_login_user: String,
     pub anonymous_login_pass: Secret,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Definitions {
-    /// A file of definitions that is imported at every start, before clients are let in.
+    /// A file of definitions that is imported at every start, before clients are accepted.
     pub path: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes one connection may have sent towards queues without an answer; then its socket is not read.
+    /// Back-pressure: once a connection has this many bytes in flight to queues, its socket is no longer read.
     pub unapplied_bytes_max: u64,
     /// Bytes of recent log entries that one queue keeps in memory.
     pub queue_cached_bytes_max: u64,
-    /// Memory for unread deliveries, as much for channels and consumers, and as much for queues, exchanges and bindings.
+    /// The size of each of three memory budgets: unread deliveries; channels and consumers; queues, exchanges and
+    /// bindings.
     pub client_memory_max: Watermark,
-    /// Resident memory of this node above which publishers are held back, everywhere.
+    /// If this node's resident memory exceeds this, publishers are blocked on all nodes.
     pub memory_high_watermark: Watermark,
-    /// Bytes free where `data_dir` is below which publishers are held back, everywhere.
+    /// If fewer bytes are free on the file system of `data_dir`, publishers are blocked on all nodes.
     pub disk_free_limit: u64,
 }
 
@@ -270,7 +271,7 @@ impl Default for Prometheus {
 }
 
 impl Users {
-    /// What ANONYMOUS logs in with; `None`: it is not offered.
+    /// The credentials for the ANONYMOUS mechanism; `None` if it is not offered.
     pub fn anonymous(&self) -> Option<Credentials> {
         let user = self.anonymous_login_user.clone();
         let password = Bytes::copy_from_slice(self.anonymous_login_pass.reveal().as_bytes());
@@ -314,8 +315,8 @@ impl Default for Log {
 }
 
 impl Cluster {
-    /// What links and the operator's tool prove to know. A cluster of one that was given none still needs some bytes;
-    /// only this machine reaches it then.
+    /// The shared secret that authenticates links and `warrenctl`. A cluster of one without a secret uses a
+    /// placeholder; it then listens only on loopback.
     pub fn link_secret(&self) -> &str {
         if self.secret.is_empty() {
             "alone"
@@ -324,7 +325,7 @@ impl Cluster {
         }
     }
 
-    /// What nodes and the operator's tool show each other; `None`: they talk without TLS.
+    /// The files for mutual TLS between nodes and with `warrenctl`; `None` if TLS is off.
     pub fn tls_files(&self) -> Option<Files> {
         Some(Files {
             cert: self.tls_cert_file.clone()?,
@@ -333,8 +334,8 @@ impl Cluster {
         })
     }
 
-    /// Where other nodes reach the node of this configuration: as it says, else at the host in its name, as in
-    /// `rabbit@mq1`. Unspecified if neither tells.
+    /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
+    /// in the node's name, as in `rabbit@mq1`, if there is one.
     pub fn reached_at(&self, own: &str) -> Address {
         let said = self.address_of(own).unwrap_or(&self.listen);
         let named = own.split_once('@').filter(|_| said.is_unspecified());
@@ -352,7 +353,7 @@ impl Cluster {
 }
 
 impl Tls {
-    /// What clients are shown, and what is wanted of them; `None`: there is no listener for TLS.
+    /// The TLS files and the client verification mode for AMQP; `None` if there is no TLS listener.
     pub fn files(&self) -> Option<(Files, Callers)> {
         let files = Files {
             cert: self.cert_file.clone()?,
@@ -367,7 +368,7 @@ impl Tls {
         (!self.listen.is_empty()).then_some((files, callers))
     }
 
-    /// What callers of the HTTP API are shown; they are never asked for a certificate.
+    /// The TLS files for the HTTP API, which never asks for a client certificate.
     pub fn files_for_management(&self) -> Option<(Files, Callers)> {
         let files = Files {
             cert: self.cert_file.clone()?,
@@ -399,8 +400,8 @@ impl Tls {
 }
 
 impl Config {
-    /// `args` without the program's name; `env` as (name, value) pairs, of which foreign ones are passed over.
-    /// Reads the configuration file, which need not be there if nobody names one, and the secret file, nothing else.
+    /// `args` excludes the program's name. `env` has (name, value) pairs; unrelated ones are ignored. Reads only the
+    /// secret file and the configuration file, which may be missing unless it was given explicitly.
     pub fn load(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -414,12 +415,12 @@ impl Config {
         })
     }
 
-    /// The configuration of this process: its arguments and environment. Values that are not Unicode do not match.
+    /// Loads the configuration from this process's arguments and environment. Non-Unicode variables are ignored.
     pub fn of_process() -> Result<Self, Error> {
         Self::load(std::env::args_os().skip(1), process_env())
     }
 
-    /// As [`Config::load`], with the reading of files handed in.
+    /// Like [`Config::load`], but reads files through `read`.
     pub fn load_with(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -428,8 +429,8 @@ impl Config {
         Self::gather(sources::flags(args)?, env, read, Self::check)
     }
 
-    /// What the operator's tool needs to know to call a node: as [`Config::load_with`], but the options need not
-    /// add up to a node.
+    /// The configuration that `warrenctl` needs to call a node. Like [`Config::load_with`], but does not check the
+    /// constraints between options.
     pub fn for_tool(
         file: Option<String>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -517,7 +518,7 @@ impl Config {
         Ok(())
     }
 
-    /// What holds between options. The key named is the one to change.
+    /// Checks the constraints between options. The error has the key that should be changed.
     fn check(&self) -> Result<(), (&'static str, String)> {
         let Cluster {
             seeds,
@@ -589,12 +590,12 @@ impl Config {
     }
 }
 
-/// This process's environment as text; what is not Unicode cannot be one of ours.
+/// This process's environment, without variables that are not Unicode: those cannot be ours.
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// Where a setting came from, as the operator finds it.
+/// Where a setting came from, for error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,
@@ -636,7 +637,7 @@ pub enum Error {
     Unreadable { path: String, error: io::Error },
     #[error("{0}")]
     Usage(String),
-    /// Not a fault: `--help` or `--version` was asked for, and this is the answer.
+    /// Not an error: the output of `--help` or `--version`.
     #[error("{0}")]
     Help(String),
 }

@@ -1,7 +1,7 @@
 //! Panics that end only a part of the node: one queue, one connection, one request.
 //!
-//! A panic anywhere else ends the process: see [`fatal`](crate::fatal). Whoever contains a panic must drop what the
-//! failed call could have changed, or build it anew, because it may be half-changed.
+//! A panic anywhere else ends the process: see [`fatal`](crate::fatal). A caller that contains a panic must drop or
+//! rebuild all state that the failed call could have left inconsistent.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

@@ -1,8 +1,8 @@
-//! The operator's command line, shaped as rabbitmqctl: what a line means, and how an answer is shown.
+//! The command-line tool, compatible with rabbitmqctl: parses command lines and formats answers.
 //!
-//! Pure: the line, the environment and a node's rows go in, text and an exit status come out. `bin/warrenctl.rs` does
-//! the calling. Output follows rabbitmqctl where scripts read it: a banner, a row of headings, fields apart by tabs;
-//! `-q` leaves out the banner, `-s` the headings too; statuses are those of [`status`].
+//! Pure: the arguments, the environment and a node's rows go in, text and an exit status come out. `bin/warren/ctl.rs`
+//! calls the node. Output follows rabbitmqctl where scripts read it: a banner, a header row, tab-separated fields. `-q`
+//! omits the banner, `-s` also the header. Exit statuses are those of [`status`].
 
 use std::{
     ffi::OsString,
@@ -45,14 +45,14 @@ use plugins::EnabledPlugins;
 
 pub use plugins::PluginChange;
 
-/// A line that was understood: whom to call, what to ask, and how to show what comes back.
+/// A parsed command line: the node to call, the request, and how to format the answer.
 #[derive(Debug)]
 pub struct Invocation {
     /// `host:port` of the node to call, or of the node to send [`Invocation::node_lookup`] to.
     pub node: String,
     /// The node's name from the command line or environment, if the configuration has no address for it.
     lookup_name: Option<String>,
-    /// The same node as the operator knows it.
+    /// The node's name for messages, as the operator gave or configured it.
     called: String,
     /// The address of the node that the command is about. For `join_cluster`, [`Invocation::node`] is the other one.
     own: String,
@@ -60,27 +60,27 @@ pub struct Invocation {
     names_node: bool,
     pub cluster: String,
     pub secret: Secret,
-    /// What to show the node, and to verify it by; `None`: it speaks without TLS.
+    /// The files for mutual TLS with the node; `None` if TLS is off.
     pub tls: Option<Files>,
-    /// How long to wait for the answer; of one that waits for a state, how long to try.
+    /// How long to wait for the answer, or how long to retry if the command waits for a state.
     pub timeout: Duration,
     style: Style,
     plan: Plan,
-    /// The node of this machine, if the line is about what it holds while it is stopped.
+    /// The local node's configuration, if the command works on its data while it is stopped.
     stopped: Option<Config>,
     /// The file with the explicitly enabled plugins, and its content.
     plugins_file: PathBuf,
     enabled_plugins: EnabledPlugins,
 }
 
-/// How the tool ends: a text, for standard output if the status is 0 and standard error otherwise.
+/// The tool's exit status and output. The text goes to standard output if the status is 0, else to standard error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
     pub status: u8,
     pub text: String,
 }
 
-/// A call that brought no answer.
+/// Why a call has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// The node answered with an error.
@@ -88,7 +88,7 @@ pub enum Failure {
         status: u8,
         text: String,
     },
-    /// No connection, or no answer to it.
+    /// The node cannot be connected to, or does not respond on the connection.
     Unreachable(String),
     TimedOut,
 }
@@ -97,14 +97,15 @@ pub enum Failure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     Exit(Exit),
-    /// Not yet: pause, and call again until the time is over.
+    /// Pause and retry. If the timeout expires, exit with this.
     Again(Exit),
-    /// Once that process has ended, this is the end.
+    /// Wait until that process has ended, then exit.
     AwaitEnd(ProcessRow, Exit),
 }
 
 impl Invocation {
-    /// `args` with the program's name first. A line that calls no node (help, a fault) is the error.
+    /// `args` starts with the program's name. Returns `Err` if no node needs to be called, as for help or a usage
+    /// error.
     pub fn parse(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -223,8 +224,8 @@ impl Invocation {
         plugins::offline(command, self.style, &self.called, &file, &self.enabled_plugins)
     }
 
-    /// The node that is to join a cluster, as it is configured, if that is what the line asks for. It must be stopped,
-    /// and gets its number before the call.
+    /// For `join_cluster`: the configuration of the joining node. The node must be stopped, and its data directory is
+    /// given an id before the call.
     pub fn joins(&self) -> Option<&Config> {
         self.stopped.as_ref().filter(|_| self.plan.joins.is_some())
     }
@@ -239,8 +240,8 @@ impl Invocation {
         self.names_node
     }
 
-    /// The process of the node that the command is about has answered at this address. A node that is to join a cluster then
-    /// does so itself.
+    /// Records that the target node's process has answered at this address. For `join_cluster`, that process then
+    /// performs the join itself.
     pub fn set_node(&mut self, address: &str) {
         self.lookup_name = None;
         self.own = address.to_owned();
@@ -266,7 +267,7 @@ impl Invocation {
         self.plan.joins.is_some() || matches!(self.request(), Request::Node(call) if orders(call))
     }
 
-    /// The end of a line that concerns the data of the stopped node of this machine only.
+    /// Runs a forced recovery on the stopped local node's data. Returns `None` for all other commands.
     pub fn ends_offline(&self) -> Option<Exit> {
         let (config, (survivors, accept_loss)) = (self.stopped.as_ref()?, self.plan.recovers.as_ref()?);
         let done = recovery::Plan::of(config, survivors).and_then(|plan| {
@@ -303,7 +304,7 @@ impl Invocation {
         })
     }
 
-    /// What to ask for once the data directory of the node that [`Invocation::joins`] has its number.
+    /// Builds the join request, once the data directory of the node in [`Invocation::joins`] has its id.
     pub fn set_directory(&mut self, directory: u64) -> Result<(), crate::joining::Error> {
         if let Some(config) = self.joins() {
             self.plan.request = crate::joining::request(config, directory)?;
@@ -311,17 +312,17 @@ impl Invocation {
         Ok(())
     }
 
-    /// The call. A password that the line left out is still empty.
+    /// The request to send. A password that the command line omitted is empty until it is set.
     pub fn request(&self) -> &Request {
         &self.plan.request
     }
 
-    /// The document that must be read first: of a file, or of standard input if none is named.
+    /// `Some` if a document must be read first: from this file, or from standard input for `Some(None)`.
     pub fn wants_document(&self) -> Option<Option<&str>> {
         self.plan.reads.as_ref().map(Option::as_deref)
     }
 
-    /// Gives the document that [`Invocation::wants_document`].
+    /// Sets the document that [`Invocation::wants_document`] asks for.
     pub fn set_document(&mut self, text: String) {
         if let Request::ImportDefinitions { definitions, .. } = &mut self.plan.request {
             *definitions = text;
@@ -341,8 +342,8 @@ impl Invocation {
         self.plan.asks_password
     }
 
-    /// Sets the password that was read from standard input, as a line with its line end. An empty `text` means that
-    /// standard input was closed. The error is how the command ends without a call to a node.
+    /// Sets the password from a line of standard input, including its line ending. An empty `text` means that standard
+    /// input was closed. Returns `Err` if the command ends without calling a node.
     pub fn set_password(&mut self, text: &str) -> Result<(), Exit> {
         if text.is_empty() {
             // Typically an unset variable in a script. Setting an empty password would lock the user out.
@@ -371,7 +372,7 @@ impl Invocation {
         self.plan.waits
     }
 
-    /// What to show before the call.
+    /// The banner to print before the answer.
     pub fn banner(&self) -> Option<String> {
         let banner = plain_lines(self.plan.banner.as_ref().filter(|_| self.style.banner)?);
         let banner = banner.replace("{node}", &self.called);
@@ -382,7 +383,7 @@ impl Invocation {
         })
     }
 
-    /// What a call's outcome means.
+    /// Decides from a call's outcome what to do next.
     pub fn judge(&self, outcome: Result<Vec<Value>, Failure>) -> Next {
         match outcome {
             Ok(rows) => self.show(&rows),
@@ -548,7 +549,7 @@ impl Invocation {
                     .collect();
                 let message = format!("{notes}Successfully imported definitions: {changed} entries made or changed");
                 let text = self.style.done(&self.called, &message);
-                // Whoever wants no messages wants to know what is missing all the same.
+                // Notes about skipped entries are printed even with `-q`.
                 if text.is_empty() { notes } else { text }
             }
             Show::Ended { waits, says, .. } => {
@@ -660,7 +661,7 @@ fn plugins_file(env: &[(String, String)], config: Option<&str>) -> PathBuf {
     Path::new(config.unwrap_or(config::DEFAULT_FILE)).with_file_name("enabled_plugins")
 }
 
-/// Short, and of no use to guess other hashes of the secret.
+/// A short, domain-separated hash, which does not help to guess other hashes of the secret.
 fn secret_hash(secret: &str) -> String {
     use base64::Engine as _;
     use sha2::{Digest as _, Sha256};

@@ -1,4 +1,5 @@
-//! The small files of a node's data directory, beside its log: each is replaced whole, and on disk before it counts.
+//! The small files next to the log in a node's data directory. Each is replaced atomically, and synced before it is
+//! used.
 
 use std::path::{Path, PathBuf};
 
@@ -10,30 +11,30 @@ use crate::clock;
 
 /// The log's directory within the data directory.
 pub const LOG: &str = "log";
-/// The file with the number of the latest run.
+/// The file with the latest incarnation.
 pub const INCARNATION: &str = "incarnation";
-/// The file with the number of the first run that had this directory.
+/// The file with the data directory's id, which is the first incarnation that used it.
 pub const DIRECTORY: &str = "directory";
 
 /// The file with what the cluster answered when this node joined it.
 pub const JOINED: &str = "joined";
-/// The file that takes space for the time when the disk is full.
+/// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";
 /// The file with the latest forced recovery that was ordered on this node.
 pub const RECOVERED: &str = "recovered";
 
-/// A number greater than that of every earlier run, on disk before it is used.
+/// Returns an incarnation greater than all earlier ones, after syncing it to disk.
 ///
-/// It also follows the clock, so that a node that lost its disk does not introduce itself as an older run.
+/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost its disk.
 pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
     let next = (stored_number(path)? + 1).max(clock::wall_ms());
     store_number(path, next)?;
     Ok(next)
 }
 
-/// The first run that had this data directory; 0 where an earlier version made it, which did not say.
+/// The data directory's id, which is the first incarnation that used it; 0 if an older build created it without one.
 ///
-/// One whose log holds nothing is a new one, whatever else is there.
+/// A directory with an empty log counts as new, whatever other files it has.
 pub fn first_run(path: &Path, is_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
     if !is_empty {
         return stored_number(path);
@@ -42,7 +43,7 @@ pub fn first_run(path: &Path, is_empty: bool, incarnation: u64) -> anyhow::Resul
     Ok(incarnation)
 }
 
-/// 0 where there is no such file.
+/// Reads a number from a file; 0 if the file does not exist.
 pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
     match std::fs::read_to_string(path) {
         Ok(text) => text
@@ -58,8 +59,7 @@ pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
     store_text(path, &number.to_string())
 }
 
-/// What [`store_json`] put there; none where there is no such file. `what` it is, an operator is told if it is something
-/// else.
+/// Reads a file written by [`store_json`]; `None` if it does not exist. `what` names the expected content in errors.
 pub fn stored_json<T: DeserializeOwned>(path: &Path, what: &str) -> anyhow::Result<Option<T>> {
     match std::fs::read_to_string(path) {
         Ok(text) => serde_json::from_str(&text)
@@ -75,7 +75,7 @@ pub fn store_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     store_text(path, &text)
 }
 
-/// Puts the whole text there, or leaves what was there.
+/// Replaces the file atomically and durably.
 fn store_text(path: &Path, text: &str) -> anyhow::Result<()> {
     let new: PathBuf = path.with_extension("new");
     let write = || -> std::io::Result<()> {

@@ -1,11 +1,10 @@
 //! Where everything is: the mailboxes of this node's actors and sessions, and which node leads each queue.
 //!
-//! Asked when a session first uses a queue and when something moves, never for each message: sessions keep the
-//! [`Leader`] that they were told and hear of every change. Only direct replies, which have no queue, are looked up one
-//! by one.
+//! Sessions consult it when they first use a queue and when a leader changes, not for each message: they cache the
+//! [`Leader`] and are notified of every change. Only direct replies, which have no queue, are looked up one by one.
 //!
-//! It only knows and tells. Which replicas are on this node, [`replicas`](crate::replicas) decides.
-//! Everything that it is told may be told twice.
+//! It only records and notifies; [`replicas`](crate::replicas) decides which replicas are on this node. Every update
+//! may arrive twice.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -40,7 +39,7 @@ pub use description::{ConsumerDescription, Crash, Description, Details};
 use inbound::Bounded;
 pub use inbound::{Inbound, Room};
 
-/// What a connection's actor hears from outside its socket.
+/// Events for a connection's actor that do not come from its socket.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub enum SessionEvent {
@@ -67,7 +66,7 @@ pub enum SessionEvent {
     Deleted(Deleted),
     /// A direct reply for one of its channels.
     Reply(Box<AcceptedReply>),
-    /// Another node's word on a requester that a channel asked for.
+    /// Another node's answer to a channel's query whether a direct reply-to requester exists.
     ReplyQueueIs {
         /// The channel.
         channel: ChannelId,
@@ -85,22 +84,22 @@ pub enum SessionEvent {
     },
 }
 
-/// What connections cannot go on without.
+/// A deleted object whose connections must be closed.
 #[derive(Clone, Debug)]
 pub enum Deleted {
-    /// Whom a client logged in as.
+    /// The user that a client logged in as.
     User(UserName),
-    /// Where it works.
+    /// The vhost that a client is connected to.
     Vhost(VhostName),
 }
 
-/// Ends of sessions that are repeated until their queues know of them.
+/// The limit for session ends that are resent until their queues acknowledge them.
 const ENDING_MAX: usize = 65_536;
 
 /// Where a queue's commands go.
 #[derive(Clone, Debug, Default)]
 pub enum Leader {
-    /// Nowhere, for the moment.
+    /// No leader is known at the moment.
     #[default]
     Unknown,
     /// An actor of this node.
@@ -109,10 +108,10 @@ pub enum Leader {
     Remote(NodeId),
 }
 
-/// A batch that did not leave. Nothing is lost: the session still has it.
+/// Why a batch was not sent. Nothing is lost: the session still has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
-    /// The way is congested; try again in a moment.
+    /// Back-pressure: try again in a moment.
     #[error("the mailbox or the link is full")]
     Full,
     /// Wait for [`SessionEvent::Leader`].
@@ -128,30 +127,30 @@ pub struct Directory {
     transport: Arc<dyn Transport>,
     next_session: AtomicU64,
     groups: Mutex<FxHashMap<GroupId, Group>>,
-    /// The view shows what was agreed on before this run began, and not some state of long ago.
+    /// Whether the view has caught up with everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
     sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
     /// Sessions of this node that have ended, with the queues that do not know it yet.
     ending: Mutex<BTreeSet<(GroupId, SessionId)>>,
-    /// Runs of other nodes that have ended.
+    /// Incarnations of other nodes that have ended.
     ended: RwLock<FxHashMap<NodeId, Ended>>,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
 }
 
-/// All runs of a node up to these incarnations have ended.
+/// Watermarks for a node's ended incarnations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ended {
-    /// They cannot come back.
+    /// Incarnations up to this one have certainly ended.
     certain: u64,
-    /// The cluster has agreed that they have; one that was only cut off may return.
+    /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
-    /// A run that was counted as alive, perhaps again, and the first of its sessions that did not end before.
+    /// The latest incarnation that was marked alive, and the number below which its sessions have ended.
     returned: (u64, u64),
 }
 
-/// The decision that a group obeys, and a term in it: whoever leads in the greater one leads. Those who were given up may
-/// be further on in terms.
+/// A recovery epoch and a term. The leader with the greater pair is the current one. The term alone is not enough,
+/// because replicas that a forced recovery abandoned may have higher terms.
 pub type Tenure = (u64, u64);
 
 #[derive(Default)]
@@ -165,7 +164,7 @@ struct Group {
 }
 
 impl Directory {
-    /// An empty directory for a run of this node.
+    /// An empty directory for an incarnation of this node.
     pub fn new(run: Run, view: View, transport: Arc<dyn Transport>) -> Self {
         Self {
             node: run.node,
@@ -183,7 +182,7 @@ impl Directory {
         }
     }
 
-    /// Where sessions and queues of this node hand over what they have counted.
+    /// The statistics that this node's sessions and queues report to.
     pub fn statistics(&self) -> &Arc<Statistics> {
         &self.statistics
     }
@@ -193,7 +192,7 @@ impl Directory {
         self.node
     }
 
-    /// This run of this node.
+    /// This node's current incarnation.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
@@ -210,7 +209,7 @@ impl Directory {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a connection its identity.
+    /// Registers a connection and assigns its session id.
     pub fn open_session(&self, mailbox: impl Mailbox<SessionEvent> + 'static) -> SessionId {
         let mut sessions = self.sessions();
         let id = self.next_session.fetch_add(1, Ordering::Relaxed);
@@ -227,43 +226,44 @@ impl Directory {
         self.sessions().remove(&session.id);
     }
 
-    /// Whether the session is open on this run of this node.
+    /// Whether the session is open in this incarnation of this node.
     pub fn has_session(&self, session: SessionId) -> bool {
         session.node == self.node
             && session.incarnation == self.incarnation
             && self.sessions().contains_key(&session.id)
     }
 
-    /// A node's runs up to this one have certainly ended.
+    /// Records that the node's incarnations up to this one have certainly ended.
     pub fn run_ended(&self, node: NodeId, incarnation: u64) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
         ended.certain = ended.certain.max(incarnation);
     }
 
-    /// The cluster counts a node's runs up to this one as ended.
-    pub fn run_concluded(&self, node: NodeId, incarnation: u64) {
+    /// Records that the metadata mark the node's incarnations up to this one as down.
+    pub fn marked_down(&self, node: NodeId, incarnation: u64) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
         ended.concluded = ended.concluded.max(incarnation);
     }
 
-    /// The cluster counts this run as alive, perhaps again: then its sessions before number `from` have ended.
-    pub fn run_returned(&self, node: NodeId, incarnation: u64, from: u64) {
+    /// Records that the metadata mark this incarnation as alive, perhaps again. Its sessions below `from` have ended.
+    pub fn marked_alive(&self, node: NodeId, incarnation: u64, from: u64) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
         ended.concluded = ended.concluded.min(incarnation.saturating_sub(1));
         ended.returned = ended.returned.max((incarnation, from));
     }
 
-    /// Nodes, and the last of their runs that has ended as far as this node knows.
+    /// Each node's latest incarnation that is known to have ended.
     pub fn ended_runs(&self) -> Vec<(NodeId, u64)> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         let run = |(node, ended): (&NodeId, &Ended)| (*node, ended.certain.max(ended.concluded));
         ended.iter().map(run).collect()
     }
 
-    /// Whether a session's run has ended, as far as this node knows: nobody would end what it begins now.
+    /// Whether the session is known to have ended because its node went down. Nothing would clean up state that is
+    /// created for it now.
     pub fn has_ended(&self, session: SessionId) -> bool {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         ended.get(&session.node).is_some_and(|ended| {
@@ -273,14 +273,14 @@ impl Directory {
         })
     }
 
-    /// Every open connection's mailbox, and the number of the next session: all of these have lower ones.
+    /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.
     pub fn session_mailboxes(&self) -> (Vec<Post<SessionEvent>>, u64) {
         let sessions = self.sessions();
         let mailboxes = sessions.values().cloned().collect();
         (mailboxes, self.next_session.load(Ordering::Relaxed))
     }
 
-    /// Tells the session of every change of that queue's leader from now on; answers the present one.
+    /// Subscribes the session to the queue's leader changes. Returns the current leader.
     pub fn watch(&self, group: GroupId, session: SessionId) -> Leader {
         let (leader, ask) = {
             let mut groups = self.groups();
@@ -297,7 +297,7 @@ impl Directory {
         leader
     }
 
-    /// Ends what [`Directory::watch`] began.
+    /// Cancels a [`Directory::watch`].
     pub fn unwatch(&self, group: GroupId, session: SessionId) {
         let ends = {
             let ending = self.ending();
@@ -312,7 +312,7 @@ impl Directory {
         }
     }
 
-    /// A transient queue's home stands in for a leader while its run lasts.
+    /// The home node of a transient queue, which acts as its leader.
     fn home(&self, group: GroupId) -> Option<NodeId> {
         self.view.queue_by_group(group)?.home().map(|run| run.node)
     }
@@ -331,7 +331,7 @@ impl Directory {
             return;
         };
         if let Some(entry) = self.groups().get_mut(&group) {
-            // Those that are still down say so again.
+            // Replicas that are still down will report their crash again.
             entry.crashed.clear();
         }
         for replica in queue.replicas() {
@@ -363,7 +363,7 @@ impl Directory {
     pub fn resync(&self, group: GroupId, leader: &Leader, request: queue::Resync) {
         match leader {
             Leader::Unknown => {}
-            // A lost question is asked again by the session's retry timer.
+            // If the request is lost, the session's retry timer repeats it.
             Leader::Local(mailbox) => drop(mailbox.offer(Inbound::Resync(request))),
             Leader::Remote(node) => drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into())),
         }
@@ -371,8 +371,8 @@ impl Directory {
 
     /// Tells a queue that a session of this node has ended, and forgets that it watched.
     ///
-    /// It is told again until it knows; where too many ends wait for that, the queue's leader finds out when it next
-    /// compares its sessions with this node.
+    /// This is repeated until the queue acknowledges it. If too many ends are pending already, the queue's leader finds
+    /// out when it next compares its sessions with this node.
     pub fn end_session_in(&self, group: GroupId, session: SessionId) {
         {
             let mut ending = self.ending();
@@ -387,7 +387,7 @@ impl Directory {
     fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
         let leader = {
             let mut groups = self.groups();
-            // Its place may have been forgotten with the last session that watched it.
+            // The entry may have been removed with its last watcher.
             let entry = groups.entry(group).or_default();
             if entry.leader.is_none() {
                 entry.leader = self.home(group);
@@ -421,7 +421,7 @@ impl Directory {
     /// A queue led from this node has applied the end of a session.
     pub fn end_applied(&self, group: GroupId, session: SessionId) {
         if session.node == self.node {
-            self.end_known(group, session);
+            self.end_acknowledged(group, session);
         } else {
             let ended = SessionEnded {
                 group,
@@ -432,8 +432,8 @@ impl Directory {
         }
     }
 
-    /// A queue knows of the end of a session of this node.
-    pub fn end_known(&self, group: GroupId, session: SessionId) {
+    /// A queue has acknowledged the end of a session of this node.
+    pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
         let known = {
             let mut ending = self.ending();
             let known = ending.remove(&(group, session));
@@ -448,7 +448,7 @@ impl Directory {
         }
     }
 
-    /// Nobody here may need to know any more where that group is.
+    /// Removes the group's entry if it has no watchers and no local actor.
     fn forget(&self, group: GroupId) {
         if let Entry::Occupied(entry) = self.groups().entry(group)
             && entry.get().watchers.is_empty()
@@ -491,20 +491,21 @@ impl Directory {
         }
     }
 
-    /// Hands something to the group's actor that must not be lost and is bounded by what the actor began itself.
+    /// Delivers a message that must not be lost, even to a full mailbox. The actor's own activity must bound the number
+    /// of such messages.
     pub fn deliver_always(&self, group: GroupId, message: Inbound) {
         if let Some(mailbox) = self.mailbox(group) {
             mailbox.always(message);
         }
     }
 
-    /// Somebody leads the group in `tenure`, or (with `None`) the leader that was known is no more.
+    /// Records the group's leader for a tenure. `None` only advances the tenure.
     pub fn leader_is(&self, group: GroupId, (recovery_epoch, term): Tenure, leader: Option<NodeId>) {
-        self.hear_leader(group, Some(recovery_epoch), term, leader);
+        self.leader_reported(group, Some(recovery_epoch), term, leader);
     }
 
-    /// The same by a build that may not say which decision the group obeys: the latest that this node knows of.
-    pub fn hear_leader(&self, group: GroupId, recovery_epoch: Option<u64>, term: u64, leader: Option<NodeId>) {
+    /// The same for a report from a build that may omit the recovery epoch. It defaults to the latest one known here.
+    pub fn leader_reported(&self, group: GroupId, recovery_epoch: Option<u64>, term: u64, leader: Option<NodeId>) {
         let mut groups = self.groups();
         let Some(entry) = groups.get_mut(&group) else { return };
         let tenure = (recovery_epoch.unwrap_or(entry.tenure.0), term);
@@ -609,7 +610,7 @@ impl Directory {
         mailbox
     }
 
-    /// Ends a session of this node that cannot say any more which queues it has used.
+    /// Ends a failed local session, which can no longer list its queues, in all queues that it watches.
     pub fn end_failed_session(&self, session: SessionId) {
         self.close_session(session);
         let used: Vec<GroupId> = {
@@ -654,12 +655,12 @@ impl Directory {
         self.ask(group);
     }
 
-    /// The view shows everything that was agreed on before this run began.
+    /// Records that the view has caught up with everything that was committed before this incarnation started.
     pub fn caught_up(&self) {
         self.up_to_date.store(true, Ordering::Release);
     }
 
-    /// Whether decisions may be based on where the view shows queues to belong.
+    /// Whether the view's placements are recent enough to act on.
     pub fn is_up_to_date(&self) -> bool {
         self.up_to_date.load(Ordering::Acquire)
     }
@@ -678,7 +679,7 @@ impl Directory {
         }
     }
 
-    /// Brings a queue's events to a session of this node; answers whether it is there.
+    /// Delivers a queue's events to a local session. Returns whether the session exists.
     pub fn session_events(&self, session: u64, events: Events) -> bool {
         let mailbox = self.sessions().get(&session).cloned();
         match mailbox {
@@ -691,7 +692,7 @@ impl Directory {
         }
     }
 
-    /// A queue's events on their way to a session of another node.
+    /// Wraps a queue's events for a session on another node.
     pub fn envelope(session: SessionId, events: &Events) -> Envelope {
         let mut bytes = BytesMut::new();
         bytes.put_u64_le(session.incarnation);
@@ -710,12 +711,12 @@ impl Directory {
             .map_err(|error| error.into_envelope())
     }
 
-    /// The same for its parts.
+    /// Builds an envelope and queues it in the same way.
     pub fn post(&self, node: NodeId, port: Port, to: u64, payload: Bytes) -> Result<(), Envelope> {
         self.post_envelope(node, Envelope { port, to, payload })
     }
 
-    /// Tells a node something that may be lost; answers whether its link took it.
+    /// Sends a best-effort message to a node. Returns whether the link accepted it.
     pub fn tell(&self, node: NodeId, kind: Kind) -> bool {
         let payload = NodeMessage { kind: Some(kind) }.encode_to_vec().into();
         let is_taken = self.post(node, Port::NODE, 0, payload).is_ok();
@@ -725,12 +726,12 @@ impl Directory {
         is_taken
     }
 
-    /// Tells a node that this one leads; answers whether the link took it.
+    /// Tells a node that this one leads; returns whether the link took it.
     pub fn tell_leader(&self, node: NodeId, group: GroupId, tenure: Tenure) -> bool {
         self.tell(node, leader_is(group, tenure, self.node))
     }
 
-    /// A session of another node that does not exist (any more).
+    /// Tells the node `to` that a session does not exist.
     pub fn session_gone(&self, group: GroupId, session: SessionId, to: NodeId) {
         let gone = SessionGone {
             group,
@@ -741,13 +742,13 @@ impl Directory {
         self.tell(to, Kind::SessionGone(gone));
     }
 
-    /// Nodes that proved themselves to this run.
+    /// The nodes that have authenticated to this incarnation.
     pub fn peers(&self) -> Vec<NodeId> {
         self.transport.peers().into_iter().map(|(node, _)| node).collect()
     }
 }
 
-/// What another node is told of who leads.
+/// The message that announces a group's leader to another node.
 pub fn leader_is(group: GroupId, (recovery_epoch, term): Tenure, leader: NodeId) -> Kind {
     Kind::LeaderIs(LeaderIs {
         group,

@@ -1,4 +1,4 @@
-//! The end of a node that cannot continue: one named reason, one exit status.
+//! Fatal errors: the node exits with a logged reason and an exit status.
 //!
 //! A node ends when its store or the cluster's metadata cannot be trusted. Queues, connections and requests can fail
 //! alone: see [`contain`](crate::contain).
@@ -14,22 +14,23 @@ use crate::files::free_bytes;
 use crate::reset;
 use crate::stage::Stage;
 
-/// Exit status of a node whose store failed, cannot be opened, or holds what it cannot hold.
+/// Exit status of a node whose store failed, cannot be opened, or is corrupt.
 pub const EXIT_STORE: u8 = 74;
-/// Exit status of a node that could not start or end in good order, or in which something happened that cannot happen.
+/// Exit status of a node that could not start or stop cleanly, or in which an invariant was violated.
 pub const EXIT_BROKEN: u8 = 70;
 
-/// Exit status of a node that its cluster has removed for good, or cannot be part of: only an operator can help, as with a configuration.
+/// Exit status of a node that was removed from its cluster or cannot be a member of it. Like a configuration error,
+/// this needs an operator.
 pub const EXIT_FORGOTTEN: u8 = 78;
-/// Exit status of a node that the cluster, or its data, has left behind: an entry is of a later version.
+/// Exit status of a node whose build is too old for the entry version of its cluster or its data.
 pub const EXIT_VERSION: u8 = 76;
 
 static DATA_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// From now on, a panic ends the process unless it is [contained](crate::contain), and every end names the node's data
-/// directory.
+/// From now on, a panic ends the process unless it is [contained](crate::contain), and every fatal error names the
+/// node's data directory.
 pub fn watch(data_dir: &Path) {
-    // Only tests start a second node in one process, and they see the first one's directory named.
+    // Only tests start a second node in one process. Their logs name the first node's directory.
     let _ = DATA_DIR.set(data_dir.to_path_buf());
     std::panic::set_hook(Box::new(|panic| {
         if contain::on_panic(panic) {
@@ -42,10 +43,10 @@ pub fn watch(data_dir: &Path) {
     }));
 }
 
-/// Ends the process: its state on disk can no longer be trusted to be what it was told.
+/// Ends the process after a store error: the disk may not hold what was written.
 ///
-/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the process restarts itself and
-/// waits for space.
+/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the process restarts itself
+/// and waits for space.
 pub fn stop(reason: &log::Error) -> ! {
     if let log::Error::NoSpace { .. } = reason {
         tracing::error!(%reason, "the node starts again: its disk is full");
@@ -61,11 +62,11 @@ fn stop_for_store(reason: &dyn Display) -> ! {
     exit(EXIT_STORE)
 }
 
-/// Ends the process: the cluster has removed this node for good, or has given it up. One that an operator has told to leave
-/// goes on without what it had, and waits for the next order.
+/// Ends the process because the cluster has removed or abandoned this node. A node that an operator told to leave
+/// restarts as a stopped node without data instead.
 pub fn forgotten(reason: &str) -> ! {
     if let (Stage::Leaves, Some(data_dir)) = (Stage::of_process(), DATA_DIR.get()) {
-        // That is what it has asked for.
+        // The node asked to be removed.
         let error = reset::after_leaving(data_dir);
         tracing::error!(%error, "the node has left its cluster, and keeps its data");
     }
@@ -73,7 +74,7 @@ pub fn forgotten(reason: &str) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
-/// Ends the process: there is a cluster of its name which this node cannot be part of as it is.
+/// Ends the process because this node has a membership conflict with an existing cluster of the same name.
 pub fn misplaced(reason: &dyn Display) -> ! {
     if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
         tracing::warn!(%reason, "a node that was reset joins the cluster that there is");

@@ -1,13 +1,12 @@
-//! How a node becomes a member of a cluster that others have begun, and how it leaves its cluster.
+//! How a node joins an existing cluster, and how it leaves.
 //!
 //! ```text
-//! new node, or warrenctl for it ── JoinCluster ─▶ a node of the cluster: the new one is among its nodes from now on
-//!                               ◀── JoinedRow ──  who they are
-//!                               ──▶ DATA_DIR/joined, which every start reads until the metadata say more
+//! new node, or warrenctl for it ── JoinCluster ─▶ a node of the cluster: adds the new node to the metadata
+//!                               ◀── JoinedRow ──  the current members
+//!                               ──▶ DATA_DIR/joined, read at every start to find the first peers
 //! ```
 //!
-//! Only a directory that holds nothing of a node can be that of a new one. What is asked for twice is done once, so a
-//! node that ended in between asks again.
+//! A node can only join with an empty data directory. Joining is idempotent, so a node that is interrupted asks again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,26 +23,26 @@ use crate::metadata::Picture;
 use crate::name::node_id;
 use crate::reset;
 
-/// Between two rounds of asking all nodes that are known.
+/// The pause between two rounds of join requests to the seeds.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for moving a leaving node's replicas to other nodes.
-const LEAVE: Duration = Duration::from_secs(240);
-/// How long one of them may take.
-const ANSWER: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time limit for one join request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node that has joined knows of its cluster from elsewhere than the metadata.
+/// The stored result of joining: what the node knows about its cluster before it has the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// The first run that had the directory which joined.
+    /// The id of the data directory that joined, which is the first incarnation that used it.
     pub directory: u64,
-    /// It has begun to run.
+    /// Whether the node has started since it joined.
     pub begun: bool,
-    /// As it was answered.
+    /// The cluster's reply to the join request.
     pub answer: JoinedRow,
 }
 
 impl Joined {
-    /// The nodes that there were, without this one.
+    /// The other members at the time of joining.
     pub fn peers(&self, own: &str) -> Vec<Peer> {
         let others = self.answer.members.iter().filter(|member| member.name != own);
         let peer = |member: &MemberRow| Peer {
@@ -55,7 +54,7 @@ impl Joined {
     }
 }
 
-/// Why a node cannot join, for good.
+/// Why a node cannot join. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the data directory {0} is not that of a new node, it holds {1}: only one that holds nothing can join")]
@@ -66,17 +65,17 @@ pub enum Error {
     Refused(String),
 }
 
-/// What was kept; none if this node has not joined a cluster that others began.
+/// Reads the stored result of joining; `None` if this node never joined an existing cluster.
 pub fn read(data_dir: &Path) -> anyhow::Result<Option<Joined>> {
     data_dir::stored_json(&data_dir.join(JOINED), "what joining has left")
 }
 
-/// Keeps what the cluster has answered.
+/// Stores the result of joining.
 pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(JOINED), joined)
 }
 
-/// Makes sure that the directory is that of a new node, and gives it its number: that of its first run.
+/// Checks that the data directory holds no node's data. Returns its id, assigning one if necessary.
 pub fn number_directory(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
     let ours = [INCARNATION, DIRECTORY, JOINED, RESERVE, reset::BLANK, "lost+found"];
@@ -97,7 +96,7 @@ pub fn number_directory(data_dir: &Path) -> anyhow::Result<u64> {
     Ok(first)
 }
 
-/// What is to be asked for.
+/// Builds the join request.
 pub fn request(config: &Config, directory: u64) -> Result<Request, Error> {
     let name = config.node.name.clone();
     let address = config.cluster.reached_at(&name);
@@ -116,7 +115,7 @@ pub fn request(config: &Config, directory: u64) -> Result<Request, Error> {
     })
 }
 
-/// What the node knows of the cluster that it has joined or is to join now; none if it begins one with others, or did.
+/// Returns the stored result of joining, or joins now if the node should. `None` for a founder of its cluster.
 pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Result<Option<Joined>> {
     let data_dir = &config.node.data_dir;
     if let Some(joined) = read(data_dir)? {
@@ -155,7 +154,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             }
         }
         if !config.cluster.join {
-            // The others may have been reset as well: they begin a cluster together.
+            // The others may have been reset as well: then they bootstrap a cluster together.
             return Ok(None);
         }
         tokio::time::sleep(PAUSE).await;
@@ -175,7 +174,7 @@ pub(crate) async fn ask(
     tls: Option<Credentials>,
     call: String,
 ) -> Result<JoinedRow, AdminError> {
-    let rows = self::call(config, address, tls, call, ANSWER).await?;
+    let rows = self::call(config, address, tls, call, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
     row.ok_or_else(|| AdminError {
         status: status::SOFTWARE.into(),
@@ -218,7 +217,7 @@ pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, picture: &
         // This node's configuration may have an address that only works from here.
         let configured = config.cluster.address_of(&other.name).map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
-        match call(config, &address, tls.cloned(), request.clone(), LEAVE).await {
+        match call(config, &address, tls.cloned(), request.clone(), LEAVE_TIMEOUT).await {
             Ok(_) => return reset::mark(&config.node.data_dir),
             Err(error) => reason = error.text,
         }

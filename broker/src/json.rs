@@ -1,17 +1,17 @@
-//! JSON of what clients have sent: they may nest it deeper than `serde_json` reads of its own accord.
+//! Parses JSON with client data, which may be nested deeper than `serde_json` allows by default.
 
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 
 use crate::amqp::table::DEPTH_MAX;
 
-/// The levels that are read: of the deepest table two for each of its own, and what stands around it.
+/// The nesting limit: two JSON levels for each level of the deepest field table, plus the enclosing document.
 const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;
 
 /// Reads one value; an error if there is more.
 pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let mut reader = Deserializer::from_str(text);
-    // Else its own limit says what is wrong.
+    // For deeper input, serde_json's own recursion limit produces the error.
     if levels(text) <= LEVELS_MAX {
         reader.disable_recursion_limit();
     }

@@ -45,5 +45,6 @@ pub mod stopped;
 #[cfg(test)]
 mod tidy;
 
-/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they use.
+/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they
+/// use.
 pub const RABBITMQ_VERSION: &str = "4.3.6";

@@ -26,7 +26,7 @@ use warren_cluster::tls::Credentials;
 
 /// How long the HTTP API waits for a connection to its own node while all are in use.
 const INTERNAL_WAIT: Duration = Duration::from_secs(30);
-/// Waits after a failed accept.
+/// The back-off after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 /// How often a stopping listener looks whether the last connection has gone.
@@ -35,17 +35,17 @@ const STOP_POLL: Duration = Duration::from_millis(20);
 /// What all listeners of a node share.
 #[derive(Clone)]
 pub struct Service {
-    /// At most so many connections of the node at a time.
+    /// The limit for the node's concurrent connections.
     pub connections_max: usize,
-    /// How many there are.
+    /// The current number of connections.
     pub connections: Total,
-    /// For connections without login.
+    /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
     pub lingering: Arc<Semaphore>,
     pub(crate) publish_counts: Arc<PublishCounts>,
     pub limits: Limits,
-    /// Connections run on these, in turn; there is one or more.
+    /// The threads that connections are assigned to, round-robin; not empty.
     pub arbiters: Vec<ArbiterHandle>,
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,
@@ -73,7 +73,7 @@ impl Service {
     }
 }
 
-/// Lets this process be a client of its own. Listings do not show these connections, but limits count them.
+/// Opens AMQP connections from this process to itself. Listings do not show these connections, but limits count them.
 #[derive(Clone)]
 pub struct Inside {
     shared: Shared,
@@ -136,7 +136,7 @@ pub struct Listener {
     task: JoinHandle<()>,
 }
 
-/// What a listener shall do.
+/// A listener's desired state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     Accept,
@@ -169,8 +169,8 @@ impl Door {
 }
 
 impl Listener {
-    /// Binds the address and starts accepting; with credentials, what comes in must speak TLS. Must be called in a
-    /// tokio runtime, which does the accepting.
+    /// Binds the address and starts accepting; with credentials, clients must use TLS. Must be called in a tokio
+    /// runtime, which does the accepting.
     pub fn start(address: SocketAddr, tls: Option<Credentials>, service: Service) -> io::Result<Self> {
         let (connections_max, connections) = (service.connections_max, service.connections.clone());
         let admission = service.admission.clone();
@@ -205,7 +205,7 @@ impl Listener {
         })
     }
 
-    /// Where it listens; a port that was asked for as 0 is the real one.
+    /// The bound address. If port 0 was requested, it has the actual port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -215,18 +215,17 @@ impl Listener {
         &self.door
     }
 
-    /// Whether what comes in must speak TLS.
+    /// Whether clients must use TLS.
     pub fn is_tls(&self) -> bool {
         self.shared.tls.is_some()
     }
 
-    /// The connections that came by this listener.
+    /// The connections that this listener has accepted.
     pub fn registry(&self) -> &Registry {
         &self.shared.registry
     }
 
-    /// Stops accepting, asks every client to go, and waits for the last connection to end, at most `within`.
-    /// Gives the number of connections that are left.
+    /// Stops accepting, closes all connections and waits up to `within` for them to end. Returns how many remain.
     pub async fn stop(self, within: Duration) -> usize {
         self.door.order.send_replace(Order::Stop);
         if let Err(error) = self.task.await {
@@ -271,7 +270,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 struct Accepting {
     shared: Shared,
     admission: Admission,
-    /// Connections beyond `connections_max` that are told so; any more are dropped.
+    /// How many connections beyond `connections_max` get an error reply. Further ones are dropped.
     refused_max: usize,
     connections_max: usize,
     connections: Total,
@@ -299,7 +298,7 @@ impl Accepting {
         }
     }
 
-    /// Accepts clients until there is another order.
+    /// Accepts clients until the listener is suspended or stopped.
     async fn accept(&mut self, socket: TcpListener, orders: &mut watch::Receiver<Order>) {
         let mut back_off = BACK_OFF_MIN;
         loop {

@@ -1,7 +1,7 @@
 //! Log lines as they reach a terminal or a file: one event, one line, of bounded length.
 //!
-//! What clients send stands in log lines: user names, mechanisms, names of queues. None of it may begin a line of its
-//! own or speak to the terminal, so every control character but the line's end is written as an escape.
+//! Log lines contain client input, such as user names, mechanisms and queue names. To prevent forged lines and terminal
+//! escape sequences, every control character except the final newline is escaped.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};

@@ -1,8 +1,7 @@
-//! Where messages wait for an actor, and messages that a mailbox's bound must not refuse because losing them would
-//! stop something for good.
+//! Actors' mailboxes, with a way to bypass their capacity for messages whose loss would stall something forever.
 //!
-//! Everything a client can cause goes by [`Mailbox::offer`]. What goes by [`Mailbox::always`] is bounded otherwise,
-//! which each caller says. Whoever sends knows no actor: a simulation puts queues of its own in their place.
+//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of [`Mailbox::always`] says what else
+//! bounds its messages. Senders do not depend on actors, so a simulation can substitute its own queues.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -10,13 +9,13 @@ use std::sync::Arc;
 use actix::dev::{MessageResponse, ToEnvelope, channel};
 use actix::prelude::*;
 
-/// The way to one mailbox. Clones are the same mailbox.
+/// A shared handle to a mailbox.
 pub type Post<M> = Arc<dyn Mailbox<M>>;
 
 /// Why a mailbox did not take a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// It holds as many as it may.
+    /// It is at capacity.
     #[error("the mailbox is full")]
     Full,
     /// Its owner has ended.
@@ -24,12 +23,12 @@ pub enum Refused {
     Closed,
 }
 
-/// Takes messages in the order in which they are put in.
+/// A FIFO queue of messages for one receiver.
 pub trait Mailbox<M>: Debug + Send + Sync {
     /// Puts `message` in unless the mailbox is full.
     fn offer(&self, message: M) -> Result<(), Refused>;
 
-    /// Puts `message` in, full or not; gone with an owner that has ended.
+    /// Enqueues `message` even if the mailbox is full. It is dropped if the receiver has stopped.
     fn always(&self, message: M);
 }
 
@@ -79,8 +78,8 @@ where
     actor.do_send(message);
 }
 
-/// Starts an actor on `arbiter`. `register` makes its mailbox known before the actor begins: the first thing that an actor
-/// does may be answered at once, by whoever looks for a registered mailbox.
+/// Starts an actor on `arbiter`. `register` publishes its mailbox before the actor runs, because the reply to the
+/// actor's first action may come at once and must find the mailbox.
 pub(crate) fn start_registered<A: Actor<Context = Context<A>>>(
     arbiter: &ArbiterHandle,
     capacity: usize,

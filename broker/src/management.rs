@@ -1,18 +1,17 @@
 //! RabbitMQ's management HTTP API, which its tools, exporters and operators use.
 //!
 //! ```text
-//!  socket ── server ── routes ── access ── a handler ──┬── admin: what the operator's commands ask and change
-//!                                                      └── client: an AMQP connection of this process to itself
+//!  socket ── server ── routes ── access ── a handler ──┬── admin: the operator's commands
+//!                                                      └── client: an AMQP connection from this process to itself
 //! ```
 //!
-//! Every node answers for the whole cluster. What only other nodes know they are asked for at once, by
-//! [`Admin`]; one that does not answer in time leaves its rows without figures. All of this runs on a thread of its own,
-//! so that nobody who looks slows anybody who works.
+//! Every node answers for the whole cluster. [`Admin`] queries the other nodes in parallel; if one does not answer in
+//! time, its rows have no statistics. The API runs on its own thread, so that monitoring does not slow down messaging.
 //!
 //! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their own, see [`metrics`].
 //!
-//! Each endpoint is one line of the table in [`routes`], with its handler in the module of its subject. Figures that change
-//! with every message come from [`figures`], which adds up what all nodes have counted.
+//! Each endpoint is one line of the table in [`routes`], with its handler in the module for its resource. Message
+//! statistics come from [`figures`], which sums the counters of all nodes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -64,22 +63,22 @@ pub use server::start;
 /// Replicas by group.
 type Replicas = BTreeMap<u64, Vec<Replica>>;
 
-/// What all queues' nodes were asked, and until when it counts. Who wants it while they are being asked waits with the first.
+/// The cached result of a cluster-wide query, with its expiry time. Concurrent callers share one query.
 ///
-/// It counts for [`LOOK_COUNTS`] times as long as it took, but not for longer than [`LOOK_MAX`]: so ten who look cost little
-/// more than one, and a small cluster's figures are fresh.
-struct Look<T> {
-    /// It counts for at least this long.
+/// The TTL is [`TTL_FACTOR`] times the query's duration, up to [`TTL_MAX`]. So ten monitors cost little more than one,
+/// and a small cluster's statistics stay fresh.
+struct CachedQuery<T> {
+    /// The minimum TTL.
     min: Duration,
     last: Mutex<Option<(Instant, Rc<T>)>>,
 }
 
-const LOOK_COUNTS: u32 = 5;
-const LOOK_MAX: Duration = Duration::from_secs(2);
-/// Queues hand over their figures as often.
-const FIGURES_COUNT: Duration = Duration::from_secs(1);
+const TTL_FACTOR: u32 = 5;
+const TTL_MAX: Duration = Duration::from_secs(2);
+/// Equal to the interval at which queues report their statistics.
+const STATISTICS_TTL: Duration = Duration::from_secs(1);
 
-impl<T> Look<T> {
+impl<T> CachedQuery<T> {
     const fn new(min: Duration) -> Self {
         let last = Mutex::const_new(None);
         Self { min, last }
@@ -95,8 +94,8 @@ impl<T> Look<T> {
         }
         let seen = Rc::new(ask.await);
         let now = Instant::now();
-        let counts_for = ((now - began) * LOOK_COUNTS).clamp(self.min, LOOK_MAX);
-        *last = Some((now + counts_for, seen.clone()));
+        let ttl = ((now - began) * TTL_FACTOR).clamp(self.min, TTL_MAX);
+        *last = Some((now + ttl, seen.clone()));
         seen
     }
 
@@ -105,21 +104,21 @@ impl<T> Look<T> {
     }
 }
 
-/// What handlers work with.
+/// The state shared by all handlers.
 pub(crate) struct Api {
     admin: Admin,
     inside: Inside,
     logins: access::Logins,
     path_prefix: String,
     /// For the listeners in the overview. Nodes read several files in `/proc` to collect their facts.
-    node_facts: Look<Vec<NodeFacts>>,
+    node_facts: CachedQuery<Vec<NodeFacts>>,
     queue_lists: Cache<queues::ListKey>,
     scrapes: Cache<metrics::ScrapeKey>,
     /// Held while a scrape of many queues is rendered: each takes memory, and scrapes need no credentials.
     scraping: Mutex<()>,
-    replicas: Look<Replicas>,
-    leaders: Look<figures::Leaders>,
-    /// The same as it was last, and when that was.
+    replicas: CachedQuery<Replicas>,
+    leaders: CachedQuery<figures::Leaders>,
+    /// The latest result of `leaders`, and when it was stored.
     latest_leaders: RefCell<Option<(Instant, Rc<figures::Leaders>)>>,
     queue_table: console::queues::Table,
 }
@@ -137,24 +136,24 @@ impl Api {
             inside,
             logins,
             path_prefix: config.management.path_prefix.clone(),
-            node_facts: Look::new(FIGURES_COUNT),
+            node_facts: CachedQuery::new(STATISTICS_TTL),
             queue_lists: Cache::new(),
             scrapes: Cache::new(),
             scraping: Mutex::new(()),
-            replicas: Look::new(Duration::ZERO),
-            leaders: Look::new(FIGURES_COUNT),
+            replicas: CachedQuery::new(Duration::ZERO),
+            leaders: CachedQuery::new(STATISTICS_TTL),
             latest_leaders: RefCell::default(),
             queue_table: console::queues::Table::default(),
         }
     }
 
-    /// All replicas that answer, with what they say of their queues.
+    /// The status of every replica that responds.
     async fn replicas(&self) -> Rc<Replicas> {
         self.replicas.get(self.admin.replicas(Vec::new(), false)).await
     }
 
-    /// What this API has just done shows in the next look.
-    async fn look_again(&self) {
+    /// Clears the cached queue data, so that the next request sees a change just made through this API.
+    async fn invalidate_caches(&self) {
         self.replicas.forget().await;
         self.leaders.forget().await;
         self.latest_leaders.take();
@@ -162,17 +161,17 @@ impl Api {
         self.queue_table.forget();
     }
 
-    /// A client that acts for the user of the call.
+    /// Opens an AMQP connection as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Fault> {
         Client::open(&self.inside, call, vhost).await
     }
 
-    /// Has one method carried out for the user of the call, in the virtual host of its path.
+    /// Executes one AMQP method as the requesting user, in the virtual host from the path.
     async fn ask(&self, call: &Call, method: &Method) -> Result<(), Fault> {
         let mut client = self.client(call, call.name("vhost")).await?;
         client.ask(method).await?;
         client.close().await?;
-        self.look_again().await;
+        self.invalidate_caches().await;
         Ok(())
     }
 }

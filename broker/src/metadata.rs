@@ -1,8 +1,8 @@
 //! The metadata machine: vhosts, users, permissions, policies, limits, exchanges, bindings, queues and where they live,
 //! nodes.
 //!
-//! One more replicated machine in one more group, applied on every node, so that routing is a local read everywhere.
-//! It is pure: no clock, no randomness, no IO. It knows no Raft, no connection and no message.
+//! It is the state machine of a Raft group that has a replica on every node, so routing is always a local read. It is
+//! pure: no clock, no randomness, no IO. It knows nothing of Raft, connections or messages.
 //!
 //! ```text
 //! connection -> Change -> log -> MetadataMachine::apply -> Effect ... on every node
@@ -11,10 +11,10 @@
 //! ```
 //!
 //! Invariants:
-//! - Every binding has both its ends. Deleting an end deletes its bindings.
-//! - A group id or exchange id is never used again, so nothing can mistake a redeclared queue for the old one.
-//! - A refused change leaves everything as it was.
-//! - Effects are facts for every node, not orders to one: only [`Effect::Answer`] concerns a single run of a node.
+//! - A binding's source and destination both exist. Deleting either deletes the binding.
+//! - A group id or exchange id is never reused, so nothing can mistake a redeclared queue for the old one.
+//! - A refused change leaves the state untouched.
+//! - Every node handles every effect. Only [`Effect::Answer`] is addressed to a single incarnation of a node.
 
 use std::sync::Arc;
 
@@ -68,19 +68,19 @@ mod view;
 /// The metadata's group.
 pub const GROUP: GroupId = 1;
 
-/// What became of a change.
+/// The result of a change.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     Done,
-    /// The queue, whether it was there before or not.
+    /// The declared queue, new or existing.
     Queue(Arc<Queue>),
     Refused(Refusal),
 }
 
-/// A fact that follows from an applied entry. Every node gets every one, in this order.
+/// A consequence of an applied entry. Every node gets all effects, in the same order.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// For the waiter of `request`, if this is its node and run.
+    /// The reply to `request`. Only the node and incarnation that made the request act on it.
     Answer {
         request: Request,
         outcome: Outcome,
@@ -99,15 +99,15 @@ pub enum Effect {
     },
     QueueDeclared(Arc<Queue>),
     QueueDeleted(Arc<Queue>),
-    /// Its replicas or its preferred leader are others now.
+    /// The queue's replicas or its preferred leader changed.
     QueuePlaced(Arc<Queue>),
-    /// Its settings are others now.
+    /// The queue's settings changed.
     QueueConfigured(Arc<Queue>),
     NodeUp(Run),
     NodeDown(Run),
-    /// Whether that node drains is not what it was.
+    /// The node started or stopped draining.
     NodeDrains(NodeId),
-    /// Which nodes there are, or where they are, is not what it was.
+    /// A node was added or removed, or its name or address changed.
     NodesChanged,
 }
 
@@ -123,7 +123,7 @@ impl MetadataMachine {
         Self::default()
     }
 
-    /// What to publish. Copying it costs a few reference counts, whatever it holds.
+    /// The current state, to be published to readers. Cloning it costs only a few reference counts.
     pub fn picture(&self) -> &Picture {
         &self.picture
     }
@@ -145,7 +145,7 @@ impl Machine for MetadataMachine {
         Ok(())
     }
 
-    /// Commands leave nothing in the log that the state refers to.
+    /// The state never refers to log entries.
     fn is_live(&self, _index: u64) -> bool {
         false
     }

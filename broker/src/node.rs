@@ -1,7 +1,6 @@
-//! Where the links and the log writer meet the actors: hands what arrives from other nodes and other threads to the right
-//! mailbox.
+//! Dispatches messages from the links and the log writer to the actors' mailboxes.
 //!
-//! Runs on the links' and the log writer's threads: nothing here waits, except for arriving snapshots, which may.
+//! It runs on the links' and the log writer's threads, so nothing here may block, except for receiving snapshots.
 
 use std::sync::Arc;
 
@@ -30,7 +29,7 @@ pub struct NodeInbox {
     pub directory: Arc<Directory>,
     /// The actor of this node's replicas.
     pub metadata: Post<News>,
-    /// Takes other nodes' questions and answers.
+    /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
     pub alarms: Arc<Alarms>,
     /// Receives snapshots.
@@ -42,7 +41,7 @@ impl NodeInbox {
         match kind {
             Kind::LeaderIs(is) => {
                 let leader = (is.leader != 0).then_some(is.leader);
-                self.directory.hear_leader(is.group, is.recovery_epoch, is.term, leader);
+                self.directory.leader_reported(is.group, is.recovery_epoch, is.term, leader);
             }
             Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
             Kind::ReplicaQuery(query) => self.directory.deliver(query.group, Inbound::ReplicaQuery(from)),
@@ -87,7 +86,8 @@ impl NodeInbox {
                     };
                     if !self.directory.has_session(session) {
                         self.directory.session_gone(check.group, session, from);
-                        // Said until the queue knows: others may have been told before, and were given up.
+                        // Repeated until the queue acknowledges it. Earlier notices may have reached only replicas that
+                        // a forced recovery has abandoned.
                         self.directory.end_session_in(check.group, session);
                     }
                 }
@@ -98,7 +98,7 @@ impl NodeInbox {
                     incarnation: ended.incarnation,
                     id: ended.id,
                 };
-                self.directory.end_known(ended.group, session);
+                self.directory.end_acknowledged(ended.group, session);
             }
             Kind::DirectReply(reply) => self.directory.reply_arrived(&reply),
             Kind::DirectReplyQuery(query) => self.directory.reply_asked(from, query),
@@ -150,10 +150,10 @@ impl Inbox for NodeInbox {
     fn deliver(&self, from: NodeId, envelope: Envelope) {
         let Envelope { port, to, payload } = envelope;
         match port {
-            // Raft repeats what is lost, sessions and requesters repeat what is not answered.
+            // Dropping is safe: Raft retransmits, and sessions and requesters retry.
             Port::RAFT => self.directory.deliver(to, Inbound::raft(payload)),
             Port::QUEUE | Port::RESYNC if self.directory.mailbox(to).is_none() => {
-                // Nobody here could say who leads it.
+                // Without a replica, this node cannot redirect the sender to the leader.
                 self.directory.tell(from, Kind::NoReplica(NoReplica { group: to }));
             }
             Port::QUEUE | Port::METADATA => self.directory.deliver(to, Inbound::batch(from, payload)),
@@ -202,7 +202,7 @@ impl Inbox for NodeInbox {
 
     fn link_writable(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
-            // At most one for each refused send that a mailbox began.
+            // At most one for each send that the link refused.
             mailbox.always(Inbound::LinkWritable(node));
         }
     }
@@ -230,11 +230,11 @@ impl Inbox for NodeInbox {
     }
 }
 
-/// Passes on to the groups' mailboxes what the log writer and the senders of snapshots report.
+/// Forwards the completions of log writes and snapshot transfers to the groups' mailboxes.
 pub struct Reports(Arc<Directory>);
 
 impl Reports {
-    /// To the mailboxes in that directory.
+    /// Forwards to the mailboxes that are registered in `directory`.
     pub fn new(directory: Arc<Directory>) -> Self {
         Self(directory)
     }

@@ -1,19 +1,19 @@
 //! Regular expressions over names, as operators write them for RabbitMQ: PCRE over bytes.
 //!
-//! An expression is looked for anywhere in a name. Clients choose the names, and some expressions take exponential time
-//! on some names (`(a+)+$`), so the steps and the memory of one match are bounded. A match that reaches a bound counts as
-//! no match, as in RabbitMQ.
+//! Expressions are unanchored. Clients choose the names, and some expressions take exponential time on some names
+//! (`(a+)+$`), so the steps and the memory of one match are bounded. A match that reaches a bound counts as no match,
+//! as in RabbitMQ.
 //!
-//! Replicated machines apply patterns too, so the answer must be the same on every node: there is no just-in-time
-//! compiler here, which counts steps in another way and is missing on some processors.
+//! State machines match patterns too, so the result must be the same on every node. That is why the JIT compiler is not
+//! used: it counts steps differently and is missing on some processors.
 
 use std::fmt;
 
 use pcre2::bytes::{Regex, RegexBuilder};
 
-/// How far one match may go: backtracking steps, and KiB of memory. So many steps take 1 ms. A name has at most 255 bytes,
-/// for which expressions of everyday use need some hundred steps. An expression can set bounds of its own in the same way,
-/// up to 10 million steps, which is what RabbitMQ has.
+/// The limits for one match: backtracking steps (about 1 ms) and KiB of memory. Typical expressions need a few hundred
+/// steps for a name, which has at most 255 bytes. An expression can set its own limits with the same syntax, up to
+/// RabbitMQ's 10 million steps.
 const BOUNDS: &str = "(*LIMIT_MATCH=50000)(*LIMIT_HEAP=2048)";
 
 /// A compiled expression.
@@ -27,7 +27,7 @@ enum Matching {
     Regex(Regex),
 }
 
-/// Why a text is no regular expression, and where in it.
+/// Why a regular expression is invalid, and at which offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
     reason: String,
@@ -64,7 +64,7 @@ impl Pattern {
         self.matches_bytes(name.as_bytes())
     }
 
-    /// The same for a text that may be no UTF-8.
+    /// The same for bytes that need not be UTF-8.
     pub fn matches_bytes(&self, text: &[u8]) -> bool {
         match &self.0 {
             Matching::Everything => true,

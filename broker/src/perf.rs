@@ -1,8 +1,8 @@
 //! A load generator for any AMQP 0-9-1 broker: `warren-perf`.
 //!
-//! It is to cost much less per message than the broker it measures, so it has a client of its own: publishes are
-//! encoded once and only stamped again, frames are looked at where they were read, and what must be exact but is rare
-//! (declaring, errors) goes through [`crate::amqp`] like everything else.
+//! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
+//! and only its stamp is updated, and frames are parsed in place. Rare operations that must be exact (declarations,
+//! errors) use the regular codec in [`crate::amqp`].
 //!
 //! ```text
 //! options -> run: declares, starts one task and one connection per publisher and per consumer
@@ -10,7 +10,7 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
-//! It knows nothing of Warren: nothing here goes beyond the protocol and what RabbitMQ documents of it.
+//! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
 
 use std::io;
 
@@ -37,7 +37,7 @@ pub use options::Options;
 pub use report::Report;
 pub use run::run;
 
-/// Why there is no result.
+/// Why a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]

@@ -1,9 +1,10 @@
-//! Processes: the signals that end this one, and how others are identified. Process ids are reused, so the start time
-//! belongs to them.
+//! Processes: the signals that end this one, and how others are identified. Process ids are reused, so a process is
+//! identified by its id and start time.
 
 use std::fs;
 
-/// The start time of a process, in clock ticks since the system's start. `None` if there is no such process, or only a zombie.
+/// The start time of a process, in clock ticks since the system's start. `None` if there is no such process, or only a
+/// zombie.
 pub fn started(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     parse(&stat)

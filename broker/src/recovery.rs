@@ -1,11 +1,11 @@
-//! A cluster that has lost the majority of its nodes for good, and goes on with what one or two of them hold.
+//! Forced recovery: a cluster that has permanently lost its quorum continues with the data of one or two survivors.
 //!
-//! Decided by an operator on each survivor while it is stopped, with the same survivors everywhere:
+//! An operator runs it on each survivor while that is stopped, naming the same survivors everywhere:
 //!
 //! ```text
 //! warrenctl recover_lost_majority ─▶ the metadata's group consists of the survivors   (the node's store)
 //!                                 ─▶ DATA_DIR/recovered                               (who they are)
-//! at the next start ─▶ only survivors are heard ─▶ whoever leads has it agreed on: see [`Change::ForceRecovery`]
+//! at the next start ─▶ only survivors are linked ─▶ the leader proposes [`Change::ForceRecovery`]
 //!                   ─▶ the others are forgotten, queues go on with the replicas that are left
 //! ```
 //!
@@ -32,12 +32,12 @@ use crate::metadata::{MetadataMachine, Picture, Queue, SURVIVORS_MAX, recovered_
 use crate::name::node_id;
 use crate::replicas::metadata::Recovery;
 
-/// How long a node that is given up has to answer.
-const ANSWER: Duration = Duration::from_secs(2);
-/// Queues that are named in one line of a report.
+/// The timeout for pinging a node that is about to be abandoned.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of queues in each list of the report.
 const NAMED_MAX: usize = 1_000;
 
-/// Why the majority that was lost is not done without. Nothing was changed.
+/// Why a forced recovery was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("there is no data of a node in {0}")]
@@ -45,7 +45,7 @@ pub enum Error {
     #[error("the data in {0} know nothing of a cluster: this node cannot go on without the others")]
     NoCluster(String),
     #[error("this node had lost its disk and was not brought up again: what it holds is not whole; choose another one")]
-    Fresh,
+    LogLoss,
     #[error("'{0}' is not one of the cluster's nodes: {1}")]
     Unknown(String, String),
     #[error("node '{0}' itself must be among the survivors: run this on each of them, and nowhere else")]
@@ -56,11 +56,11 @@ pub enum Error {
     Majority(usize, usize),
 }
 
-/// What is going to happen, and how.
+/// A forced recovery that has been checked, but not carried out yet.
 pub struct Plan {
     /// For the operator: what may be lost.
     pub report: String,
-    kept: Kept,
+    kept: RecoveryRecord,
     placement_epoch: u64,
     replicas: Replicas,
     voters: Vec<NodeId>,
@@ -69,7 +69,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What these survivors, of which the node of this configuration is one, would go on with. The node must be stopped.
+    /// Plans a recovery with these survivors. The configured node must be one of them, and must be stopped.
     pub fn of(config: &Config, survivors: &[String]) -> anyhow::Result<Self> {
         let data_dir = &config.node.data_dir;
         let path = data_dir.join(LOG);
@@ -85,7 +85,7 @@ impl Plan {
         let state = replicas.state(GROUP)?;
         let state = state.ok_or_else(|| Error::NoCluster(shown.clone()))?;
         if state.may_have_lost_log {
-            return Err(Error::Fresh.into());
+            return Err(Error::LogLoss.into());
         }
         let mut machine = MetadataMachine::new();
         replicas.replay(GROUP, &mut machine)?;
@@ -94,7 +94,7 @@ impl Plan {
             return Err(Error::NoCluster(shown).into());
         }
         let (names, left) = check(&config.node.name, survivors, picture)?;
-        // Called again before the node was started, it decides the same; and so do survivors that name the same.
+        // Deterministic: a second call before the node starts gets the same result, and so does the other survivor.
         let (cluster_id, placement_epoch) = recovered_cluster_id(picture.cluster_id(), node_id(&names.join(",")));
         let own = node_id(&config.node.name);
         let gone = picture.nodes().filter(|(node, _)| !left.contains(node));
@@ -103,7 +103,7 @@ impl Plan {
             .collect();
         Ok(Self {
             report: report(picture, &left, &lost_here(&replicas, picture, own)?),
-            kept: Kept {
+            kept: RecoveryRecord {
                 cluster_id,
                 survivors: names,
             },
@@ -114,9 +114,8 @@ impl Plan {
         })
     }
 
-    /// Those nodes that are given up and answer all the same, each with its address: what they go on to confirm would be
-    /// lost.
-    /// Must not be called in a runtime.
+    /// The names and addresses of nodes that would be abandoned but still answer. Anything that they confirm from now
+    /// on would be lost. Must not be called within a tokio runtime.
     pub fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
         let tls = config.cluster.tls_files();
         let tls = tls
@@ -126,9 +125,9 @@ impl Plan {
         let ask = async |address: &str| {
             let secret = Secret::new(config.cluster.link_secret().as_bytes().to_vec());
             let asked = admin_call(address, &config.cluster.name, secret, tls.clone(), call.clone());
-            match tokio::time::timeout(ANSWER, asked).await {
+            match tokio::time::timeout(PING_TIMEOUT, asked).await {
                 Ok(Err(error)) if error.status == u32::from(status::UNAVAILABLE) => None,
-                // Of another cluster, as far as this node's configuration can be trusted to say.
+                // It refused the call. It may belong to another cluster, or this node's configuration may be wrong.
                 Ok(Err(error)) => Some(format!("{address} answers: {}", error.text)),
                 Ok(Ok(_)) => Some(address.to_owned()),
                 Err(_elapsed) => None,
@@ -143,7 +142,7 @@ impl Plan {
             .collect())
     }
 
-    /// Does it. The node can be started then.
+    /// Performs the recovery. The node can be started afterwards.
     pub fn carry_out(self, data_dir: &Path) -> anyhow::Result<()> {
         write(data_dir, &self.kept)?;
         self.replicas.recover(GROUP, &self.voters, self.placement_epoch)?;
@@ -151,7 +150,7 @@ impl Plan {
     }
 }
 
-/// The survivors' names and numbers.
+/// Validates the survivors. Returns their names and ids, sorted.
 fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<String>, Vec<NodeId>), Error> {
     let mut names = survivors.to_vec();
     names.sort();
@@ -163,7 +162,7 @@ fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<Stri
     if !names.iter().any(|name| name == own) {
         return Err(Error::NotHere(own.to_owned()));
     }
-    // One that has joined and never ran has no vote.
+    // A node that joined but never started has no vote.
     let voters = picture.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
     if 2 * names.len() > voters {
         return Err(Error::Majority(names.len(), voters));
@@ -176,8 +175,8 @@ fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<Stri
     Ok((names, left))
 }
 
-/// The queues of which this node should hold a replica, and does not hold a whole one: its disk was lost, and the others
-/// had not brought it up.
+/// The queues whose replica on this node is missing or incomplete, because the node lost its disk and had not caught
+/// up.
 fn lost_here(replicas: &Replicas, picture: &Picture, own: NodeId) -> anyhow::Result<BTreeSet<GroupId>> {
     let mut lost = BTreeSet::new();
     let here = picture.all_queues().filter(|queue| queue.replicas().contains(&own));
@@ -189,11 +188,11 @@ fn lost_here(replicas: &Replicas, picture: &Picture, own: NodeId) -> anyhow::Res
     Ok(lost)
 }
 
-/// What may be lost, in words. `lost` are queues whose replica on this node is not whole.
+/// Describes what may be lost. `lost` are the queues whose replica on this node is incomplete.
 fn report(picture: &Picture, left: &[NodeId], lost: &BTreeSet<GroupId>) -> String {
     let mut out = String::new();
     let mut say = |text: &str| {
-        // Text takes any text.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{text}");
     };
     let names = |there: bool| -> String {
@@ -251,17 +250,17 @@ fn report(picture: &Picture, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
     out
 }
 
-/// What was decided.
+/// The record of a forced recovery in the data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
-    /// The names of the nodes that go on.
+pub struct RecoveryRecord {
+    /// The survivors' names.
     pub survivors: Vec<String>,
-    /// What the cluster is called since.
+    /// The cluster id after the recovery.
     pub cluster_id: String,
 }
 
-impl Kept {
-    /// The decision as the metadata take it, in this run.
+impl RecoveryRecord {
+    /// The recovery as this incarnation passes it to the metadata replica.
     pub fn decision(&self, incarnation: u64) -> Recovery {
         Recovery {
             survivors: self.survivors.iter().map(|name| node_id(name)).collect(),
@@ -271,12 +270,12 @@ impl Kept {
     }
 }
 
-/// What was kept; none if nothing was ever decided here.
-pub fn read(data_dir: &Path) -> anyhow::Result<Option<Kept>> {
+/// Reads the record of the latest forced recovery; `None` if there was none on this node.
+pub fn read(data_dir: &Path) -> anyhow::Result<Option<RecoveryRecord>> {
     data_dir::stored_json(&data_dir.join(RECOVERED), "what a recovery has left")
 }
 
-/// Keeps what was decided.
-pub fn write(data_dir: &Path, kept: &Kept) -> anyhow::Result<()> {
+/// Stores the record of a forced recovery.
+pub fn write(data_dir: &Path, kept: &RecoveryRecord) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(RECOVERED), kept)
 }

@@ -1,4 +1,4 @@
-//! Certificates that are renewed while the node runs: their files are looked at every few seconds, and on SIGHUP.
+//! Reloads renewed certificates while the node runs. Their files are checked every few seconds, and on SIGHUP.
 
 use std::future::Future;
 use std::io;
@@ -7,10 +7,11 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use warren_cluster::tls::Credentials;
 
-/// How often the files are looked at.
+/// How often the files are checked.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Keeps these as their files are, for as long as it is polled. From the call on, SIGHUP does not end the process.
+/// Returns a future that reloads the credentials when their files change. After this call, SIGHUP no longer ends the
+/// process.
 pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = ()>> {
     let mut hangup = signal(SignalKind::hangup())?;
     Ok(async move {

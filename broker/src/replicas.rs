@@ -7,22 +7,22 @@
 //!                                                            └──────────── what has become of them ────────┘
 //! ```
 //!
-//! Nothing else starts or ends the actor of a queue. The metadata say what should be, [`Replicas`] decides what follows
-//! from that for this node, and the [`directory`](crate::directory) is told where the actors are.
+//! Nothing else starts or stops a queue's actor. The metadata hold the desired state, [`Replicas`] reconciles this node
+//! with it, and the actors are registered in the [`directory`](crate::directory).
 //!
 //! Each group is in exactly one [`State`] on this node, or it is gone:
 //!
 //! ```text
-//!                    placed here                     placed elsewhere, or the group went on without this replica
+//!                    placed here                     placed elsewhere, or abandoned by a forced recovery
 //!          gone ───────────────────▶ Running ──────────────────────────────────────────▶ Retiring
 //!           ▲                          │ queue deleted                                      │ its data is deleted
 //!           ├──────── Deleting ◀───────┘                                                    │
 //!           └───────────────────────────────────────────────────────────────────────────────┤
-//!                                    Running ◀──────────────────────────────────────────────┘ placed here again meanwhile
+//!                                    Running ◀──────────────────────────────────────────────┘ placed here again
 //! ```
 //!
-//! Whether a running replica leads or follows, its Raft group decides. How the group changes its members during a move,
-//! its leader does (`queue/placement.rs`). Neither needs the owner.
+//! The owner is not involved in elections, which are up to the Raft group, or in membership changes during a move,
+//! which are up to its leader (`queue/placement.rs`).
 //!
 //! This file is the pure part: events in, effects out, no actor, no clock, no disk. `replicas/owner.rs` performs the
 //! effects, `replicas/actor.rs` is the actor around it all.
@@ -42,23 +42,23 @@ pub mod owner;
 #[cfg(test)]
 mod tests;
 
-/// What a group is on this node. A group that is gone has no state.
+/// The state of a group on this node. A group that is gone has no state.
 #[derive(Clone, Debug)]
 pub enum State {
     /// Its actor was started.
     Running {
-        /// The placement decision that brought the replica here. Earlier decisions, which a restarted node applies
-        /// again, do not concern it.
+        /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
+        /// not affect it.
         placement_epoch: u64,
     },
-    /// The replica is no member of its group any more, and its data is being deleted. No other replica of the group
-    /// may start here before that is done.
+    /// The replica was removed from its group, and its data is being deleted. No other replica of the group may start
+    /// here before that is done.
     Retiring {
-        /// What follows.
+        /// What to do once the data is deleted.
         next: Next,
     },
-    /// The queue was deleted, and its actor deletes the data. Only remembered until this run has joined its cluster,
-    /// because the store is searched for leftovers then.
+    /// The queue was deleted, and its actor deletes the data. Only remembered until this incarnation has joined its
+    /// cluster, because the store is searched for leftovers then.
     Deleting,
 }
 
@@ -69,14 +69,14 @@ pub enum Next {
     Nothing,
     /// The queue was placed here again: a new replica starts.
     Start(Arc<Queue>),
-    /// The queue was deleted: what a removed replica leaves to bind a later one goes as well.
+    /// The queue was deleted: also delete the Raft state that a retired replica leaves for a later one.
     Delete,
 }
 
 /// What the store holds of a group whose replica is still a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// The latest placement decision that the replica knew.
+    /// The latest placement epoch that the replica knew.
     pub placement_epoch: u64,
     /// The latest forced recovery that the replica knew.
     pub recovery_epoch: u64,
@@ -85,7 +85,7 @@ pub struct Stored {
 /// What happens to a group.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The metadata have the queue at this place. It may be new, or placed as before.
+    /// The metadata report the queue's placement. The queue may be new, and the placement may be unchanged.
     Placed {
         /// The queue.
         queue: Arc<Queue>,
@@ -96,9 +96,9 @@ pub enum Event {
     Configured(Arc<Queue>),
     /// The queue was deleted.
     Deleted(GroupId),
-    /// This run has joined its cluster, and every earlier decision is known.
+    /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined {
-        /// The groups in the store, and where the metadata have their queues; none: the queue was deleted.
+        /// The groups in the store, each with its queue from the metadata; `None` if the queue was deleted.
         stored: Vec<(GroupId, Option<Arc<Queue>>)>,
     },
     /// The data of a removed replica is deleted.
@@ -122,8 +122,8 @@ pub enum Effect {
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
-    /// The queue went on without the replica that this node had. Its other replicas are told, because sessions may have
-    /// ended whose end only this one knew.
+    /// A forced recovery abandoned this node's replica. Tell the other replicas, because only this one may have known
+    /// that some sessions ended.
     TellGivenUp(Arc<Queue>),
 }
 
@@ -136,7 +136,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Those of a run that has just begun: there are none.
+    /// The state at startup, without any replicas.
     pub fn new(run: Run) -> Self {
         Self {
             run,
@@ -145,12 +145,12 @@ impl Replicas {
         }
     }
 
-    /// What the group is here; none if it is gone.
+    /// The group's state on this node; `None` if it is gone.
     pub fn state(&self, group: GroupId) -> Option<&State> {
         self.groups.get(&group)
     }
 
-    /// Takes in one event and adds what follows from it to `out`.
+    /// Handles an event and appends its effects to `out`.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Placed { queue, stored } => self.placed(queue, stored, out),
@@ -186,7 +186,7 @@ impl Replicas {
             out.push(Effect::TellGivenUp(queue.clone()));
         }
         match self.groups.get_mut(&group) {
-            // What was given up must not come back with a later decision: a new replica takes its place.
+            // A later placement must not revive an abandoned replica, so a new one replaces it.
             None if is_here && is_given_up => {
                 let next = Next::Start(queue);
                 self.groups.insert(group, State::Retiring { next });
@@ -202,7 +202,7 @@ impl Replicas {
             Some(State::Running { .. }) if is_here => {
                 out.extend((!queue.is_transient()).then(|| Effect::Place(queue)));
             }
-            // The replica left by that decision, and came back by a later one that this run has yet to apply.
+            // A replayed placement removed the replica, but a later one, not applied yet, added it again.
             Some(State::Running { placement_epoch }) if queue.placement_epoch() < *placement_epoch => {}
             Some(state @ State::Running { .. }) => {
                 let next = Next::Nothing;
@@ -220,14 +220,14 @@ impl Replicas {
         }
     }
 
-    /// Whether the queue went on without the replica that is stored here.
+    /// Whether a forced recovery abandoned the replica that is stored here.
     fn is_given_up(&self, queue: &Queue, stored: Option<Stored>) -> bool {
         let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.run.node);
         !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
     fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
-        // The stored replica may have come by a later decision than the one that is applied again now.
+        // The stored replica may stem from a later placement than the one that is being replayed.
         let placement_epoch = stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
         self.groups.insert(queue.group, State::Running { placement_epoch });
         out.push(Effect::Start(queue));

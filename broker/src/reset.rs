@@ -18,7 +18,7 @@ use anyhow::Context as _;
 use crate::data_dir::{DIRECTORY, JOINED, LOG, RECOVERED, store_number};
 use crate::stage::Stage;
 
-/// The mark's name in the data directory.
+/// The name of the marker file for a pending reset.
 const MARK: &str = "reset";
 /// This file exists from a reset until the node is a member of a cluster again.
 pub(crate) const BLANK: &str = "blank";
@@ -65,8 +65,8 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the node was reset and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a cluster, it joins
-/// that one, like a RabbitMQ node with peer discovery.
+/// Whether the node was reset and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a cluster,
+/// it joins that one, like a RabbitMQ node with peer discovery.
 pub(crate) fn is_blank(data_dir: &Path) -> bool {
     data_dir.join(BLANK).exists()
 }
@@ -77,8 +77,8 @@ pub(crate) fn belongs(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
-/// A node that was reset has found a cluster that did not answer when it started: restarts the node, which then joins. Returns
-/// only if that fails.
+/// A node that was reset has found a cluster that did not answer when it started: restarts the node, which then joins.
+/// Returns only if that fails.
 pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     match mark(data_dir) {
         Ok(()) => Stage::Serves.enter().into(),
@@ -86,7 +86,8 @@ pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     }
 }
 
-/// The cluster has removed this node: restarts the process as that of a stopped node without data. Returns only if that fails.
+/// The cluster has removed this node: restarts the process as that of a stopped node without data. Returns only if that
+/// fails.
 pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
     // The files are still open here, so the restarted process deletes them.
     match mark(data_dir) {

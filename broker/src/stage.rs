@@ -7,8 +7,8 @@
 //!      └────────────────────┘ └──────────────────────────────────────┘
 //! ```
 //!
-//! To change its stage the process executes the same program again, with the same arguments (`exec`). It keeps its process id,
-//! which supervisors and containers watch, and starts with no memory, files or ports of the stage before.
+//! To change its stage the process executes the same program again, with the same arguments (`exec`). It keeps its
+//! process id, which supervisors and containers watch, and starts with no memory, files or ports of the stage before.
 
 use std::ffi::OsString;
 use std::io;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 /// The environment variable that holds the stage, for the program that is executed next.
 const VARIABLE: &str = "WARREN_STAGE";
-/// The environment variable that holds the free bytes of the disk with which this process has failed before.
+/// The environment variable with the free disk space, in bytes, at which the process last failed.
 const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 
 /// Whether this process has served clients. Errors after that do not belong to the operator's command that started it.
@@ -49,7 +49,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// That of this process.
+    /// The stage of this process.
     pub fn of_process() -> Self {
         let told = std::env::var(VARIABLE).ok();
         told.and_then(|text| serde_json::from_str(&text).ok())
@@ -69,8 +69,8 @@ impl Stage {
         }
     }
 
-    /// Restarts this process in its own stage because its disk is full: `free` bytes were not enough. Returns only if that
-    /// fails.
+    /// Restarts this process in its own stage because its disk is full: `free` bytes were not enough. Returns only if
+    /// that fails.
     pub(crate) fn start_again(free: u64) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {
@@ -81,7 +81,7 @@ impl Stage {
     }
 }
 
-/// The free bytes of the disk with which this process has failed before, if its disk was full.
+/// The free disk space, in bytes, at which the process failed, if it restarted because of a full disk.
 pub(crate) fn failed_with() -> Option<u64> {
     std::env::var(DISK_FREE).ok()?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! What this node has counted: for the HTTP API and for Prometheus.
+//! This node's statistics, for the HTTP API and for Prometheus.
 //!
 //! ```text
 //! connection's actor: SessionTally ──SessionReport──┐
@@ -6,12 +6,12 @@
 //! queue's actor: QueueMachine ───────QueueReport────┘
 //! ```
 //!
-//! Counting is an addition to an integer of the actor that counts. Each actor hands its figures over about once a second
-//! while something happens to it, and here they change the sums that contain them. So whoever asks for totals waits for no
-//! actor and looks at no queue, and whoever asks for all queues reads a table.
+//! Each actor counts in its own plain integers. While active, it reports them about once a second, and each report
+//! updates the totals incrementally. So reading totals neither waits for an actor nor iterates over queues, and listing
+//! all queues only reads a table.
 //!
-//! A node knows the queues that it leads and the connections that it serves. The HTTP API asks all nodes and adds up what
-//! they say, see [`Ask`]; Prometheus does that by itself.
+//! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
+//! their rows, see [`Ask`]; Prometheus does its own aggregation.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +50,7 @@ pub struct Statistics {
     clients: Mutex<Clients>,
     queues: Mutex<Queues>,
     host: Mutex<Track<Host>>,
-    /// The last sample's; see [`Clock`].
+    /// The tick of the last sample; see [`Clock`].
     tick: AtomicU64,
     interval_ms: AtomicU64,
 }
@@ -80,17 +80,17 @@ impl Statistics {
         self.clients().open(session.id, name);
     }
 
-    /// Takes in what a connection has counted.
+    /// Applies a connection's report.
     pub(crate) fn report(&self, session: SessionId, report: SessionReport) {
         self.clients().report(session.id, report);
     }
 
-    /// A connection has ended; its last report came before.
+    /// Removes a closed connection. Call this after its final report.
     pub(crate) fn connection_closed(&self, session: SessionId) {
         self.clients().close(session.id);
     }
 
-    /// Somebody tried to log in to the HTTP API.
+    /// Counts a login attempt on the HTTP API.
     pub(crate) fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
         let source = Source {
             protocol: Protocol::Http,
@@ -100,7 +100,7 @@ impl Statistics {
         self.clients().login(source, succeeded);
     }
 
-    /// Counts attempts to log in anew.
+    /// Resets the login counters.
     pub(crate) fn forget_logins(&self) {
         self.clients().logins.clear();
     }
@@ -124,7 +124,7 @@ pub async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View,
     let interval_ms = interval.as_millis() as u64;
     loop {
         let now_ms = crate::clock::wall_ms();
-        // At the same moments on all nodes.
+        // Align to the wall clock, so that all nodes sample at the same time.
         tokio::time::sleep(Duration::from_millis(interval_ms - now_ms % interval_ms)).await;
         let clock = Clock::at(crate::clock::wall_ms(), interval_ms);
         if clock == statistics.clock() {

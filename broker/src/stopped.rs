@@ -1,5 +1,5 @@
-//! The process of a stopped node (`stop_app`). It answers the operator's tool and tells other nodes that this one is down.
-//! Nothing else uses the node's data, so it can be reset here, and the node can join another cluster.
+//! The process of a stopped node (`stop_app`). It answers the operator's tool and tells other nodes that this one is
+//! down. Nothing else uses the node's data, so it can be reset here, and the node can join another cluster.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ use crate::stage::Stage;
 /// Calls that may wait while another one is handled.
 const CALLS_MAX: usize = 16;
 
-/// Answers calls until an operator starts or resets the node, which returns the next stage, or until the process is to end.
+/// Answers calls until an operator starts or resets the node, which returns the next stage, or until the process is to
+/// end.
 pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = config.cluster.tls_files();
     let tls = tls.map(|files| Credentials::read(files, Callers::Verified));
@@ -41,7 +42,7 @@ pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Optio
         cluster: config.cluster.name.clone(),
         name: config.node.name.clone(),
         node: node_id(&config.node.name),
-        // That of the run that has ended.
+        // The incarnation that has just ended.
         incarnation: stored_number(&data_dir.join(INCARNATION))?,
         data_dir_id: stored_number(&data_dir.join(DIRECTORY))?,
         address: String::new(),
@@ -63,11 +64,11 @@ pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Optio
         listen,
         Vec::new(),
         options,
-        Arc::new(Nobody),
-        Arc::new(Counter(calls_tx)),
+        Arc::new(NullInbox),
+        Arc::new(CallQueue(calls_tx)),
     )?;
     tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
-    let mut attendant = Attendant { config, tls, failed };
+    let mut stopped = StoppedNode { config, tls, failed };
     let terminated = terminated();
     tokio::pin!(terminated);
     let next = loop {
@@ -75,11 +76,11 @@ pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Optio
             signal = &mut terminated => { signal?; break None }
             Some(call) = calls.recv() => call,
         };
-        let Answer { rows, next } = attendant.answer(&call).await;
+        let Answer { rows, next } = stopped.answer(&call).await;
         match rows {
             Ok(rows) => {
                 for row in rows {
-                    // Whoever has gone needs no answer.
+                    // The caller may have disconnected.
                     let _gone = answer.row(row).await;
                 }
                 answer.finish();
@@ -95,9 +96,9 @@ pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Optio
 }
 
 /// Receives nothing, because a stopped node accepts no links.
-struct Nobody;
+struct NullInbox;
 
-impl Inbox for Nobody {
+impl Inbox for NullInbox {
     fn deliver(&self, _from: NodeId, _envelope: Envelope) {}
 
     fn peer_changed(&self, _node: NodeId, _state: PeerState) {}
@@ -109,10 +110,10 @@ impl Inbox for Nobody {
     }
 }
 
-/// Queues calls for [`Attendant`].
-struct Counter(mpsc::Sender<(String, AdminAnswer)>);
+/// Queues calls for [`StoppedNode`].
+struct CallQueue(mpsc::Sender<(String, AdminAnswer)>);
 
-impl AdminHandler for Counter {
+impl AdminHandler for CallQueue {
     fn call(&self, call: String, answer: AdminAnswer) {
         if let Err(error) = self.0.try_send((call, answer)) {
             let (_, answer) = error.into_inner();
@@ -136,14 +137,14 @@ impl From<Result<Vec<String>, Failure>> for Answer {
     }
 }
 
-struct Attendant {
+struct StoppedNode {
     config: Config,
     tls: Option<Credentials>,
     /// Why the last command failed. It is reported once.
     failed: Option<String>,
 }
 
-impl Attendant {
+impl StoppedNode {
     async fn answer(&mut self, call: &str) -> Answer {
         let request: Request = match serde_json::from_str(call) {
             Ok(request) => request,
@@ -247,8 +248,8 @@ impl Attendant {
         }
     }
 
-    /// Joins the cluster of the node at that address. As in RabbitMQ this deletes the node's data, but only once the cluster has
-    /// accepted it.
+    /// Joins the cluster of the node at that address. As in RabbitMQ this deletes the node's data, but only once the
+    /// cluster has accepted it.
     async fn join(&self, address: &str) -> anyhow::Result<()> {
         let data_dir = &self.config.node.data_dir;
         let own = &self.config.cluster;

@@ -10,8 +10,8 @@
 //! No actor, no await, no clock, no thread. The log is read synchronously through [`LogStore`]; everything is
 //! written through `Write` effects, whose order is the order in which they must reach the disk.
 //!
-//! A group does not tick while it is idle. Whether the leader's node lives is a fact per node, not per group, and
-//! comes in as [`Event::PeerDown`].
+//! A group does not tick while it is idle. Failures are detected per node, not per group, and arrive as
+//! [`Event::PeerDown`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,25 +51,24 @@ mod validation;
 /// Bytes before the payload of a normal entry: version and time.
 const ENTRY_HEADER_LEN: usize = 10;
 
-/// The version, the time and the payload of a normal entry; `None`: it holds nothing.
+/// Returns the version, time and payload of a normal entry, or `None` for an empty entry.
 fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
     let (mut header, payload) = data.split_at_checked(ENTRY_HEADER_LEN)?;
     Some((header.get_u16_le(), header.get_u64_le(), payload))
 }
 
 const ELECTION_TICKS: usize = 10;
-/// Ticks that the members of a new group leave to the one that is to lead it, before they stand in turn.
+/// How many ticks the other members of a new group wait, so that the preferred leader campaigns first.
 const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
-/// How often the pause between two elections is doubled while none of them has a result. With three members it is 11 s
-/// at most then, and half of it on average.
+/// How often the election backoff doubles while elections keep failing. With three members it reaches at most 11 s, and
+/// half of that on average.
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
-/// Ticks after which a follower that has heard a candidate, and nothing of its leader since, believes that it has none.
+/// After a vote request, a follower forgets its leader unless it hears from the leader within this many ticks.
 const LEADER_DOUBT_TICKS: u32 = 30;
-/// Ticks that a leader goes on after all is settled.
+/// How many more ticks a leader stays active once everything is replicated.
 const ACTIVE_TICKS: u32 = 3;
 
-/// When a leader sends heartbeats: at each tick if any follower has answered since the last one, else after pauses that
-/// double.
+/// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with exponential backoff.
 #[derive(Debug, Default)]
 struct Heartbeats {
     in_ticks: u32,
@@ -80,7 +79,7 @@ impl Heartbeats {
     /// The longest pause is 3.2 s.
     const DOUBLINGS_MAX: u32 = 5;
 
-    /// Whether one is due.
+    /// Advances the timer. Returns whether a heartbeat is due.
     fn tick(&mut self) -> bool {
         if self.in_ticks > 0 {
             self.in_ticks -= 1;
@@ -100,71 +99,72 @@ impl Heartbeats {
 pub struct GroupCore<M: Machine> {
     group: GroupId,
     node: NodeId,
-    /// The voters, ascending. None: nobody has told this replica yet.
+    /// The voters, ascending. Empty if this replica does not know them yet.
     members: Vec<NodeId>,
-    /// Who is sent the log and has no vote, ascending.
+    /// The learners, ascending.
     learners: Vec<NodeId>,
-    /// The last entry that changed the members, or a later one.
+    /// An upper bound for the index of the last applied membership change.
     last_change_index: u64,
-    /// The entry by which a leader finds out that the change is on enough disks, and those who knew of it before.
+    /// The index of the probe entry of [`GroupCore::is_reconfiguration_durable`], and the voters that knew before it
+    /// that the change is committed.
     durability_probe: Option<(u64, Vec<NodeId>)>,
-    /// It led, was removed, and knows of no leader since.
+    /// This replica was removed while it was the leader, and has not seen a new leader since.
     was_removed_as_leader: bool,
-    /// It is to tell the voters so.
+    /// The next poll must tell the voters that this replica has stepped down.
     announces_removal: bool,
     options: Options,
     raw: RawNode<LogView>,
     machine: M,
     applied: u64,
-    /// The newest stamp that this leader has proposed or seen applied.
+    /// The latest entry timestamp that this replica has proposed or applied.
     last_time_ms: u64,
-    /// The group's time, since this replica leads and has looked.
+    /// The group's clock. Only set on the leader, from its first use.
     clock: Option<Clock>,
-    /// The newest version among the entries that made the machine's state.
+    /// The highest entry version that the machine's state reflects.
     version: u16,
     role: Role,
     reported_role: Option<(Role, u64, u64)>,
     /// Messages that must wait for the write with their number.
     messages_after_write: VecDeque<(u64, Vec<Message>)>,
-    /// Readies whose write is on its way: their numbers, and the last entry of each.
+    /// The `Ready`s whose writes are in flight: the number and the last entry index of each.
     writes_in_flight: VecDeque<(u64, Option<u64>)>,
     log_bytes_since_snapshot: u64,
-    /// Payloads that were proposed in this term and are not applied.
+    /// The size of the payloads that were proposed in this term and are not applied yet.
     uncommitted_bytes: u64,
     snapshot_bytes: u64,
     /// Peers whose node is not reachable.
     unreachable: Vec<NodeId>,
-    /// Peers to which a snapshot was sent and who have not said that they hold it: its index.
+    /// For each peer with an unacknowledged snapshot, the snapshot's index.
     snapshots_in_flight: BTreeMap<NodeId, u64>,
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
-    /// Ticks in which the leader has to say something, or it counts as gone: somebody stands for election.
+    /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from it.
     leader_doubt_ticks: Option<u32>,
     /// Ticks without a leader until this replica stands for election.
     election_in_ticks: u64,
-    /// How often it has stood since a leader last had an entry committed, or since there was news of a peer.
+    /// How often this replica has campaigned since a leader last committed an entry or a peer's connectivity changed.
     elections_without_result: u32,
-    /// State of [`GroupCore::draw`].
+    /// The state of [`GroupCore::next_random`].
     random: u64,
     /// A snapshot staged for this replica and not yet consumed.
     staged: Option<(u32, u32)>,
     effects: Vec<M::Effect>,
     /// See [`GroupCore::applying`].
     applying: Option<u64>,
-    /// Why this replica cannot go on; told by the next [`GroupCore::poll`].
+    /// A fatal error, which the next [`GroupCore::poll`] returns.
     failed: Option<Error>,
-    /// Entries whose last message the latest round took.
+    /// The entries that stopped being live in the latest round.
     freed: Vec<u64>,
-    /// See [`fresh`].
+    /// See [`log_loss`].
     log_loss: log_loss::LogLoss,
     /// See [`GroupCore::poll_forced_recovery`].
     members_replaced: bool,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Opens the replica: as stored, or new with `members` as its voters, those that the group began with. Where they
-    /// are not known it opens without any, and learns them from its leader.
+    /// Opens the stored replica, or creates one with `members`, the group's initial voters. If those are unknown,
+    /// `members` is empty and the replica learns them from its leader.
     ///
     /// A new replica's first state is among the first effects of [`GroupCore::poll`].
     pub fn open(
@@ -180,8 +180,8 @@ impl<M: Machine> GroupCore<M> {
             Some(state) if !state.removed => state,
             known => {
                 let state = match known {
-                    // What it had promised was to a group that another one has taken the place of, as far as its build
-                    // has said: it may have been to this one, and it votes when it has caught up.
+                    // The tombstone predates a forced recovery, which voids its promises. But an older build may not
+                    // have recorded the epoch, so the replica only votes once it has caught up.
                     Some(state) if state.recovery_epoch < options.recovery_epoch => ReplicaState {
                         term: state.term,
                         vote: state.vote,
@@ -193,7 +193,7 @@ impl<M: Machine> GroupCore<M> {
                     },
                     Some(state) => ReplicaState {
                         removed: false,
-                        // Those that it began with may be there no more, and it must not begin anew with them.
+                        // The initial voters may have left, so a replica with log loss must not bootstrap with them.
                         voters: if state.may_have_lost_log {
                             Vec::new()
                         } else {
@@ -205,7 +205,8 @@ impl<M: Machine> GroupCore<M> {
                     },
                     None => ReplicaState {
                         voters: members.to_vec(),
-                        // The only one has nobody to catch up with, or must be told that it has.
+                        // A sole voter has no peer to catch up from, unless it learns of one during the bootstrap
+                        // delay.
                         may_have_lost_log: options.may_have_lost_log
                             && (members != [node] || options.bootstrap_after_ticks > 0),
                         placement_epoch: options.placement_epoch,
@@ -224,7 +225,7 @@ impl<M: Machine> GroupCore<M> {
                 state
             }
         };
-        // What was staged for a run that ended before it took it over.
+        // Drop snapshots that an earlier incarnation staged but never installed.
         let staged = store.generations(group)?.into_iter();
         let left_over: Vec<Write> = staged
             .filter(|generation| *generation != state.generation)
@@ -395,20 +396,21 @@ impl<M: Machine> GroupCore<M> {
         }))
     }
 
-    /// Appends one entry whose payload is `parts` in order, stamped with the version agreed on and with the group's time,
-    /// where `now_ms` is that of this node.
+    /// Proposes one entry whose payload is the concatenation of `parts`, stamped with the agreed version and the
+    /// group's time. `now_ms` is this node's clock.
     pub fn propose(&mut self, parts: &[Bytes], now_ms: u64) -> Result<(), ProposeError> {
         let time_ms = self.clock(now_ms).time_ms();
         let version = self.options.versions.agreed().max(self.version);
         self.append(version, parts, time_ms)
     }
 
-    /// When the group's time will be `time_ms`, by this node's clock, which shows `now_ms`; as long as this replica leads.
+    /// Converts the group time `time_ms` to a time on this node's clock, which now shows `now_ms`. Valid as long as
+    /// this replica is the leader.
     pub fn local_time_ms(&mut self, time_ms: u64, now_ms: u64) -> u64 {
         self.clock(now_ms).local_time_ms(time_ms)
     }
 
-    /// The group's clock. It runs from the first look of a leader on.
+    /// The group's clock. It starts when a leader first reads it.
     fn clock(&mut self, now_ms: u64) -> Clock {
         let clock = self.clock.unwrap_or_else(|| Clock::new(now_ms, self.last_time_ms));
         let clock = clock.at(now_ms);
@@ -448,7 +450,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Takes one event in. [`GroupCore::poll`] must follow.
+    /// Handles one event. [`GroupCore::poll`] must follow.
     pub fn handle(&mut self, event: Event) {
         match event {
             Event::Message(bytes) => self.message(&bytes, false),
@@ -505,7 +507,7 @@ impl<M: Machine> GroupCore<M> {
         if !self.accepts_recovery_epoch(message.from, recovery_epoch) {
             return;
         }
-        // Who leads, or stands, may have become a member with an entry that this replica lacks.
+        // The sender need not be a known member: it may have been added by an entry that this replica lacks.
         let known = message.from != self.node && message.to == self.node;
         let raft = &self.raw.raft;
         let true_here = validation::is_plausible(&message, raft.term, raft.state, &raft.raft_log);
@@ -527,12 +529,13 @@ impl<M: Machine> GroupCore<M> {
         let last_index = self.raw.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index {
             if message.commit <= self.raw.store().state.promised_index {
-                // It was meant for an earlier replica of this node, which was removed. The leader may not have heard of it.
+                // The heartbeat is for an earlier replica on this node. The leader may not know that it was removed.
                 self.report_log_to(message.from);
                 return;
             }
             if last_index == 0 {
-                // Its queue was deleted here before, which this node does not know yet, or its disk was lost unnoticed.
+                // Either the queue was deleted here and this node does not know that yet, or a disk loss went
+                // unnoticed.
                 self.detect_log_loss();
                 return;
             }
@@ -545,7 +548,7 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.may_campaign() {
-            // The leader that wanted to be followed takes its office back.
+            // The leader transfer times out, and the old leader continues.
             return;
         }
         let stands = matches!(
@@ -553,19 +556,20 @@ impl<M: Machine> GroupCore<M> {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
         );
         if stands && self.leader() == Some(message.from) {
-            // Whoever stands for election leads no more. Without ticks, nothing else would end its lease here.
+            // A leader that campaigns has stepped down. An idle follower does not tick, so its lease would never
+            // expire.
             self.raw.raft.leader_id = raft::INVALID_ID;
             self.restart_election_timer();
         } else if stands && self.raw.raft.state == StateRole::Leader {
-            // A peer that lost sight of an idle leader would ask for ever.
+            // Send heartbeats, or a peer that has lost track of an idle leader would campaign forever.
             self.active_ticks = ACTIVE_TICKS;
             self.raw.ping();
         } else if stands && self.leader().is_some() {
-            // A leader that lives is asked as well, and answers with a heartbeat. A late word of one that has ended makes
-            // a follower believe in it for ever, because followers of an idle leader do not tick.
+            // A live leader gets the request too, and responds with heartbeats. Without this timeout, a delayed message
+            // from a dead leader would keep an idle follower, which does not tick, following it forever.
             self.leader_doubt_ticks.get_or_insert(LEADER_DOUBT_TICKS);
         } else if stands && (message.log_term, message.index) < (self.raw.raft.raft_log.last_term(), last_index) {
-            // The candidate cannot win, and is there to vote for this replica.
+            // The candidate's log is behind, so it cannot get this replica's vote, but it can vote for this replica.
             self.expedite_election();
         }
         if stands && !self.may_vote_for(&message) {
@@ -593,14 +597,14 @@ impl<M: Machine> GroupCore<M> {
             self.assume_vote_for_leader();
         }
         if is_candidate && self.leader().is_none() && self.raw.raft.vote == from {
-            // It gets the time that it needs to win.
+            // Give the candidate time to win.
             self.election_in_ticks = self.election_in_ticks.max(self.election_pause_max());
         }
         if self.leader().is_none_or(|leader| leader == from) {
             self.leader_doubt_ticks = None;
         }
         if self.leader() == Some(from) && self.unreachable.contains(&from) {
-            // A late word of a leader whose node is gone: nobody would tell of its end again.
+            // A delayed message from a leader whose node is down. No second `PeerDown` would come to clear it.
             self.forget_leader();
         }
     }
@@ -616,7 +620,7 @@ impl<M: Machine> GroupCore<M> {
                 self.forget_leader();
             }
         } else if self.leader().is_none() && (self.raw.raft.promotable() || self.was_removed_as_leader) {
-            // Elections are timed here, not by raft-rs: it knows nothing of nodes and draws from a clock of its own.
+            // Elections are timed here, because raft-rs does not know which nodes are up, and uses its own randomness.
             if self.election_in_ticks == 0 {
                 self.campaign();
                 self.report_missing_entries();
@@ -628,9 +632,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// What raft-rs would do itself, but for two differences. It would send heartbeats to followers that have not
-    /// answered the last ones, and step down when answers take longer than an election. On a busy machine with thousands
-    /// of groups both make more work of which nothing comes.
+    /// Replaces the leader tick of raft-rs, which keeps sending heartbeats to followers that have not answered, and
+    /// steps down when answers take longer than the election timeout. On a busy machine with thousands of groups, both
+    /// only add useless load.
     fn tick_leader(&mut self) {
         let raft = &mut self.raw.raft;
         raft.election_elapsed += 1;
@@ -657,7 +661,7 @@ impl<M: Machine> GroupCore<M> {
         }
         let is_reachable = |member: &NodeId| *member != self.node && !self.unreachable.contains(member);
         if !self.members.iter().chain(&self.learners).any(is_reachable) {
-            // Nobody can answer.
+            // No peer is reachable, so missing answers are no reason to back off.
             self.heartbeats.answered();
         }
         if self.heartbeats.tick() {
@@ -670,7 +674,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// A number that differs between members and from draw to draw.
+    /// A pseudo-random number (xorshift), seeded differently on each member.
     fn next_random(&mut self) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -678,10 +682,10 @@ impl<M: Machine> GroupCore<M> {
         self.random
     }
 
-    /// Waits before the next election, longer each time.
+    /// Schedules the next election with randomised exponential backoff.
     ///
-    /// On a busy machine votes can take longer than the first pause. Thousands of groups that ask anew before they have
-    /// them keep the machine busy with answers that come too late, for ever.
+    /// On a busy machine, votes can take longer than the first delay. Without backoff, thousands of groups would
+    /// campaign again before their votes arrive, and the load would keep all votes late forever.
     fn pause_elections(&mut self) {
         self.election_in_ticks = self.next_random() % self.election_pause_max();
         self.elections_without_result += 1;
@@ -695,19 +699,19 @@ impl<M: Machine> GroupCore<M> {
         2 * self.members.len() as u64 + 1
     }
 
-    /// The next election may have a result: it comes after a short pause.
+    /// Shortens the backoff, because the next election is likely to succeed.
     fn expedite_election(&mut self) {
         let soon = self.next_random() % self.first_election_pause_max();
         self.election_in_ticks = self.election_in_ticks.min(soon);
     }
 
-    /// The leader of this term has had an entry committed.
+    /// Resets the backoff once an entry of the current term is committed.
     fn election_succeeded(&mut self) {
         self.elections_without_result = 0;
         self.election_in_ticks = self.election_in_ticks.min(self.election_pause_max());
     }
 
-    /// Members stand for election in turn at first, so that they seldom split the vote.
+    /// Staggers the members' first campaigns by their rank, so that split votes are rare.
     fn restart_election_timer(&mut self) {
         self.elections_without_result = 0;
         let up = self.members.iter().filter(|member| !self.unreachable.contains(member));
@@ -715,17 +719,17 @@ impl<M: Machine> GroupCore<M> {
         self.election_in_ticks = rank as u64;
     }
 
-    /// Another member is to lead this group, which may be new: lets it stand first, if its node is there.
+    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first, if it is reachable.
     ///
-    /// The members open their replicas one after the other, and whoever is early is not heard by the late.
+    /// The members open their replicas at different times, and a replica that opens late misses earlier vote requests.
     pub fn let_campaign_first(&mut self, to: NodeId) {
         if self.raw.raft.term == 0 && !self.unreachable.contains(&to) {
             self.election_in_ticks += FIRST_ELECTION_DELAY_TICKS;
         }
     }
 
-    /// Whether all of the log is committed and applied, and every reachable follower has said that it holds it and
-    /// knows so.
+    /// Whether the whole log is committed and applied, and every reachable follower has acknowledged both the entries
+    /// and the commit index.
     fn is_replicated(&self) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
@@ -765,7 +769,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The lease that this replica grants its leader ends with the leader's node.
+    /// Forgets the leader and ends its lease, so that this replica can vote and campaign.
     fn forget_leader(&mut self) {
         self.leader_doubt_ticks = None;
         self.raw.raft.election_elapsed = ELECTION_TICKS;
@@ -773,7 +777,8 @@ impl<M: Machine> GroupCore<M> {
         self.restart_election_timer();
     }
 
-    /// What a leader had sent to that peer may not have come: asks it where it stands.
+    /// Called when messages to that peer may have been lost. A leader probes the peer's log; a candidate resets its
+    /// backoff.
     fn probe_peer(&mut self, peer: NodeId) {
         if self.elections_without_result > 0 {
             self.elections_without_result = 0;
@@ -812,15 +817,14 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether raft-rs may be made to stand for election: it reads the entries between what it counts as applied and
-    /// what is committed, and after a snapshot that is not on the disk yet it would look for them before the log's
-    /// beginning.
+    /// Whether this replica may campaign. When raft-rs campaigns, it reads the committed entries after its applied
+    /// index. While an installed snapshot is not persisted yet, those would lie before the start of the log.
     ///
-    /// And what an earlier replica of this node has promised must be in its log.
+    /// The log must also hold all entries that an earlier replica on this node has acknowledged.
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let state = &self.raw.store().state;
-        // Whoever needs only its own vote leads at once, with what is on its disk.
+        // A sole voter becomes leader immediately, so its whole log must be persisted first.
         let is_stored = self.members.len() > 1 || log.last_index() == log.persisted;
         !self.may_have_lost_log()
             && !self.members.is_empty()
@@ -831,7 +835,7 @@ impl<M: Machine> GroupCore<M> {
 
     fn report_role(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         if self.staged.is_some() {
-            // raft-rs did not want the staged snapshot: it was overtaken by the log.
+            // raft-rs has ignored the staged snapshot, because the log has caught up in the meantime.
             if let Some((generation, _)) = self.staged.take() {
                 out.push(Effect::Write {
                     writes: vec![Write::DropGeneration {
@@ -873,7 +877,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Gives back the memory of a group that has nothing to do.
+    /// Frees the caches and buffers of an idle group.
     pub fn release_memory(&mut self) {
         let applied = self.applied;
         self.raw.mut_store().evict(applied, true);

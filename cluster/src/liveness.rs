@@ -1,37 +1,39 @@
-//! Which peers live, are silent, or have ended. Pure: events with a time go in, changes come out.
+//! The failure detector: tracks which peers are up, unreachable or dead. Pure: timestamped events go in, state changes
+//! come out.
 //!
-//! A *run* of a node is one process, told apart by its incarnation. Invariants:
-//! - `Dead` is said of a run only when it cannot come back: a newer run proved itself, or its own host
-//!   closed its last stream and then refused a connection, or its own process said so.
-//! - Silence is a suspicion, and ends with the next byte.
-//! - A pause of this process (a stopped machine, a long stall) makes nobody else silent.
+//! An *incarnation* is one lifetime of a node's process. Invariants:
+//! - An incarnation is declared `Dead` only when it cannot come back: a newer one has authenticated, or its host closed
+//!   its last stream and then refused a connection, or its own process reported that it has ended.
+//! - `Unreachable` is only a suspicion, and ends as soon as bytes arrive again.
+//! - A pause of this process (a suspended machine, a long stall) does not make peers unreachable.
 
 use std::collections::BTreeMap;
 
 use crate::NodeId;
 
-/// What is known of a peer's latest run.
+/// The state of a peer's latest incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerState {
-    /// Heard of lately.
+    /// The peer has sent something recently.
     Up {
-        /// The run that is up.
+        /// The incarnation that is up.
         incarnation: u64,
     },
-    /// No bytes for [`Options::unreachable_after_ms`], or no stream for [`Options::broken_ms`]. It may still live.
+    /// No bytes for [`Options::unreachable_after_ms`], or no stream for [`Options::disconnected_after_ms`]. The peer
+    /// may still be running.
     Unreachable {
-        /// The run that may still live.
+        /// The incarnation that is unreachable.
         incarnation: u64,
     },
-    /// That run has certainly ended.
+    /// The incarnation has definitely ended.
     Dead {
-        /// The run that ended.
+        /// The incarnation that ended.
         incarnation: u64,
     },
 }
 
 impl PeerState {
-    /// The run that this is said of.
+    /// The incarnation that this state refers to.
     pub fn incarnation(self) -> u64 {
         match self {
             Self::Up { incarnation } | Self::Unreachable { incarnation } | Self::Dead { incarnation } => incarnation,
@@ -44,55 +46,55 @@ impl PeerState {
     }
 }
 
-/// When a peer counts as silent.
+/// The failure detector's timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Without a byte for so long, a peer is silent.
+    /// A peer counts as unreachable when nothing was received from it for this long.
     pub unreachable_after_ms: u64,
-    /// Without any stream for so long, a peer is silent.
+    /// A peer counts as unreachable when it had no open stream for this long.
     pub disconnected_after_ms: u64,
     /// Two ticks further apart than this mean that this process itself was paused.
     pub own_pause_ms: u64,
 }
 
-/// What the streams saw.
+/// An observation by the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A stream to or from this run was opened, and the run proved itself.
+    /// A stream to or from the peer was opened, and the peer has authenticated.
     Opened {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Which run.
+        /// Its incarnation.
         incarnation: u64,
     },
     /// A stream that was `Opened` ended.
     Closed {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Which run.
+        /// Its incarnation.
         incarnation: u64,
         /// The peer's host closed it, not this end after a timeout.
         by_peer: bool,
     },
     /// The peer's host refused a connection.
     Refused {
-        /// Who.
+        /// The peer.
         node: NodeId,
     },
-    /// The process of a stopped node says that the node's last run has ended.
+    /// The process of a stopped node reports that the node's last incarnation has ended.
     Ended {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// That run. Earlier ones have ended as well.
+        /// That incarnation. Earlier ones have ended as well.
         incarnation: u64,
     },
-    /// Bytes came on one of this run's streams.
+    /// Bytes were received on one of the peer's streams.
     Heard {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Which run.
+        /// Its incarnation.
         incarnation: u64,
-        /// When the last of them came.
+        /// When the last bytes were received.
         at_ms: u64,
     },
     /// Time passed.
@@ -102,23 +104,23 @@ pub enum Event {
 /// What changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The peer's state is now this.
+    /// The peer has a new state.
     Changed(NodeId, PeerState),
-    /// The peer's next run follows: nothing queued for the one before may reach it.
+    /// The peer has restarted. Envelopes queued for the old incarnation must not reach the new one.
     Replaced(NodeId),
 }
 
-/// A run that is older than one already seen.
+/// An incarnation that is older than one already seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("run {claimed} of that node has ended: run {seen} was seen")]
 pub struct Stale {
-    /// The run that wants to speak.
+    /// The incarnation in the handshake.
     pub claimed: u64,
-    /// The latest run.
+    /// The latest known incarnation.
     pub seen: u64,
 }
 
-/// The states of all peers that ever proved themselves to this process.
+/// The states of all peers that have authenticated since this process started.
 #[derive(Debug)]
 pub struct Liveness {
     options: Options,
@@ -129,18 +131,18 @@ pub struct Liveness {
 #[derive(Debug)]
 struct Peer {
     state: PeerState,
-    /// Never ahead of the event that told of it.
+    /// When bytes were last received. Capped at the time of the event that reported them.
     heard_ms: u64,
-    /// Open streams of the state's run.
+    /// The number of open streams of the current incarnation.
     streams: u32,
     /// When `streams` last became 0; meaningless while it is not.
     broken_ms: u64,
-    /// The peer's host closed a stream of this run, and none was opened since.
+    /// The peer's host closed a stream of this incarnation, and none was opened since.
     ended_by_peer: bool,
 }
 
 impl Liveness {
-    /// Knows nobody yet.
+    /// Starts with no known peers.
     pub fn new(options: Options) -> Self {
         Self {
             options,
@@ -149,7 +151,7 @@ impl Liveness {
         }
     }
 
-    /// Refuses a run older than the latest one seen.
+    /// Refuses an incarnation older than the latest one seen.
     pub fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
         match self.state(node) {
             Some(state) if incarnation < state.incarnation() => Err(Stale {
@@ -160,23 +162,22 @@ impl Liveness {
         }
     }
 
-    /// The peer's state, unless it never proved itself.
+    /// The peer's state, or `None` if it has never authenticated.
     pub fn state(&self, node: NodeId) -> Option<PeerState> {
         self.peers.get(&node).map(|peer| peer.state)
     }
 
-    /// The peer is one no more, as if it had never been: its last state.
+    /// Removes the peer and returns its last state.
     pub fn forget(&mut self, node: NodeId) -> Option<PeerState> {
         self.peers.remove(&node).map(|peer| peer.state)
     }
 
-    /// All peers that ever proved themselves, by node.
+    /// The states of all peers that have authenticated, ordered by node id.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, PeerState)> + '_ {
         self.peers.iter().map(|(node, peer)| (*node, peer.state))
     }
 
-    /// Takes one event at a time that never goes back.
-    /// Events of a run that is no longer the latest change nothing.
+    /// Handles one event. `now_ms` must be monotonic. Events of an outdated incarnation are ignored.
     pub fn step(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Opened { node, incarnation } => self.opened(now_ms, node, incarnation, out),

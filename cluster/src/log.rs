@@ -1,11 +1,11 @@
-//! What a node keeps of its groups: log entries, replica states and machine snapshots, in one [`LogStore`].
+//! The storage for a node's groups: log entries, replica states and machine snapshots, in one [`LogStore`].
 //!
-//! Knows no Raft rule: the caller says what is replaced and what may go. Knows nothing of what entries hold.
+//! This module knows no Raft rules: the caller decides what to replace or remove. Entry payloads are opaque to it.
 //!
 //! Invariants:
-//! - An entry, a state or a chunk is returned exactly as it was written, or the read fails naming it.
+//! - A read returns an entry, a state or a chunk exactly as it was written, or fails with an error that names it.
 //! - A synced write survives a crash, and with it every write before it.
-//! - After a crash the store holds what some prefix of its writes left, never half of one.
+//! - After a crash the store reflects a prefix of its writes, and never a partial write.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -38,17 +38,17 @@ pub struct LogEntry {
 pub enum Write {
     /// Stores entries, which ascend without gaps.
     ///
-    /// Every entry from the first one's index up to `stored_last` that was stored before is removed: a conflicting
-    /// tail goes, also where it was longer than what replaces it. Does nothing when `entries` is empty.
+    /// First removes all stored entries from the first new index up to `stored_last`. This truncates a conflicting
+    /// tail, even one that is longer than its replacement. Does nothing if `entries` is empty.
     Append {
         /// The group.
         group: GroupId,
-        /// The set of entries that they belong to.
+        /// The generation that the entries belong to.
         generation: u32,
         /// What to store.
         entries: Vec<LogEntry>,
-        /// The highest index that may be stored in this generation now, 0 if none. Too high only costs time;
-        /// too low lets the replaced entry come back once the new one is removed.
+        /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high a value only costs
+        /// time. With too low a value, an overwritten entry can reappear when its replacement is removed.
         stored_last: u64,
     },
     /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
@@ -58,11 +58,11 @@ pub enum Write {
         /// The whole new state.
         state: ReplicaState,
     },
-    /// Removes entries. Indexes that hold nothing are allowed.
+    /// Removes entries. The ranges may include missing entries.
     Remove {
         /// The group.
         group: GroupId,
-        /// The set of entries that they belong to.
+        /// The generation that the entries belong to.
         generation: u32,
         /// First index inclusive, last exclusive.
         ranges: Vec<Range<u64>>,
@@ -96,14 +96,14 @@ pub enum Write {
         /// The generation.
         generation: u32,
     },
-    /// Removes everything that is kept of a group.
+    /// Removes all data of a group.
     DropGroup {
         /// The group.
         group: GroupId,
     },
 }
 
-/// A wider range is removed as one record, a narrower one entry by entry.
+/// A range with more entries than this is removed with a range tombstone, others entry by entry.
 const REMOVED_SINGLY_MAX: u64 = 1 << 16;
 
 impl Write {
@@ -120,7 +120,7 @@ impl Write {
         }
     }
 
-    /// About how many bytes it brings to the disk.
+    /// The approximate number of bytes that it writes to disk.
     pub fn len(&self) -> usize {
         const RECORD: usize = 40;
         match self {
@@ -135,22 +135,22 @@ impl Write {
         }
     }
 
-    /// Whether it brings nothing to the disk.
+    /// Whether it writes nothing to disk.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Where a node's groups are kept.
+/// Stores the data of a node's groups.
 ///
-/// Writes are atomic: all of a list or nothing of it. They take effect in the order of the calls, and reads see a
-/// write as soon as the call has returned. With `sync`, it and every earlier write are on the disk by then; without,
-/// a crash may undo it together with every write after it. A failed write leaves it open whether it happened: the
-/// caller must stop using the store, and open it again.
+/// Each list of writes is atomic. Writes take effect in call order, and are visible to reads as soon as the call
+/// returns. With `sync`, the write and all earlier ones are durable by then. Without it, a crash may undo the write
+/// together with all later ones. The outcome of a failed write is unknown: the caller must stop using the store and
+/// reopen it.
 ///
-/// Reads may run on any thread at any time, and beside one write they see all of it or nothing of it only within one
-/// call. A group or generation that nothing was written to reads as empty. Index ranges include their start and
-/// exclude their end.
+/// Reads may run on any thread at any time. A single read sees a concurrent write completely or not at all; there is no
+/// isolation across calls. A group or generation that was never written reads as empty. Index ranges include their
+/// start and exclude their end.
 pub trait LogStore: Send + Sync + 'static {
     /// Every group with a state, ascending.
     fn groups(&self) -> Result<Vec<GroupId>, Error>;
@@ -161,10 +161,10 @@ pub trait LogStore: Send + Sync + 'static {
     /// Every generation of the group that an entry or a chunk is stored under, ascending.
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error>;
 
-    /// The highest stored entry.
+    /// The index of the last stored entry.
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error>;
 
-    /// Stored entries in `range`, ascending; indexes that hold nothing are skipped.
+    /// The stored entries in `range`, ascending. Missing entries are skipped.
     ///
     /// Stops before the entry that would bring the sum of the data over `bytes_max`, but returns at least one entry
     /// if the range holds any.
@@ -191,11 +191,11 @@ pub trait LogStore: Send + Sync + 'static {
     /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier writes durable.
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
 
-    /// How many bytes of disk the store takes now, what is removed but not yet given back included.
+    /// The store's size on disk in bytes, including removed data whose space is not reclaimed yet.
     fn disk_usage(&self) -> Result<u64, Error>;
 }
 
-/// Whose store it is. Recorded at the first opening, compared at every later one.
+/// The node that owns a store. Recorded when the store is created, and checked whenever it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's name.
@@ -204,7 +204,7 @@ pub struct Identity {
     pub node: String,
 }
 
-/// Why a store cannot be opened, read or written. Only [`Error::NoSpace`] is cured by trying again.
+/// Why a store cannot be opened, read or written. Only [`Error::NoSpace`] is retryable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The directory cannot be made, listed or written to.
@@ -212,7 +212,7 @@ pub enum Error {
     Unusable {
         /// The directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         reason: String,
     },
     /// The file system is full. The store can be opened again when there is space.
@@ -220,7 +220,7 @@ pub enum Error {
     NoSpace {
         /// The directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         reason: String,
     },
     /// Another process, or this one, has it open.
@@ -229,7 +229,7 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// The directory holds something else than a store.
+    /// The directory holds something other than a store.
     #[error("the data directory {path} does not hold a Warren store: {reason}")]
     Foreign {
         /// The directory.
@@ -245,12 +245,12 @@ pub enum Error {
     WrongIdentity {
         /// The directory.
         path: PathBuf,
-        /// Who wrote it.
+        /// The identity recorded in the store.
         found: Identity,
-        /// Who opens it.
+        /// The identity of the node that opens it.
         expected: Identity,
     },
-    /// An entry that must be there is not.
+    /// A required entry is missing.
     #[error("group {group}: entry {index} is missing from the log")]
     Missing {
         /// The group.
@@ -268,15 +268,15 @@ pub enum Error {
         /// The highest version understood.
         supported: u32,
     },
-    /// The store as a whole does not open or read.
+    /// The database itself cannot be opened or read.
     #[error("the store in {path} is damaged: {reason}")]
     Damaged {
         /// The directory.
         path: PathBuf,
-        /// What the storage engine said.
+        /// The storage engine's error.
         reason: String,
     },
-    /// An entry is not what was written.
+    /// An entry is corrupt.
     #[error("entry {index} of group {group} is corrupt")]
     Corrupt {
         /// The group.
@@ -284,7 +284,7 @@ pub enum Error {
         /// The entry's index.
         index: u64,
     },
-    /// A replica's state or a chunk of its snapshot is not what was written.
+    /// A replica's state or a chunk of its snapshot is corrupt.
     #[error("the {what} of group {group} is corrupt")]
     CorruptRecord {
         /// The group.

@@ -1,4 +1,4 @@
-//! The only seam between a replicated group and what it replicates.
+//! The only interface between a Raft group and its state machine.
 
 use std::ops::Range;
 
@@ -6,25 +6,25 @@ use bytes::Bytes;
 
 use crate::version;
 
-/// What the log says about an entry beside its payload. Equal on every replica.
+/// The metadata of a log entry. The same on every replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// The entry's place in the log.
+    /// The entry's log index.
     pub index: u64,
     /// The term it was proposed in.
     pub term: u64,
     /// The proposing leader's wall clock, in milliseconds since 1970; never less than that of an earlier entry.
     pub time_ms: u64,
-    /// The behaviour that every replica must show from this entry on.
+    /// The entry version, which selects the behaviour of every replica from this entry on.
     pub version: u16,
 }
 
-/// What a state keeps of the entries that made it.
+/// The version and time that a machine remembers from the entries that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// The newest version among them.
+    /// The highest entry version.
     pub version: u16,
-    /// The last time.
+    /// The timestamp of the last entry.
     pub time_ms: u64,
 }
 
@@ -37,13 +37,13 @@ impl Default for Stamp {
     }
 }
 
-/// Why a snapshot is no state of this machine.
+/// Why a machine cannot be restored from a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// It is none of any.
+    /// The bytes are not a valid snapshot.
     #[error("machine snapshot cannot be restored: {0}")]
     Damaged(String),
-    /// It was made by entries of a version that this build does not know.
+    /// The snapshot covers entries of a version that this build does not support.
     #[error("machine snapshot is of version {0}")]
     Version(u16),
 }
@@ -52,19 +52,20 @@ pub enum RestoreError {
 ///
 /// No clock, no randomness, no IO, no knowledge of leadership.
 pub trait Machine: 'static {
-    /// Plain data that the leader performs (or every node, where a machine says so): perhaps twice, perhaps never.
+    /// A side effect, as plain data. The leader performs it (or every node, if the machine specifies that), possibly
+    /// twice or never.
     type Effect;
 
-    /// Applies one entry. Must accept any bytes: what does not decode is ignored, alike on every replica.
+    /// Applies one entry. Must accept any bytes: every replica ignores undecodable input in the same way.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Self::Effect>);
 
     /// The whole state in chunks of at most 1 MiB, without the bodies that live entries hold.
     fn snapshot(&self) -> Vec<Bytes>;
 
-    /// Replaces the state by one that [`Machine::snapshot`] described.
+    /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
 
-    /// Of the last entry that the state has seen, if the machine keeps it.
+    /// The stamp of the last applied entry, or the default if the machine does not track it.
     fn stamp(&self) -> Stamp {
         Stamp::default()
     }
@@ -75,6 +76,6 @@ pub trait Machine: 'static {
     /// The entries that must stay readable: ascending ranges of their indexes, which do not overlap.
     fn live(&self) -> Vec<Range<u64>>;
 
-    /// Moves out the entries that ceased to be live since the last call.
+    /// Appends to `out` the indexes of the entries that stopped being live since the last call.
     fn take_freed(&mut self, out: &mut Vec<u64>);
 }

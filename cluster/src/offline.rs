@@ -1,5 +1,5 @@
-//! The replicas in a data directory whose node does not run: an operator's tools read them, and can have a group go on
-//! without its majority.
+//! Offline access to the replicas in a stopped node's data directory. An operator's tools use it to read them, and for
+//! forced recovery after quorum loss.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Opens the log in that directory, which must be that node's.
+    /// Opens the log in that directory, which must belong to the node with that identity.
     pub fn open(log: impl AsRef<Path>, identity: &Identity) -> Result<Self, log::Error> {
         let store = RocksStore::open(log, identity)?;
         Ok(Self { store })
@@ -26,8 +26,8 @@ impl Replicas {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// Brings `machine` to the end of the replica's log, including entries that were not committed. Returns whether there
-    /// is a replica.
+    /// Brings `machine` to the end of the replica's log, including entries that were not committed. Returns whether
+    /// there is a replica.
     pub fn replay<M: Machine>(&self, group: GroupId, machine: &mut M) -> Result<bool, Error> {
         let Some(state) = self.state(group)? else {
             return Ok(false);

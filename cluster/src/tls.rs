@@ -1,8 +1,8 @@
-//! TLS credentials from files: read and checked at the start, and taken anew when the files change.
+//! TLS credentials from files: loaded and validated at startup, and reloaded when the files change.
 //!
-//! What is in use is a pair of configurations that connections to come take from [`Credentials`]; those that are open
-//! keep theirs. Files that no longer fit together change nothing: what was read last goes on.
-//! Private keys stay in memory only, and show in no error.
+//! New connections get the current server or client configuration from [`Credentials`]; open connections keep theirs.
+//! If the changed files are invalid or do not match, the previous credentials stay in use. Private keys are only held
+//! in memory and never appear in errors.
 
 use std::fmt;
 use std::fs::File;
@@ -17,48 +17,48 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-/// The largest file that is read: a list of all public authorities has about 200 KiB.
+/// The size limit for a file. A bundle of all public CAs has about 200 KiB.
 const FILE_LEN_MAX: u64 = 4 << 20;
 
 /// PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// The certificate, then those between it and its authority.
+    /// The certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
     /// The certificate's private key: PKCS #8, PKCS #1 or SEC 1, not encrypted.
     pub key: PathBuf,
-    /// The authorities whose certificates are believed; needed to verify anybody.
+    /// The trusted CA certificates. Required to verify the other end.
     pub ca: Option<PathBuf>,
 }
 
-/// What a listener wants of those who call it.
+/// Whether a listener requires client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
-    /// No certificate.
+    /// No certificate is requested.
     Anyone,
-    /// A certificate of a known authority, if the caller has one.
+    /// A certificate is optional, but must be from a trusted CA if the client presents one.
     VerifiedIfKnown,
-    /// A certificate of a known authority.
+    /// A certificate from a trusted CA is required.
     Verified,
 }
 
 /// Why credentials cannot be used. Each names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system does not let it be read.
+    /// The file cannot be read.
     #[error("{} cannot be read: {source}", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// It is not what it should be.
+    /// The file's content is invalid.
     #[error("{} {reason}", path.display())]
     Unfit {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with it.
         reason: String,
     },
 }
@@ -70,7 +70,7 @@ fn unfit(path: &Path, reason: impl fmt::Display) -> Error {
     }
 }
 
-/// See the module. Clones are the same.
+/// Reloadable TLS configurations; see the module's documentation. Clones share them.
 #[derive(Clone)]
 pub struct Credentials {
     inner: Arc<Inner>,
@@ -80,7 +80,7 @@ struct Inner {
     files: Files,
     callers: Callers,
     current: ArcSwap<Current>,
-    /// The files' contents as they were last looked at, whether they are in use or not.
+    /// The files' contents at the last read, even if they were invalid.
     seen: Mutex<Contents>,
 }
 
@@ -95,7 +95,7 @@ struct Contents {
 struct Current {
     server: Arc<ServerConfig>,
     client: Option<Arc<ClientConfig>>,
-    /// The certificate itself, without those that vouch for it.
+    /// The leaf certificate, without intermediates.
     own: CertificateDer<'static>,
 }
 
@@ -110,7 +110,7 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Reads the files. With authorities they also serve to call others, which are verified.
+    /// Loads the files. If they include CA certificates, the credentials can also be used for outgoing connections.
     pub fn read(files: Files, callers: Callers) -> Result<Self, Error> {
         let contents = Contents::read(&files)?;
         let current = Current::new(&files, callers, &contents)?;
@@ -124,12 +124,12 @@ impl Credentials {
         })
     }
 
-    /// For the next connection that is accepted.
+    /// The configuration for a new incoming connection.
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.inner.current.load().server)
     }
 
-    /// For the next connection that is made; `None` without authorities.
+    /// The configuration for a new outgoing connection; `None` without CA certificates.
     pub fn client(&self) -> Option<Arc<ClientConfig>> {
         self.inner.current.load().client.clone()
     }
@@ -139,13 +139,13 @@ impl Credentials {
         self.inner.current.load().own.clone()
     }
 
-    /// Where they come from.
+    /// The files that the credentials are loaded from.
     pub fn files(&self) -> &Files {
         &self.inner.files
     }
 
-    /// Reads the files again and takes them if they changed. Says whether it did; after an error nothing has changed,
-    /// and the same contents are not complained about again. Blocks while it reads.
+    /// Reloads the credentials if the files have changed, and returns whether it did. After an error the old
+    /// credentials stay in use, and the same invalid contents are not reported again. Does blocking IO.
     pub fn reload(&self) -> Result<bool, Error> {
         let contents = Contents::read(&self.inner.files)?;
         {
@@ -252,7 +252,7 @@ fn client(
         .with_client_auth_cert(chain, key)
 }
 
-/// One or more.
+/// Parses PEM certificates. Fails if there are none.
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
     match found {

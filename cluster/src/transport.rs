@@ -1,12 +1,11 @@
 //! Links between nodes: envelopes of opaque bytes, snapshots, and the operator's calls.
 //!
-//! This layer knows nodes and mailboxes' numbers; what an envelope says is opaque to it.
-//! Invariants:
-//! - Nothing is delivered of a peer that did not prove that it knows the cluster secret.
-//! - Envelopes of one peer arrive in the order they were sent. Each was delivered, or an
-//!   [`Inbox::link_reset`] follows at both ends that are still there.
-//! - Of a run that is `Dead`, nothing more is delivered.
-//! - Everything is bounded: what waits for a link, what may arrive unproven, snapshots in flight.
+//! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it. Invariants:
+//! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
+//! - Envelopes from one peer arrive in the order they were sent. If one is lost, each end that is still running gets an
+//!   [`Inbox::link_reset`].
+//! - Nothing more is delivered from an incarnation that is `Dead`.
+//! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
 
 mod admin;
 mod grpc;
@@ -33,11 +32,11 @@ use crate::version::Versions;
 use crate::{GroupId, NodeId};
 pub use warren_proto::transport::{LogEntry, SnapshotEnd};
 
-/// The largest payload of one envelope and the largest part of a snapshot, in bytes:
-/// a message of 512 MiB, the largest that a client may publish, with room around it.
+/// The size limit for an envelope's payload and for a snapshot part, in bytes. It fits the largest message that a
+/// client may publish (512 MiB) plus overhead.
 pub const PAYLOAD_LEN_MAX: usize = 600 << 20;
 
-/// This node, as it introduces itself.
+/// This node's identity, as used in the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The same on all nodes of the cluster.
@@ -48,15 +47,16 @@ pub struct Identity {
     pub node: NodeId,
     /// Grows with every start of this node.
     pub incarnation: u64,
-    /// The first run that had this node's data directory; 0: not known.
+    /// Identifies this node's data directory: the first incarnation that used it. 0 if unknown.
     pub data_dir_id: u64,
     /// Where its peers reach it, `host:port`; empty: not known.
     pub address: String,
-    /// What it tells others of its cluster.
+    /// This node's view of the cluster, which it sends in every handshake.
     pub membership: Membership,
-    /// Which entries it applies, and which its cluster has agreed on: a peer that does not apply those is refused.
+    /// The entry version that this node supports, and the one that the cluster has agreed on. A peer that does not
+    /// support the agreed version is refused.
     pub versions: Versions,
-    /// What all nodes of the cluster know, and nobody else.
+    /// The shared secret with which the cluster's nodes authenticate.
     pub secret: Secret,
     /// Its clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
@@ -64,8 +64,8 @@ pub struct Identity {
 
 /// The cluster secret. Never shown, never sent.
 ///
-/// Whoever has overheard a handshake can test any number of guesses, so the secret must be random and long (32 random
-/// bytes), not a password.
+/// An attacker who has recorded a handshake can brute-force the secret offline, so it must be long and random (32
+/// random bytes), not a password.
 #[derive(Clone)]
 pub struct Secret(Bytes);
 
@@ -108,11 +108,11 @@ impl Port {
     pub const QUEUE: Self = Self(2);
     /// Events for a session.
     pub const SESSION: Self = Self(3);
-    /// A session's question to a new leader.
+    /// A session's resync request to a queue's leader.
     pub const RESYNC: Self = Self(4);
     /// A change of metadata, or its outcome.
     pub const METADATA: Self = Self(5);
-    /// What concerns a node as a whole.
+    /// A message for the node as a whole.
     pub const NODE: Self = Self(6);
 }
 
@@ -121,67 +121,67 @@ impl Port {
 pub struct Envelope {
     /// The kind of mailbox.
     pub port: Port,
-    /// Which of them.
+    /// Which mailbox of that kind.
     pub to: u64,
-    /// At most [`PAYLOAD_LEN_MAX`] bytes. On arrival it may be a slice of a buffer of about a MiB:
-    /// copy what is kept for long.
+    /// At most [`PAYLOAD_LEN_MAX`] bytes. A received payload may be a slice of a buffer of about 1 MiB, so copy it if
+    /// you keep it for long.
     pub payload: Bytes,
 }
 
-/// Where arriving envelopes and news about peers go.
+/// Receives incoming envelopes and events about peers.
 ///
-/// All but [`Inbox::snapshot_begin`] are called on the transport's own thread, one at a time, and must return
-/// at once without waiting: liveness of all peers is measured on the same thread.
+/// All methods except [`Inbox::snapshot_begin`] are called on the transport's thread, one at a time. They must not
+/// block, because the same thread tracks the liveness of all peers.
 pub trait Inbox: Send + Sync + 'static {
-    /// An envelope of a peer that proved itself. What the inbox cannot take, it drops.
+    /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot accept.
     fn deliver(&self, from: NodeId, envelope: Envelope);
 
-    /// The peer's state changed. Said for the first time when it first proved itself.
-    /// A newer run is told as `Dead` of the one before, then `link_reset`, then `Up`.
+    /// The peer's state changed. The first call follows the peer's first handshake. A restart is reported as `Dead` for
+    /// the old incarnation, then `link_reset`, then `Up`.
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
-    /// Envelopes to or from that node may have been lost. Those accepted by [`Transport::send`] after this
-    /// call will arrive in order, or another call follows, at either end: each hears of it when its stream ends, and
-    /// the receiver once more when the next one opens, because the sender may have been the last to notice.
+    /// Envelopes to or from that node may have been lost. Those that [`Transport::send`] accepts after this call arrive
+    /// in order, or else both ends get another call. Each end gets it when its stream ends. The receiver gets one more
+    /// when the next stream opens, because the sender may have noticed the break later.
     fn link_reset(&self, node: NodeId);
 
     /// The link to that node has opened, or has room again after a send was refused as full.
     fn link_writable(&self, _node: NodeId) {}
 
-    /// A peer that proved itself says that the cluster has removed this node for good.
+    /// An authenticated peer reports that the cluster has permanently removed this node.
     fn forgotten(&self, _reason: String) {}
 
-    /// Another node has proved itself over a link, be it a peer or not, and says this of its cluster and this node's part
-    /// in it. Called for each stream that it opens or answers.
+    /// Another node, not necessarily a known peer, has authenticated on a link and sent its view of the cluster. Called
+    /// for every incoming and outgoing link stream.
     fn introduced(&self, _peer: Introduction) {}
 
     /// A peer offers a snapshot. Called, like the sink's methods, on a thread that may block.
     fn snapshot_begin(&self, from: NodeId, offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused>;
 }
 
-/// Sends to other nodes. Never waits.
+/// Sends to other nodes. Never blocks.
 pub trait Transport: Send + Sync {
-    /// Queues the envelope for that node. While there is no link, little is accepted.
+    /// Queues the envelope for that node. While the link is down, the queue's limits are much lower.
     fn send(&self, to: NodeId, envelope: Envelope) -> Result<(), SendError>;
 
-    /// All peers that ever proved themselves to this run, by id.
+    /// All peers that have authenticated since this node started, ordered by id.
     fn peers(&self) -> Vec<(NodeId, PeerState)>;
 
-    /// From now on the peers are these: links to others end, those to peers that are as before go on.
+    /// Replaces the set of peers. Links to unchanged peers stay open; all others are closed.
     fn set_peers(&self, _peers: Vec<Peer>) {}
 
-    /// From now on these nodes are told that they are removed for good, if their data directory is of that run or an
-    /// earlier one.
+    /// Replaces the set of permanently removed nodes. If such a node connects with a data directory id up to the given
+    /// one, it is told that it was removed.
     fn set_forgotten(&self, _forgotten: BTreeMap<NodeId, u64>) {}
 
     /// Starts to send a snapshot; its outcome goes to [`OutgoingSnapshot::done`].
     fn send_snapshot(&self, to: NodeId, snapshot: OutgoingSnapshot);
 }
 
-/// An envelope that was not taken, handed back.
+/// Why an envelope was refused. Returns the envelope to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// Too much waits for the link, or there is none. [`Inbox::link_writable`] tells when to retry.
+    /// The send queue is full, possibly because the link is down. [`Inbox::link_writable`] signals when to retry.
     #[error("too much waits for the link already")]
     Full(Envelope),
     /// Longer than [`PAYLOAD_LEN_MAX`]: never to be retried.
@@ -193,7 +193,7 @@ pub enum SendError {
 }
 
 impl SendError {
-    /// The envelope that was not taken.
+    /// Returns the refused envelope.
     pub fn into_envelope(self) -> Envelope {
         match self {
             Self::Full(envelope) | Self::TooLong(envelope) | Self::NoPeer(envelope) => envelope,
@@ -209,11 +209,11 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub enum SnapshotPart {
     /// A chunk of the machine's state.
     State(Bytes),
-    /// Log entries that are still needed beside the state.
+    /// Log entries that are still needed in addition to the state.
     Entries(Vec<LogEntry>),
 }
 
-/// What a snapshot is said to be before its parts come.
+/// The header of an incoming snapshot, which precedes its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The group.
@@ -222,7 +222,8 @@ pub struct SnapshotOffer {
     pub message: Bytes,
 }
 
-/// A snapshot to send. Its parts are made on a thread that may block, one at a time, as the peer takes them.
+/// A snapshot to send. Its parts are produced one at a time, as fast as the peer reads them, on a thread that may
+/// block.
 pub struct OutgoingSnapshot {
     /// The group.
     pub group: GroupId,
@@ -230,13 +231,13 @@ pub struct OutgoingSnapshot {
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
-    /// Called once, on any thread, and must not wait. `Ok`: the peer's sink finished.
+    /// Called once, on any thread, and must not block. `Ok` means that the peer's sink has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
-/// Where an arriving snapshot goes. All methods may block.
+/// Receives an incoming snapshot. All methods may block.
 ///
-/// A sink that is dropped before `finish` was aborted, and discards what it staged.
+/// If a sink is dropped before `finish`, the transfer was aborted, and the sink discards its staged data.
 pub trait SnapshotSink: Send {
     /// The next chunk of the machine's state.
     fn state(&mut self, chunk: Bytes) -> Result<(), BoxError>;
@@ -244,7 +245,8 @@ pub trait SnapshotSink: Send {
     /// The next log entries.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
-    /// All parts have come: `end` agrees with what was handed over. Once this returns `Ok`, the sender is told so.
+    /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the transfer is acknowledged
+    /// to the sender.
     fn finish(self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError>;
 }
 
@@ -256,7 +258,7 @@ pub struct Refused(pub String);
 /// Why a snapshot was not installed.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Too many wait already, here or there. Retry later.
+    /// The sender or the receiver has too many transfers pending. Retry later.
     #[error("too many snapshots are under way")]
     Busy,
     /// No such node is configured.
@@ -265,7 +267,7 @@ pub enum SnapshotError {
     /// The peer could not be reached, or the stream broke. Retry later; the peer may have installed it.
     #[error("the stream to node {0} broke: {1}")]
     Broken(String, String),
-    /// Nothing moved for a long time.
+    /// The transfer made no progress for a long time.
     #[error("node {0} took nothing for {1} s")]
     Stalled(String, u64),
     /// The peer refused it or failed to take it.
@@ -279,35 +281,35 @@ pub enum SnapshotError {
     ShutDown,
 }
 
-/// Bounds and times. The defaults fit a local network.
+/// Limits and timeouts. The defaults suit a local network.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Without a byte from it for so long, a peer is silent.
+    /// A peer counts as unreachable when nothing was received from it for this long.
     pub unreachable_after_ms: u64,
-    /// An idle link says so often that its sender lives: well below the silence of all its peers.
+    /// The heartbeat interval of an idle link. Must be well below `unreachable_after_ms` of every peer.
     pub ping_ms: u64,
-    /// Bytes that may wait for one link.
+    /// The size limit for a link's send queue, in bytes.
     pub queue_bytes_max: usize,
-    /// Envelopes that may wait for one link.
+    /// The maximum number of envelopes in a link's send queue.
     pub queue_len_max: usize,
-    /// The first pause before a link is tried again. It doubles up to `backoff_max_ms`.
+    /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
     pub backoff_min_ms: u64,
-    /// The longest such pause.
+    /// The maximum reconnect delay.
     pub backoff_max_ms: u64,
-    /// A handshake that takes longer is given up.
+    /// The handshake timeout.
     pub handshake_ms: u64,
-    /// Outgoing snapshots under way at once.
+    /// The maximum number of concurrent outgoing snapshot transfers.
     pub snapshots_max: usize,
-    /// Outgoing snapshots that may wait for their turn.
+    /// The maximum number of queued outgoing snapshots.
     pub snapshots_waiting_max: usize,
-    /// A snapshot of which nothing moves for so long is given up.
+    /// A snapshot transfer is aborted when it makes no progress for this long.
     pub snapshot_stall_ms: u64,
-    /// Operator's calls under way at once.
+    /// The maximum number of concurrent admin calls.
     pub admin_calls_max: usize,
-    /// The node is stopped, and this process only answers operators. Peers that connect are told that the node's last run has
-    /// ended.
+    /// The node is stopped, and this process only answers operators. Peers that connect are told that the node's last
+    /// incarnation has ended.
     pub is_stopped: bool,
-    /// What this node shows its peers and verifies them by; `None`: no TLS.
+    /// The credentials for mutual TLS with peers. `None` disables TLS.
     pub tls: Option<Credentials>,
 }
 
@@ -332,24 +334,24 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How long it takes at most until a peer is tried that can be reached again, in milliseconds, but for one that was
-    /// lost in the midst of a greeting.
+    /// The longest time, in milliseconds, until this node tries to reconnect to a peer that is reachable again. It can
+    /// take longer if the connection was lost during a handshake.
     pub fn reconnects_within_ms(&self) -> u64 {
-        // A connection that is not accepted is given up after the silence.
+        // `unreachable_after_ms` is also the connect timeout.
         self.unreachable_after_ms.saturating_add(self.backoff_max_ms)
     }
 }
 
-/// What has passed over the link to and from one peer since the start.
+/// Traffic counters for the link to and from one peer, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
     /// The peer.
     pub node: NodeId,
-    /// Whether envelopes flow to it now.
+    /// Whether the outgoing stream is open.
     pub open: bool,
-    /// Envelopes that wait for the link.
+    /// Envelopes in the send queue.
     pub queued: u64,
-    /// Bytes of payload that wait for the link.
+    /// Payload bytes in the send queue.
     pub queued_bytes: u64,
     /// Envelopes handed to the link.
     pub sent: u64,
@@ -361,19 +363,19 @@ pub struct LinkStats {
     pub received: u64,
     /// Bytes of payload delivered from the peer.
     pub received_bytes: u64,
-    /// How often envelopes may have been lost.
+    /// The number of link resets, each of which may have lost envelopes.
     pub resets: u64,
 }
 
 /// Why the transport does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something listens there already, or the address is not this machine's.
+    /// The address is in use, or is not a local one.
     #[error("cannot listen for other nodes on {address}: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// Node ids begin with 1.
@@ -388,7 +390,7 @@ pub enum Error {
     /// The secret is empty.
     #[error("the cluster secret is empty")]
     NoSecret,
-    /// The transport's thread or runtime could not be made.
+    /// The transport's thread or runtime could not be created.
     #[error("cannot start the transport's thread: {0}")]
     Thread(std::io::Error),
 }

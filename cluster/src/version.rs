@@ -1,19 +1,19 @@
-//! Which behaviour entries call for while nodes of different builds are in one cluster.
+//! Entry versions, which let nodes of different builds run in one cluster.
 //!
-//! Every entry says with its version how it is to be applied, so that a replica of an older build never guesses: it
-//! stops at the first entry that it cannot know. Leaders stamp the version that the cluster has agreed on, which is
-//! raised, by the metadata's log, once every node supports the next one.
+//! An entry's version determines how it is applied, so a replica of an older build never guesses: it stops at the first
+//! entry whose version it does not support. Leaders stamp entries with the version that the cluster has agreed on. That
+//! version is raised through the metadata log once every node supports the next one.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// The behaviour of the first build, which every later one knows.
+/// The entry version of the first build. All later builds support it.
 pub const FIRST: u16 = 1;
-/// The newest behaviour that this build knows.
+/// The newest entry version that this build supports.
 pub const LATEST: u16 = 8;
 
-/// What this node supports, and what its cluster has agreed on. A clone is the same.
+/// The version that this node supports, and the one that its cluster has agreed on. Clones share the state.
 #[derive(Clone)]
 pub struct Versions(Arc<Inner>);
 
@@ -23,7 +23,7 @@ struct Inner {
 }
 
 impl Versions {
-    /// Of a node that supports versions up to `supported`, and has not heard yet what was agreed on.
+    /// For a node that supports versions up to `supported`. The agreed version starts at [`FIRST`].
     pub fn new(supported: u16) -> Self {
         Self(Arc::new(Inner {
             supported: supported.clamp(FIRST, LATEST),
@@ -36,13 +36,13 @@ impl Versions {
         self.0.supported
     }
 
-    /// What leaders stamp.
+    /// The version that leaders stamp on new entries.
     pub fn agreed(&self) -> u16 {
-        // Entries of the old version are as good after it was raised: nothing hangs on seeing it at once.
+        // A stale read is harmless: entries of the old version remain valid after the version was raised.
         self.0.agreed.load(Ordering::Relaxed)
     }
 
-    /// The cluster has agreed on `version`. It never goes back.
+    /// Records that the cluster has agreed on `version`. The agreed version never decreases.
     pub fn agree(&self, version: u16) {
         self.0.agreed.fetch_max(version, Ordering::Relaxed);
     }

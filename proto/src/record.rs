@@ -316,8 +316,8 @@ pub enum Command<'a> {
     Credit(queue::Credit),
     /// Changes how much of its channel's prefetch limit a consumer may use.
     Allow(queue::Allow),
-    /// Changes how many messages beyond its prefetch limit a consumer may hold, and returns those that its client was not
-    /// sent.
+    /// Changes how many messages beyond its prefetch limit a consumer may hold, and returns those that its client was
+    /// not sent.
     ReadAhead(queue::ReadAhead),
     /// The session has received all replies up to a sequence number, so the queue can forget which publishes up to it
     /// were refused.

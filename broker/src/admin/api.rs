@@ -1,5 +1,5 @@
-//! What the HTTP API asks a node beside the requests of [`protocol`](super::protocol): the same facts, before they become
-//! text for an operator.
+//! Queries for the HTTP API beyond the requests of [`protocol`](super::protocol). They return the same data as structs
+//! instead of text.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,14 +19,14 @@ use crate::metadata::{Change, GROUP, Picture, Queue, View};
 use crate::name::VhostName;
 use crate::statistics::Statistics;
 
-/// What a node says of itself. Sizes are in bytes.
+/// A node's status and resource usage. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct NodeFacts {
     pub(crate) name: String,
     pub(crate) pid: u64,
     pub(crate) uptime_ms: u64,
-    /// Clients have been let in since it started.
+    /// Whether the node has begun to accept clients.
     pub(crate) has_started: bool,
     pub(crate) is_draining: bool,
     pub(crate) processors: u64,
@@ -103,7 +103,7 @@ fn descriptors_max() -> u64 {
 }
 
 impl Admin {
-    /// Carries out a request as for the operator's tool.
+    /// Performs a request as if it came from the command-line tools.
     pub(crate) async fn perform(&self, request: Request) -> Result<Vec<Value>, Failure> {
         let rows = self.inner.perform(request).await?;
         let read = |row: &String| crate::json::read(row).ok();
@@ -132,7 +132,7 @@ impl Admin {
         self.inner.names()
     }
 
-    /// The nodes that are heard, this one included, by name.
+    /// The names of the reachable nodes, including this one.
     pub(crate) fn running(&self) -> Vec<String> {
         let running = self.inner.running();
         running.into_iter().map(|node| self.inner.name_of(node)).collect()
@@ -142,17 +142,17 @@ impl Admin {
         self.inner.cluster_name()
     }
 
-    /// The type of queues that name none, where their virtual host names none either.
+    /// The queue type to use if neither the declaration nor the virtual host specifies one.
     pub(crate) fn default_queue_type(&self) -> &'static str {
         self.inner.facts.default_queue_type.name()
     }
 
-    /// What this node says of itself.
+    /// This node's status.
     pub(crate) fn own_facts(&self) -> NodeFacts {
         self.inner.node_facts()
     }
 
-    /// What this node has counted.
+    /// This node's statistics.
     pub(crate) fn own_statistics(&self) -> &Arc<Statistics> {
         self.inner.directory.statistics()
     }
@@ -162,12 +162,12 @@ impl Admin {
         self.inner.replicas(&[GROUP], false).await.pop()
     }
 
-    /// What those nodes say of themselves that answer in time.
+    /// The status of each node that answers in time.
     pub(crate) async fn node_facts(&self) -> Vec<NodeFacts> {
         self.inner.read_all(Question::Node).await
     }
 
-    /// Every replica of these queues that a node answers for, by group; of all queues if none is named.
+    /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
     pub(crate) async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         self.inner.ask_replicas(groups, in_detail).await
     }
@@ -185,7 +185,7 @@ impl Admin {
         self.inner.critical_queues().await
     }
 
-    /// Has the metadata changed.
+    /// Submits a change to the metadata.
     pub(crate) async fn submit(&self, change: Change) -> Result<(), Failure> {
         self.inner.submit(change).await.map(drop)
     }
@@ -195,13 +195,13 @@ impl Admin {
         self.inner.facts.traces.contains(vhost)
     }
 
-    /// Starts or stops it on every node that runs.
+    /// Starts or stops tracing of a virtual host on every running node.
     pub(crate) async fn trace(&self, vhost: &str, on: bool) {
         let vhost = vhost.to_owned();
         self.inner.rows_of_all(Question::Trace { vhost, on }).await;
     }
 
-    /// Something beside AMQP and the links is served there: `http`, say.
+    /// Registers a listener for a protocol other than AMQP and the cluster's links, such as `http`.
     pub(crate) fn serves(&self, protocol: &str, address: SocketAddr, purpose: &str) {
         let listener = Listener {
             node: self.inner.facts.name.clone(),

@@ -1,7 +1,7 @@
-//! Messages as an operator looks at them: nothing is taken, delivered or counted.
+//! Lets an operator browse a queue's messages. No message is removed, delivered or counted as delivered.
 //!
-//! The queue's leader reads them from its log in small parts, and the node that leads filters and counts them. Only what is
-//! shown goes over the network.
+//! The queue's leader reads them from its log in small parts, and its node filters and counts them. Only the results go
+//! over the network.
 
 use std::time::{Duration, Instant};
 
@@ -21,15 +21,15 @@ use crate::amqp::{Properties, Table, Value};
 use crate::directory::Inbound;
 use crate::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 
-/// After this time an answer ends with what was found. Other nodes are not waited for much longer.
-const SCAN: Duration = Duration::from_secs(1);
-/// Bytes of bodies that one answer shows.
+/// After this time a scan returns its results so far. The requesting node does not wait much longer.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size limit for the bodies in one answer, in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 20;
 const COUNT_MAX: u64 = 500;
-/// Routing keys that a group of dead letters names.
+/// Maximum number of routing keys listed for a group of dead letters.
 const KEYS_MAX: usize = 3;
 
-/// What is wanted of the messages.
+/// The kind of result that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Look {
@@ -39,7 +39,7 @@ pub(super) enum Look {
     Origins,
 }
 
-/// What a message says of itself, wherever it was read.
+/// A message's contents, independent of where it was read from.
 pub(crate) struct Contents<'a> {
     pub(crate) exchange: &'a str,
     pub(crate) routing_key: &'a str,
@@ -54,7 +54,7 @@ impl Contents<'_> {
         value.unwrap_or_default().to_owned()
     }
 
-    /// Where the message died first; empty if it never did.
+    /// Where the message was first dead-lettered; empty if it never was.
     pub(crate) fn origin(&self) -> Origin {
         Origin {
             reason: self.header("x-first-death-reason"),
@@ -63,7 +63,7 @@ impl Contents<'_> {
         }
     }
 
-    /// When it died first, in seconds since 1970; 0 if it never did.
+    /// When the message was first dead-lettered, in seconds since 1970; 0 if it never was.
     fn died_at(&self, origin: &Origin) -> u64 {
         let headers = self.properties.headers.as_ref();
         let deaths = headers.and_then(|headers| headers.get("x-death")?.as_array());
@@ -75,7 +75,7 @@ impl Contents<'_> {
         }
     }
 
-    /// The properties as JSON, without what the queue adds when it delivers.
+    /// The properties as JSON, without the headers that the queue adds on delivery.
     fn published_properties(&self) -> Map<String, Json> {
         let mut properties = properties_to_json(self.properties);
         if let Some(Json::Object(headers)) = properties.get_mut("headers") {
@@ -87,14 +87,14 @@ impl Contents<'_> {
         properties
     }
 
-    /// The same for messages that nothing tells apart.
+    /// A hash of exchange, routing key, published properties and body.
     pub(crate) fn digest(&self) -> String {
         let properties = Json::Object(self.published_properties()).to_string();
         let digest = Sha256::new_with_prefix([self.exchange, "\0", self.routing_key, "\0", &properties, "\0"].concat());
         URL_SAFE_NO_PAD.encode(&digest.chain_update(self.body).finalize()[..12])
     }
 
-    /// Whether the scan is about this message. `words` are those of its search, in small letters.
+    /// Whether the message matches the scan's filters. `words` are the scan's search terms, in lower case.
     pub(crate) fn is_meant(&self, scan: &Scan, words: &[String]) -> bool {
         if scan.origin.as_ref().is_some_and(|origin| *origin != self.origin()) {
             return false;
@@ -111,7 +111,7 @@ impl Contents<'_> {
     }
 }
 
-/// The words of a search, in small letters.
+/// The scan's search terms, in lower case.
 pub(crate) fn words(scan: &Scan) -> Vec<String> {
     scan.search.split_whitespace().map(str::to_lowercase).collect()
 }
@@ -120,7 +120,7 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
     let body = contents.body;
     let body_len = body.len() + message.truncated_bytes;
     let shown = &body[..body.len().min(body_max)];
-    // A text that is cut within a character is a text all the same.
+    // A body that was truncated in the middle of a UTF-8 character still counts as text.
     let (payload, encoding) = match std::str::from_utf8(shown) {
         Ok(text) => (text.to_owned(), "string"),
         Err(error) if error.error_len().is_none() && shown.len() < body_len => (
@@ -150,7 +150,7 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
     }
 }
 
-/// Collects what is wanted, message by message.
+/// Accumulates the result of a scan.
 enum Found {
     Messages {
         row: BrowsedRow,
@@ -228,7 +228,7 @@ impl Found {
 }
 
 impl Inner {
-    /// Asks all nodes, of which the one that leads the queue answers.
+    /// Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, look: Look) -> Rows {
         let group = self.queue(vhost, queue, status::DATA)?.group;
         let rows = self.rows_of_all(Question::Browse { group, scan, look }).await;
@@ -254,7 +254,7 @@ impl Inner {
                 answer: answer_tx,
             },
         });
-        tokio::time::timeout(SCAN, answer).await.ok()?.ok()
+        tokio::time::timeout(SCAN_TIMEOUT, answer).await.ok()?.ok()
     }
 
     /// One row if this node leads the queue, else none.
@@ -299,7 +299,7 @@ impl Inner {
                 }
             }
             match part.next {
-                Some(next) if !scan.tail && began.elapsed() < SCAN => from = BrowseFrom::Number(next),
+                Some(next) if !scan.tail && began.elapsed() < SCAN_TIMEOUT => from = BrowseFrom::Number(next),
                 next => return vec![found.into_row(scanned, next)],
             }
         }
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_found_by_all_that_is_in_them() {
+    fn search_covers_all_parts_of_a_message() {
         let properties = headers(&[("customer", "Müller"), ("x-first-death-queue", "orders")]);
         let contents = Contents {
             exchange: "shop",

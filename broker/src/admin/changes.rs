@@ -111,7 +111,7 @@ impl Inner {
         }
     }
 
-    /// The hash that a request sets: of a new password, or as the request has it.
+    /// The hash to store: hashes the password, or parses it if it is `hashed` already.
     async fn password_hash(&self, password: &str, hashed: bool) -> Result<PasswordHash, Failure> {
         if !hashed {
             return Ok(self.hash_password(password).await);
@@ -134,7 +134,7 @@ impl Inner {
         Passwords::hash(algorithm, password.as_bytes().to_vec()).await
     }
 
-    /// Has the change made that is asked for.
+    /// Converts the request to a metadata change and submits it.
     async fn carry_out(&self, request: Request) -> Rows {
         match self.setting(request.clone())?.or_else(|| change(request)) {
             Some(change) => self.submit(change).await,
@@ -170,8 +170,8 @@ impl Inner {
         }
     }
 
-    /// Whether the queue has no replica that could say what it holds: all have lost their logs, or most have crashed.
-    async fn is_held_by_nobody(&self, queue: &Queue) -> bool {
+    /// Whether no replica can report the queue's contents: all may have lost their logs, or a majority has crashed.
+    async fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
         let may_have_lost_log = |node: &u64| {
@@ -188,8 +188,8 @@ impl Inner {
         let picture = self.view.picture();
         let is_left = |node: &u64| !picture.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
-        if !queue.is_transient() && (has_nobody() || self.is_held_by_nobody(&queue).await) {
-            // Nobody is left who could say how many messages it had.
+        if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
+            // No replica is left to report the message count.
             self.submit(Change::DeleteQueue { group: queue.group }).await?;
             return Ok(vec![json(&DeletedRow { messages: 0 })]);
         }

@@ -34,7 +34,7 @@ impl Inner {
     }
 
     /// The member that `wanted` names, see [`naming`]. The address is empty for this node.
-    pub(super) fn member_called(&self, wanted: &str) -> Option<MemberRow> {
+    pub(super) fn find_member(&self, wanted: &str) -> Option<MemberRow> {
         let picture = self.view.picture();
         let own = self.facts.name.as_str();
         let members: Vec<(&str, &str)> = picture
@@ -61,7 +61,7 @@ impl Inner {
 
     /// One [`MemberRow`].
     pub(super) fn find_node(&self, wanted: &str) -> Rows {
-        match self.member_called(wanted) {
+        match self.find_member(wanted) {
             Some(member) => Ok(vec![json(&member)]),
             None => {
                 let all: Vec<String> = self.names().into_values().collect();
@@ -87,7 +87,7 @@ impl Inner {
             leader_of(found).is_none()
         });
         let names = leaderless.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        self.none_of(names.collect(), "quorum queue(s) without an elected leader")
+        self.fail_if_any(names.collect(), "quorum queue(s) without an elected leader")
     }
 
     /// Fails if a replica on this node is still catching up.
@@ -104,13 +104,13 @@ impl Inner {
                     .any(|replica| replica.node == own && replica.may_have_lost_log)
         });
         let names = late.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        self.none_of(
+        self.fail_if_any(
             names.collect(),
             "queue(s) whose replica on this node is still catching up",
         )
     }
 
-    fn none_of(&self, names: Vec<String>, what: &str) -> Rows {
+    fn fail_if_any(&self, names: Vec<String>, what: &str) -> Rows {
         if names.is_empty() {
             return Ok(Vec::new());
         }

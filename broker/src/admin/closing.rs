@@ -1,4 +1,4 @@
-//! Connections that an operator closes, on whichever node they are.
+//! Closes connections on any node at an operator's request.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,11 +7,11 @@ use super::protocol::{ClosedRow, status};
 use super::{Failure, Inner, Open, Rows, json};
 use crate::amqp::ReplyCode;
 
-/// Which connections are meant. What is not named does not matter.
+/// Selects the connections to close. A field that is `None` matches all.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Meant {
-    /// As listings name it.
+pub(super) struct ConnectionFilter {
+    /// The connection's pid, as shown in listings.
     pub(super) pid: Option<String>,
     pub(super) vhost: Option<String>,
     pub(super) user: Option<String>,
@@ -21,9 +21,9 @@ pub(super) struct Meant {
 
 impl Inner {
     pub(super) async fn close_connection(&self, pid: &str, reason: &str) -> Rows {
-        let meant = Meant {
+        let meant = ConnectionFilter {
             pid: Some(pid.to_owned()),
-            ..Meant::default()
+            ..ConnectionFilter::default()
         };
         let reason = reason.to_owned();
         let closed = self.rows_of_all(Question::Close { meant, reason }).await;
@@ -42,7 +42,7 @@ impl Inner {
         limit: Option<u64>,
     ) -> Rows {
         let pid = None;
-        let meant = Meant {
+        let meant = ConnectionFilter {
             pid,
             vhost,
             user,
@@ -56,8 +56,8 @@ impl Inner {
         Ok(vec![json(&ClosedRow { connections })])
     }
 
-    /// Closes those of this node; a row for each.
-    pub(super) async fn close_here(&self, meant: &Meant, reason: &str) -> Vec<String> {
+    /// Closes the matching connections of this node, and returns a row for each.
+    pub(super) async fn close_here(&self, meant: &ConnectionFilter, reason: &str) -> Vec<String> {
         let mut closed = Vec::new();
         for Open { registry, .. } in self.open_listeners() {
             for description in registry.describe().await {
@@ -69,7 +69,7 @@ impl Inner {
                         .as_ref()
                         .is_none_or(|vhost| connection.vhost == vhost.as_str())
                     && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
-                // Without a vhost it has not come that far; it is closed if everything is.
+                // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
                 let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
                 if is_meant && !is_enough && registry.close(connection.session.id, ReplyCode::ConnectionForced, reason)
                 {

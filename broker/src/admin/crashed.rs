@@ -1,9 +1,9 @@
-//! What an operator can do for a queue whose replicas have crashed.
+//! Resumes a queue whose replicas have crashed.
 
 use std::time::Duration;
 
 use super::local::Question;
-use super::members::{LOOK, leader_of};
+use super::members::{POLL_INTERVAL, leader_of};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
 use crate::metadata::{Change, Queue};
@@ -19,7 +19,7 @@ impl Inner {
         match skipped_entry {
             Some(entry) => {
                 self.check_not_applied(&queue, entry).await?;
-                // The replicas start again when they hear of it.
+                // The replicas restart when they see this change.
                 self.submit(Change::SkipEntry { group, entry }).await?;
             }
             None => {
@@ -40,7 +40,7 @@ impl Inner {
                 );
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   picture ──export──▶ document ──plan──▶ stages of changes ──rehearse──▶ metadata, one stage after the other
-//!                                   '──▶ the entry that does not do ◀──'     and nothing is changed
+//!                                   '──▶ the first invalid entry ◀─────'     and nothing is changed
 //! ```
 //!
-//! An import is done as a whole or not at all, and adds. What can change (users, permissions, limits, policies, parameters) is as the document says
-//! afterwards; queues, exchanges and bindings that are there already stay as they are, and so does what the document
-//! does not name. Sections that are missing, and keys that are not known, mean nothing.
+//! An import is all-or-nothing, and additive. Mutable objects (users, permissions, limits, policies, parameters) are
+//! updated to match the document. Existing queues, exchanges and bindings stay unchanged, as does everything that the
+//! document does not mention. Missing sections and unknown keys are ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,22 +31,22 @@ mod tests;
 pub use import::First;
 use import::Target;
 
-/// Pieces of a document in characters; each is one row.
-const PIECE_LEN: usize = 1 << 18;
-/// When an import at boot is tried again.
+/// An exported document is sent in chunks of this many characters, one per row.
+const CHUNK_LEN: usize = 1 << 18;
+/// The delay before an import at boot is retried.
 const RETRY: Duration = Duration::from_secs(1);
-/// Changes that are asked for at once.
-const AT_ONCE: usize = 256;
+/// Maximum number of changes submitted concurrently.
+const CONCURRENT_CHANGES_MAX: usize = 256;
 
-/// When a change is made.
+/// The stages of an import, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// What the cluster began with goes.
+    /// Removes or activates a new cluster's default user, and removes its default vhost if that is unwanted.
     First,
     Vhosts,
     Users,
     UserLimits,
-    /// Those of vhosts that are wider than what there is.
+    /// Vhost limits that must be raised before the document's queues fit.
     Limits,
     Permissions,
     Exchanges,
@@ -61,10 +61,10 @@ pub(super) enum Stage {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Staged {
     change: Change,
-    /// The entry, for messages.
+    /// The entry's label, for error messages.
     entry: String,
-    /// What is there already is no fault.
-    may_be_there: bool,
+    /// Whether a refusal is tolerated, because the same change may have been made concurrently.
+    may_exist: bool,
 }
 
 impl Inner {
@@ -82,12 +82,12 @@ impl Inner {
         };
         let text = document.to_string();
         let characters: Vec<char> = text.chars().collect();
-        let pieces = characters.chunks(PIECE_LEN);
+        let pieces = characters.chunks(CHUNK_LEN);
         Ok(pieces.map(|piece| json(&piece.iter().collect::<String>())).collect())
     }
 
     pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
-        // As by RabbitMQ's tool; at boot such a file means nothing.
+        // rabbitmqctl refuses this too. At boot, an empty file counts as an empty document.
         if text.is_empty() {
             return Err(Failure::new(status::DATA, "the definitions are empty"));
         }
@@ -95,7 +95,7 @@ impl Inner {
         Ok(vec![json(&row)])
     }
 
-    /// Does all that the document asks for, or nothing: `first` is as in [`Target`].
+    /// Imports the whole document or nothing. For `first`, see [`Target`].
     async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&First>) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let document =
@@ -116,7 +116,7 @@ impl Inner {
         let plan = import::plan(&picture, &document, &target).map_err(refused)?;
         rehearse(&picture, &plan.stages)?;
         let mut changed = 0;
-        for changes in plan.stages.values().flat_map(|stage| stage.chunks(AT_ONCE)) {
+        for changes in plan.stages.values().flat_map(|stage| stage.chunks(CONCURRENT_CHANGES_MAX)) {
             self.make(metadata, changes).await?;
             changed += changes.len() as u64;
         }
@@ -124,7 +124,7 @@ impl Inner {
         Ok(ImportedRow { changed, notes })
     }
 
-    /// Makes changes of which none needs another.
+    /// Submits independent changes concurrently.
     async fn make(&self, metadata: &MetadataClient, changes: &[Staged]) -> Result<(), Failure> {
         let asked = changes.iter().map(|staged| metadata.submit(staged.change.clone()));
         for (staged, outcome) in changes.iter().zip(join_all(asked).await) {
@@ -138,7 +138,7 @@ impl Inner {
     }
 }
 
-/// Whether the metadata would take all of it, so that a refusal leaves nothing behind.
+/// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
 fn rehearse(picture: &crate::metadata::Picture, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
     let mut changes: Vec<&Staged> = stages.values().flatten().collect();
     while let Err(refused) = picture.rehearse(changes.iter().map(|staged| &staged.change)) {
@@ -149,21 +149,21 @@ fn rehearse(picture: &crate::metadata::Picture, stages: &BTreeMap<Stage, Vec<Sta
 }
 
 impl Staged {
-    /// What a refusal of the change means for the import.
+    /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {
             Refusal::NotYet { .. } => Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry))),
             Refusal::QueueLimit { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
-            // Somebody else was faster, and what is there stays.
-            _ if self.may_be_there => Ok(()),
+            // The object was created concurrently; keep it.
+            _ if self.may_exist => Ok(()),
             _ => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
         }
     }
 }
 
 impl Admin {
-    /// Imports a file at boot, before clients are let in, or all of a directory in the order of their names; waits while
-    /// there is no majority that could take it. `first` is what a new cluster has begun with.
+    /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
+    /// there is no majority. `first` holds a new cluster's default user and vhost.
     pub async fn import_file(&self, path: &Path, first: &First) -> anyhow::Result<()> {
         let failed = |path: &Path, error: &dyn std::fmt::Display| {
             anyhow::anyhow!("definitions.path {}: {error}", path.display())

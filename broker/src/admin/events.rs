@@ -1,7 +1,8 @@
-//! What happened in the cluster lately: nodes that went and came, alarms, leaders that moved, policies that changed.
+//! Recent cluster events: nodes going down and up, alarms, leader changes, policy changes.
 //!
-//! Each node looks once a second at what it knows anyway, and notes the differences. So nothing that works has to report
-//! anything, and each node has the whole story but for its own absence; whoever asks gets the stories of all nodes as one.
+//! Once a second, each node compares its view of the cluster with the previous one and records the differences. So no
+//! other component has to report events, and each node has the full history except for its own downtime. A query merges
+//! the histories of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,16 +19,16 @@ use crate::metadata::Picture;
 use crate::statistics::Spans;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Events that a node remembers.
+/// Maximum number of events that a node keeps.
 const KEPT_MAX: usize = 500;
-/// Nodes that notice the same thing do so within this time.
-const SAME_MS: u64 = 15_000;
-/// After so many looks a queue is not new any more.
-const SETTLED: usize = 10;
-/// Queues that one event names; of more it says how many.
+/// Equal events that different nodes record within this time count as one.
+const DUPLICATE_WINDOW_MS: u64 = 15_000;
+/// A queue counts as new for this many polls.
+const NEW_QUEUE_POLLS: usize = 10;
+/// Maximum number of queues that an event lists by name. Beyond that, it gives their count.
 const NAMED_MAX: usize = 3;
 
-/// This node's story.
+/// This node's event history.
 #[derive(Debug, Default)]
 pub(super) struct Events(Mutex<VecDeque<EventRow>>);
 
@@ -50,20 +51,20 @@ impl Events {
     }
 }
 
-/// What is in the metadata, as far as its changes are events.
+/// The parts of the metadata whose changes are reported as events.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Declared {
     members: BTreeSet<String>,
     draining: BTreeSet<String>,
     vhosts: BTreeSet<String>,
     users: BTreeSet<String>,
-    /// What each says, by the text that names it.
+    /// Each policy's definition, by its display name.
     policies: BTreeMap<String, String>,
 }
 
-/// What a node sees at one moment.
+/// A node's view of the cluster at one moment.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct Observation {
     running: BTreeSet<String>,
     alarms: BTreeSet<String>,
     declared: Arc<Declared>,
@@ -91,8 +92,8 @@ fn declared(picture: &Picture) -> Declared {
     seen
 }
 
-/// The kinds and texts of what is different now.
-fn differences(before: &Seen, now: &Seen) -> Vec<(&'static str, String)> {
+/// The kind and text of an event for each difference between the two views.
+fn differences(before: &Observation, now: &Observation) -> Vec<(&'static str, String)> {
     let mut events = Vec::new();
     let mut changed = |old: &BTreeSet<String>, new: &BTreeSet<String>, came: Text, went: Text| {
         let gone = old.difference(new).map(|name| (went.0, went.1.replace("{}", name)));
@@ -152,7 +153,7 @@ fn differences(before: &Seen, now: &Seen) -> Vec<(&'static str, String)> {
     events
 }
 
-/// A kind of events and their text, in which `{}` stands for the name.
+/// An event kind and its text template, in which `{}` stands for the name.
 type Text = (&'static str, &'static str);
 
 fn took_over(node: &str, mut queues: Vec<String>) -> Option<String> {
@@ -164,21 +165,21 @@ fn took_over(node: &str, mut queues: Vec<String>) -> Option<String> {
     }
 }
 
-/// The stories of all nodes as one. What several of them noticed is told once.
-fn merge(stories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
-    let tellings = stories
+/// Merges the histories of all nodes. An event that several nodes recorded appears once.
+fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
+    let reports = histories
         .into_iter()
         .flat_map(|(node, events)| events.into_iter().map(move |event| (node, event)));
-    let mut tellings: Vec<(NodeId, EventRow)> = tellings.collect();
-    tellings.sort_by_key(|(_, event)| event.at);
+    let mut reports: Vec<(NodeId, EventRow)> = reports.collect();
+    reports.sort_by_key(|(_, event)| event.at);
     let mut merged: Vec<(Vec<NodeId>, EventRow)> = Vec::new();
-    for (node, event) in tellings {
+    for (node, event) in reports {
         let recent = merged.iter_mut().rev();
-        let mut recent = recent.take_while(|(_, told)| told.at + SAME_MS > event.at);
+        let mut recent = recent.take_while(|(_, told)| told.at + DUPLICATE_WINDOW_MS > event.at);
         let same = recent
-            .find(|(tellers, told)| told.kind == event.kind && told.text == event.text && !tellers.contains(&node));
+            .find(|(reporters, told)| told.kind == event.kind && told.text == event.text && !reporters.contains(&node));
         match same {
-            Some((tellers, _)) => tellers.push(node),
+            Some((reporters, _)) => reporters.push(node),
             None => merged.push((vec![node], event)),
         }
     }
@@ -186,7 +187,7 @@ fn merge(stories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
 }
 
 impl Inner {
-    fn see(&self, declared: Arc<Declared>) -> Seen {
+    fn observe(&self, declared: Arc<Declared>) -> Observation {
         let mut alarms = BTreeSet::new();
         for (node, active) in self.alarms.nodes() {
             let name = self.name_of(node);
@@ -196,7 +197,7 @@ impl Inner {
                 }
             }
         }
-        Seen {
+        Observation {
             running: self.running().into_iter().map(|node| self.name_of(node)).collect(),
             alarms,
             declared,
@@ -206,10 +207,10 @@ impl Inner {
     async fn watch_events(&self) {
         let led = || -> FxHashSet<GroupId> { self.directory.statistics().led().into_iter().collect() };
         let mut picture = self.view.picture();
-        let mut seen = self.see(Arc::new(declared(&picture)));
+        let mut seen = self.observe(Arc::new(declared(&picture)));
         let mut leads = led();
         let mut consumed = FxHashSet::default();
-        // The last ones, the oldest first.
+        // The metadata at the latest polls, oldest first.
         let mut pictures: VecDeque<Arc<Picture>> = VecDeque::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -218,12 +219,12 @@ impl Inner {
                 true => seen.declared.clone(),
                 false => Arc::new(declared(&current)),
             };
-            let now = self.see(declared);
+            let now = self.observe(declared);
             for (kind, text) in differences(&seen, &now) {
                 self.events.note(kind, text);
             }
             let leads_now = led();
-            // A new queue's first leader is no event, and may take some seconds.
+            // A new queue's first election, which may take some seconds, is not reported.
             let settled = pictures.front().unwrap_or(&picture);
             let taken = leads_now
                 .difference(&leads)
@@ -236,7 +237,7 @@ impl Inner {
             let abandoned: Vec<GroupId> = consumed.difference(&consumed_now).copied().collect();
             self.note_lost_consumers(&abandoned, &current);
             consumed = consumed_now;
-            if pictures.len() == SETTLED {
+            if pictures.len() == NEW_QUEUE_POLLS {
                 pictures.pop_front();
             }
             pictures.push_back(std::mem::replace(&mut picture, current));
@@ -262,14 +263,14 @@ impl Inner {
 
     pub(super) async fn list_events(&self) -> Rows {
         let read = |rows: Vec<String>| rows.iter().filter_map(|row| serde_json::from_str(row).ok()).collect();
-        let stories = self.ask_all(Question::Events).await;
-        let stories = stories.into_iter().map(|(node, rows)| (node, read(rows))).collect();
-        Ok(merge(stories).iter().map(json).collect())
+        let histories = self.ask_all(Question::Events).await;
+        let histories = histories.into_iter().map(|(node, rows)| (node, read(rows))).collect();
+        Ok(merge(histories).iter().map(json).collect())
     }
 }
 
 impl Admin {
-    /// Notes what happens, for as long as the node lives.
+    /// Records events for as long as the node runs.
     pub(crate) async fn watch_events(self) {
         self.inner.watch_events().await;
     }
@@ -289,8 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_told_in_words() {
-        let before = Seen {
+    fn differences_become_events() {
+        let before = Observation {
             running: names(&["a", "b"]),
             alarms: names(&["node a is short of memory"]),
             declared: Arc::new(Declared {
@@ -298,7 +299,7 @@ mod tests {
                 ..Declared::default()
             }),
         };
-        let now = Seen {
+        let now = Observation {
             running: names(&["a", "c"]),
             alarms: names(&[]),
             declared: Arc::new(Declared {
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_several_nodes_noticed_is_told_once() {
+    fn duplicate_events_are_merged() {
         let event = |at, text: &str| EventRow {
             at,
             text: text.to_owned(),

@@ -1,4 +1,4 @@
-//! Why a queue's messages move or do not, and which settings it obeys.
+//! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
 
 use serde_json::Value;
 use warren_proto::record::SessionId;
@@ -13,21 +13,21 @@ use crate::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
 use crate::metadata::{Kind, Queue};
 use crate::statistics::{Ask, Figures as _, Messages, QueueRow, Spans, What};
 
-/// A consumer, as far as it may be the reason.
+/// The state of a consumer that may explain a backlog.
 #[derive(Clone, Debug, Default)]
 struct ConsumerFacts {
-    /// For people: its connection and tag.
+    /// A display name, made of its tag and connection.
     name: String,
     /// 0: no limit.
     prefetch: u64,
     unsettled: u64,
     /// Waits behind a single active consumer.
     waits: bool,
-    /// Its connection does not read what it is sent.
+    /// Its client is not reading from the socket.
     is_blocked: bool,
 }
 
-/// What is known of a queue that may have to do with its messages' pace.
+/// The state of a queue that may affect its throughput.
 #[derive(Clone, Debug, Default)]
 struct Facts {
     is_stream: bool,
@@ -38,12 +38,12 @@ struct Facts {
     ready: u64,
     ready_bytes: u64,
     unacked: u64,
-    /// Given back, and delayed before the next delivery.
+    /// Requeued messages that wait for their retry delay.
     delayed: u64,
     /// On their way to the dead-letter exchange.
     dead: u64,
     consumers: Vec<ConsumerFacts>,
-    /// For each second.
+    /// In messages per second.
     rate_in: f64,
     rate_out: f64,
     settings: Arguments,
@@ -51,7 +51,7 @@ struct Facts {
     alarms: Vec<String>,
 }
 
-/// 1,234,567
+/// Formats a number with thousands separators: 1,234,567.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -64,7 +64,7 @@ fn grouped(number: u64) -> String {
     text
 }
 
-/// So many messages and their verb, which has an `s` for one: "1 message waits", "2 messages wait".
+/// Formats a message count with the matching verb form: "1 message waits", "2 messages wait".
 fn messages(count: u64, verb: &str) -> String {
     match (count, verb) {
         (1, "are") => "1 message is".to_owned(),
@@ -73,7 +73,7 @@ fn messages(count: u64, verb: &str) -> String {
     }
 }
 
-/// How long something takes, in the largest unit that fits.
+/// Formats a duration in the largest unit that fits.
 fn duration(seconds: f64) -> String {
     let (count, unit) = match seconds {
         s if s < 90.0 => (s, "seconds"),
@@ -87,7 +87,7 @@ fn duration(seconds: f64) -> String {
     }
 }
 
-/// The most serious first.
+/// The findings for a queue, the most serious first.
 fn findings(facts: &Facts) -> Vec<FindingRow> {
     let mut findings = Vec::new();
     let mut add = |severity, finding: String, advice: &str| {
@@ -192,7 +192,7 @@ fn findings(facts: &Facts) -> Vec<FindingRow> {
     sorted(findings)
 }
 
-/// What consumers have to do with it.
+/// Adds the findings about consumers and the delivery rate.
 fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
     let mut add = |severity, finding: String, advice: &str| {
         findings.push(FindingRow {
@@ -303,7 +303,7 @@ fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
 
 type Read = fn(&Arguments) -> Option<Value>;
 
-/// What can be set, as policies spell it, and where [`Arguments`] have it.
+/// Each setting's policy key, and a function that reads it from [`Arguments`].
 const SETTINGS: &[(&str, Read)] = &[
     ("message-ttl", |settings| settings.message_ttl_ms.map(Value::from)),
     ("expires", |settings| settings.expires_ms.map(Value::from)),
@@ -366,7 +366,7 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
                 said.push((source, policy.set.name.clone(), value.clone()));
             }
         }
-        // Ages have several spellings.
+        // The same age can be written in different units.
         let is_it = |said: &Value| *said == value || (*name == "max-age" && said.is_string());
         let winner = said.iter().position(|(_, _, said)| is_it(said));
         let (source, policy, _) =
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_for_people() {
+    fn numbers_are_human_readable() {
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
             assert_eq!(grouped(number), text);
         }

@@ -101,7 +101,7 @@ pub(crate) const DEPRECATED: [(&str, &str, &str); 5] = [
 ];
 
 impl Inner {
-    /// RabbitMQ's, and each version of the log's entries after the first: whether the cluster has gone over to it.
+    /// RabbitMQ's flags, plus one for each entry version after the first, enabled once the cluster uses that version.
     pub(super) fn feature_flags(&self) -> Vec<FeatureFlag> {
         let flag = |name: String, is_enabled: bool, by: &str, desc: &str| FeatureFlag {
             stability: if STABLE.contains(&name.as_str()) {
@@ -133,7 +133,7 @@ impl Inner {
         flags
     }
 
-    /// The cluster goes over to a version by itself as soon as it can, so what is disabled cannot be enabled yet.
+    /// The cluster raises its entry version automatically as soon as it can, so a disabled flag cannot be enabled yet.
     pub(super) fn enable_feature_flag(&self, name: &str) -> Rows {
         let flags = self.feature_flags();
         let mut wanted = flags

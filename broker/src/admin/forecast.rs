@@ -1,18 +1,18 @@
-//! What would happen: if a node died, or if a message were published. Nothing does.
+//! Dry runs: predicts the effect of losing a node or of publishing a message. Nothing is changed.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
 use super::definitions::arguments::from_json;
-use super::members::{goes_on_without, leader_of};
+use super::members::{has_quorum_without, leader_of};
 use super::protocol::{ConnectionRow, NodeLossRow, ResourceRow, RouteRow, status};
 use super::{Failure, Inner, Rows, json};
 use crate::amqp::Properties;
 use crate::exchange::{Arrival, Work};
 use crate::metadata::{Purpose, Queue, Unroutable};
 
-/// Queues that an answer names.
+/// Maximum number of queue names in a list.
 const NAMED_MAX: usize = 100;
 
 fn name(queue: &Queue, names: &mut Vec<ResourceRow>) {
@@ -44,7 +44,7 @@ impl Inner {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             match leader_of(found) {
                 _ if !queue.replicas().contains(&node) => row.unaffected += 1,
-                Some(leader) if !goes_on_without(leader, node) => {
+                Some(leader) if !has_quorum_without(leader, node) => {
                     row.stopping += 1;
                     name(queue, &mut row.stopping_queues);
                 }
@@ -54,7 +54,7 @@ impl Inner {
                         *successors.entry(*other).or_default() += 1;
                     }
                 }
-                // It stands still already if it has no leader.
+                // A queue without a leader is already unavailable.
                 Some(_) | None => row.unaffected += 1,
             }
         }

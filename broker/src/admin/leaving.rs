@@ -5,7 +5,7 @@ use std::time::Duration;
 use warren_cluster::NodeId;
 
 use super::local::Question;
-use super::members::{LOOK, MOVE_TIMEOUT};
+use super::members::{POLL_INTERVAL, MOVE_TIMEOUT};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
 use crate::directory::Inbound;
@@ -13,15 +13,15 @@ use crate::metadata::GROUP;
 use crate::metadata::{Change, Picture};
 
 /// How often the metadata's leader is told that the node leaves. Without a reminder it would add the node again.
-const REMIND: Duration = Duration::from_millis(500);
+const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inner {
     /// Moves the node's replicas to other nodes, removes it from the metadata's Raft group, then from the cluster.
-    pub(super) async fn let_go(&self, node: NodeId, name: &str) -> Rows {
+    pub(super) async fn remove_running_node(&self, node: NodeId, name: &str) -> Rows {
         tracing::warn!(node = name, "a node leaves the cluster");
         self.submit(Change::DrainNode { node, draining: true }).await?;
         let rows = self.move_away(&self.view.picture(), node, name, true).await?;
-        self.await_resignation(node).await?;
+        self.await_group_removal(node).await?;
         let picture: std::sync::Arc<Picture> = self.view.picture();
         if let Some(known) = picture.node(node) {
             self.submit(Change::NodeDown { run: known.run }).await?;
@@ -31,7 +31,7 @@ impl Inner {
     }
 
     /// Waits until the node is no longer in the metadata's Raft group.
-    async fn await_resignation(&self, node: NodeId) -> Result<(), Failure> {
+    async fn await_group_removal(&self, node: NodeId) -> Result<(), Failure> {
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
         let mut reminded = None;
         loop {
@@ -44,15 +44,15 @@ impl Inner {
                 let text = "the node still has a vote on the metadata: more of the others must run";
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            if reminded.is_none_or(|at| now > at + REMIND) {
+            if reminded.is_none_or(|at| now > at + REMINDER_INTERVAL) {
                 reminded = Some(now);
                 self.ask_all(Question::Leaves { node }).await;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Tells this node's replica of the metadata. If it is the leader, it removes the other one from the group.
+    /// Tells the local metadata replica that `node` leaves. If it is the leader, it removes `node` from the group.
     pub(super) fn note_leaving(&self, node: NodeId) {
         if let Some(metadata) = self.directory.mailbox(GROUP) {
             // At most one message for each reminder.

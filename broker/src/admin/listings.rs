@@ -1,4 +1,4 @@
-//! Rows that are made of the metadata and of what the nodes say of their replicas.
+//! Listings, built from the metadata and from the nodes' reports on their replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::config::Watermark;
 use crate::connection::Certificate;
 use crate::metadata::{Access, Policy, Queue};
 
-/// The name of the program, for rows that say so.
+/// The product name in status rows.
 const PRODUCT: &str = "Warren";
 
-/// Empty where there is none.
+/// The policy's name; empty if there is no policy.
 pub(super) fn name_of(policy: &Option<Arc<Policy>>) -> String {
     policy
         .as_ref()
@@ -37,12 +37,12 @@ impl Inner {
         self.view.queue(vhost, name).ok_or_else(missing)
     }
 
-    /// Every replica of these queues that a node answers for, by group.
+    /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
     pub(super) async fn replicas_of(&self, groups: Vec<u64>) -> BTreeMap<u64, Vec<Replica>> {
         self.ask_replicas(groups, false).await
     }
 
-    /// The same, if asked for with what costs them a look at many messages.
+    /// Like `replicas_of`. With `in_detail`, includes the figures that take a pass over the messages.
     pub(super) async fn ask_replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         let question = Question::Replicas { groups, in_detail };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
@@ -65,14 +65,14 @@ impl Inner {
         Ok(self.replica_rows(queue.group, nodes).await)
     }
 
-    /// What is known of the group's replicas, which are to be on these nodes.
+    /// A status row for each of `nodes`, on which the group's replicas are placed.
     pub(super) async fn replica_rows(&self, group: u64, nodes: Vec<u64>) -> Vec<String> {
         let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
         let leader = replicas
             .iter()
             .filter(|replica| replica.role == "leader")
             .max_by_key(|replica| replica.term);
-        // Where nobody leads, all that is known is where replicas shall be.
+        // Without a leader, only the placement is known, not the actual membership.
         let membership = |node| {
             let may_have_lost_log = replicas
                 .iter()

@@ -1,4 +1,4 @@
-//! What only this node knows: the replicas it runs and the connections it serves.
+//! Queries for this node's local state: the replicas it runs and the connections it serves.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use warren_proto::record::SessionId;
 
 use super::browse::Look;
-use super::closing::Meant;
+use super::closing::ConnectionFilter;
 use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use super::{Inner, NODES_TIMEOUT, json};
 use crate::connection::{Certificate, Description as Connection, TlsInfo};
@@ -20,7 +20,7 @@ use crate::statistics::Ask;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub(super) enum Question {
-    /// A [`Replica`] for each of these groups that runs there; all groups if there is none.
+    /// A [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
     Replicas {
         groups: Vec<u64>,
         /// Whether to include [`Detail`]s.
@@ -38,8 +38,8 @@ pub(super) enum Question {
     /// A [`ChannelRow`] for each channel.
     Channels,
     /// Close these connections; a row for each of them.
-    Close { meant: Meant, reason: String },
-    /// Trace the messages of clients in that virtual host, or no longer. No rows.
+    Close { meant: ConnectionFilter, reason: String },
+    /// Start or stop tracing that virtual host. No rows.
     Trace { vhost: String, on: bool },
     /// The [`EventRow`](super::protocol::EventRow)s of that node.
     Events,
@@ -53,7 +53,7 @@ pub(super) enum Question {
     Browse { group: u64, scan: Scan, look: Look },
     /// The rows of [`Ask`].
     Statistics(Ask),
-    /// That node is to count attempts to log in anew. No rows.
+    /// Reset that node's counters of login attempts. No rows.
     ForgetLogins { node: u64 },
     /// One row with this node's [`LimitUsage`](crate::connection::counts::LimitUsage).
     Count { vhost: String, user: String },
@@ -67,9 +67,9 @@ pub(crate) struct Replica {
     pub(crate) group: u64,
     pub(crate) node: u64,
     pub(crate) role: String,
-    /// As this replica knows its group.
+    /// The group's voters, as known to this replica.
     pub(crate) voters: Vec<u64>,
-    /// Those that are sent the log and have no vote, as this replica knows them.
+    /// The group's learners, as known to this replica.
     pub(crate) learners: Vec<u64>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     #[serde(rename = "is_fresh")]
@@ -77,7 +77,7 @@ pub(crate) struct Replica {
     /// The epoch of the latest forced recovery that this replica knows of.
     #[serde(rename = "reformed")]
     pub(crate) recovery_epoch: u64,
-    /// Voters that could lead at once, if this replica leads.
+    /// Voters that could take over leadership immediately. Only the leader reports them.
     pub(crate) able: Vec<u64>,
     pub(crate) term: Option<u64>,
     pub(crate) last_index: Option<u64>,
@@ -90,9 +90,9 @@ pub(crate) struct Replica {
     pub(crate) resting: u64,
     pub(crate) dead: u64,
     pub(crate) bytes: u64,
-    /// Of `bytes`, those of messages that sessions hold.
+    /// The part of `bytes` that belongs to unacknowledged messages.
     pub(crate) unacked_bytes: u64,
-    /// Messages that were enqueued since the queue began.
+    /// Messages enqueued since the queue was created.
     pub(crate) published: u64,
     /// Log entries that were read from disk.
     pub(crate) reads: u64,
@@ -223,7 +223,7 @@ impl From<Description> for Replica {
     }
 }
 
-/// `<node.id>`, as listings name a connection.
+/// A connection's pid in listings: `<node.id>`.
 pub(crate) fn session_pid(node: &str, id: u64) -> String {
     format!("<{node}.{id}>")
 }
@@ -239,7 +239,7 @@ impl Inner {
                 Vec::new()
             }
             Question::Resume { group } => {
-                // One message for each operator's call.
+                // Bounded: one message per admin call.
                 self.directory.deliver_always(*group, Inbound::Resume);
                 Vec::new()
             }
@@ -298,7 +298,7 @@ impl Inner {
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
-            // One message for each group and operator's call, of which few are under way at once.
+            // Bounded: one message per group and admin call, and few calls run concurrently.
             mailbox.always(Inbound::Describe {
                 in_detail,
                 answer: answer_tx,
@@ -359,7 +359,7 @@ impl Inner {
             ssl_protocol: of_tls(|tls| tls.protocol),
             ssl_key_exchange: of_tls(|tls| tls.key_exchange),
             ssl_cipher: of_tls(|tls| tls.cipher),
-            // Every cipher suite that there is authenticates what it encrypts.
+            // All supported cipher suites are AEAD.
             ssl_hash: of_tls(|_| "aead"),
             peer_cert_subject: of_peer(|peer| &peer.subject),
             peer_cert_issuer: of_peer(|peer| &peer.issuer),

@@ -1,5 +1,5 @@
-//! Calls that say where queues' replicas shall be and which of them should lead. They change the metadata; the queues'
-//! leaders carry it out.
+//! Calls that set the placement and the preferred leader of queues. They only change the metadata; each queue's leader
+//! then performs the membership change or leader transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use super::{Failure, Inner, Rows, json};
 use crate::metadata::{Change, Kind, Queue};
 use crate::pattern::Pattern;
 
-/// How long a call waits for a queue to have moved. It goes on moving after that.
+/// How long a call waits for a queue to move. The move continues after the timeout.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often it looks.
-pub(super) const LOOK: Duration = Duration::from_millis(50);
-/// Why a queue's only replica stays where it is.
+/// How often a waiting call checks for progress.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The error text for an attempt to remove a queue's only replica.
 const LAST_NODE: &str = "the last node cannot be removed";
-/// Changes of metadata that are under way at once for one call.
+/// Maximum number of concurrent metadata changes per call.
 pub(super) const BATCH: usize = 256;
 
 /// Which queues a call is about.
@@ -45,7 +45,7 @@ impl Selection {
     }
 }
 
-/// What a call has to do with one queue.
+/// The new placement of one queue.
 pub(super) struct Move {
     pub(super) queue: Arc<Queue>,
     pub(super) wanted: Vec<NodeId>,
@@ -53,10 +53,10 @@ pub(super) struct Move {
 }
 
 impl Inner {
-    /// The node of that name, if it is one of the cluster. `rabbit@HOST` names a node too.
+    /// Resolves a name to a cluster member. Also accepts `rabbit@HOST`.
     pub(super) fn node_named(&self, name: &str) -> Result<NodeId, Failure> {
         let names = self.names();
-        let found = || self.member_called(name).map(|member| member.name);
+        let found = || self.find_member(name).map(|member| member.name);
         let name = if names.values().any(|own| own == name) {
             name.to_owned()
         } else {
@@ -101,7 +101,7 @@ impl Inner {
 
     pub(super) async fn delete_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
         let queue = self.replicated(vhost, name)?;
-        // A node that is no member has no replica, as one that was forgotten.
+        // A node outside the cluster, such as a forgotten one, has no replica to delete.
         let node = self.node_named(node).ok().filter(|node| queue.wanted().contains(node));
         let Some(node) = node else {
             return Ok(Vec::new());
@@ -140,7 +140,7 @@ impl Inner {
                 let text = "the node does not lead the queue yet; it will once it has caught up";
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -181,18 +181,18 @@ impl Inner {
         Ok(rows)
     }
 
-    /// Spreads leaders evenly: as long as one node leads more queues than its share, the shortest of them goes to the
-    /// replica that leads the fewest.
+    /// Spreads leaders evenly: while a node leads more than its share, its queue with the shortest log is transferred
+    /// to the replica whose node leads the fewest.
     pub(super) async fn rebalance(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
         if self.balancing.swap(true, Ordering::Acquire) {
             return Err(Failure::new(status::TEMPORARY, "a rebalance is in progress"));
         }
-        let result = self.rebalance_alone(kind, vhost, queue).await;
+        let result = self.rebalance_locked(kind, vhost, queue).await;
         self.balancing.store(false, Ordering::Release);
         result
     }
 
-    async fn rebalance_alone(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
+    async fn rebalance_locked(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
         let selection = Selection::new(vhost, queue)?;
         let picture = self.view.picture();
         let running = self.running();
@@ -245,15 +245,15 @@ impl Inner {
                 return Ok(Vec::new());
             }
             if tokio::time::Instant::now() > until {
-                // Those that nobody else can lead stay.
+                // The node keeps leading the queues that no other node can take over.
                 tracing::warn!(led, "drains, and still leads queues that no other node can lead");
                 return Ok(Vec::new());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Queues that this node leads although another one could.
+    /// The number of queues led by this node that another node could take over.
     async fn led_here(&self) -> usize {
         let here = self.replicas(&[], false).await;
         let own = self.directory.node();
@@ -269,8 +269,8 @@ impl Inner {
         let mut critical = Vec::new();
         for queue in picture.all_queues().filter(|queue| queue.replicas().contains(&own)) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-            let goes_on = leader_of(found).is_some_and(|leader| goes_on_without(leader, own));
-            // Whoever has one replica has asked for it.
+            let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, own));
+            // A queue with a single replica is unreplicated on purpose, so it is not reported.
             if !goes_on && queue.wanted().len() > 1 {
                 critical.push(queue.clone());
             }
@@ -278,7 +278,7 @@ impl Inner {
         critical
     }
 
-    /// Fails if a queue with a replica here could not go on without this node.
+    /// Fails if a queue would lose its quorum without this node.
     pub(super) async fn check_quorum(&self) -> Rows {
         let critical = self.critical_queues().await;
         if critical.is_empty() {
@@ -321,12 +321,12 @@ impl Inner {
                 let text = "the queue has not moved yet; it will once its replicas can be reached";
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// For each whether it was done, and its row.
+    /// Returns, for each move, whether it succeeded and its row.
     async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(bool, String)> {
         let mut rows = Vec::new();
         for batch in moves.chunks(BATCH) {
@@ -363,7 +363,7 @@ fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
     })
 }
 
-/// None if nothing would be left.
+/// The queue's placement without `node`; `None` if no replica would be left.
 fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
     let wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
     let first = *wanted.first()?;
@@ -379,7 +379,7 @@ fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
 }
 
 /// Whether the queue of this leader would have a quorum without that node.
-pub(super) fn goes_on_without(leader: &Replica, node: NodeId) -> bool {
+pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
     let others = leader.able.iter().filter(|other| **other != node).count();
     !leader.voters.contains(&node) || 2 * others > leader.voters.len()
 }
@@ -389,7 +389,7 @@ pub(super) fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
     leaders.max_by_key(|replica| replica.term)
 }
 
-/// A queue and who leads it.
+/// A queue and its leader.
 struct Led {
     queue: Arc<Queue>,
     leader: NodeId,
@@ -397,7 +397,7 @@ struct Led {
     len: u64,
 }
 
-/// Gives leaders to other replicas until no node has more than its share, or nothing helps.
+/// Reassigns leaders until no node has more than its share, or no transfer improves the balance.
 fn balance(led: &mut [Led], nodes: &[NodeId]) {
     let share = led.len().div_ceil(nodes.len().max(1));
     led.sort_by_key(|led| led.len);

@@ -94,7 +94,7 @@ impl Inner {
         }
     }
 
-    /// Has the main task carry out the order, unless there was one before.
+    /// Passes the order to the main task. Only the first order counts.
     fn give(&self, order: Order) {
         self.orders.send_if_modified(|given| {
             let counts = given.is_none();

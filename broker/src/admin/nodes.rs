@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
 
-use super::members::{BATCH, LOOK, MOVE_TIMEOUT, Move, leader_of, row};
+use super::members::{BATCH, POLL_INTERVAL, MOVE_TIMEOUT, Move, leader_of, row};
 use super::protocol::{JoinedRow, MemberRow, status};
 use super::{Failure, Inner, Rows, json, shrink};
 use crate::config::Address;
@@ -15,18 +15,18 @@ use crate::metadata::GROUP;
 use crate::metadata::{Change, Picture, Queue, recovery_epoch_of};
 use crate::name::node_id;
 
-/// A node that was killed a moment ago counts as running still.
+/// How long to wait for a node to be marked as down. A node that was just killed still counts as running.
 const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Inner {
-    /// A new node is to be part of the cluster, or one that was comes back without what it had.
+    /// Adds a new node to the cluster, or readmits a member that has lost its data.
     pub(super) async fn join(&self, name: String, address: String, directory: u64, seeds: &[MemberRow]) -> Rows {
         let refused = |text: String| Err(Failure::new(status::DATA, text));
         let node = node_id(&name);
         let comes_back = self.view.picture().comes_back(node, &name, directory);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
-        // Without the other one of two nothing can be agreed on: nothing is to be agreed on for it, and that it were
-        // forgotten cannot have been.
+        // A cluster of two cannot commit anything without its other voter. So readmitting that voter must not need a
+        // commit, and it cannot have been forgotten in the meantime.
         let is_needed = comes_back && group.is_pair && group.voters.contains(&node);
         if !is_needed && !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
@@ -86,7 +86,7 @@ impl Inner {
             return Err(Failure::new(status::TEMPORARY, text));
         }
         let is_there = |known: &std::sync::Arc<crate::metadata::Node>| known.address == address;
-        // What this node knows of one that comes back may be old: agreeing on it says whether it was forgotten.
+        // This node's view of a returning member may be stale: committing the join shows whether it was forgotten.
         let is_sure = is_needed || comes_back && picture.check_join().is_err();
         if !is_sure || !picture.node(node).is_some_and(is_there) {
             self.submit(Change::JoinNode {
@@ -117,7 +117,7 @@ impl Inner {
         })])
     }
 
-    /// The metadata's replica here.
+    /// Describes the local metadata replica.
     pub(super) async fn describe_group(&self) -> Option<Description> {
         let (answer_tx, answer) = oneshot::channel();
         self.directory.mailbox(GROUP)?.always(Inbound::Describe {
@@ -127,19 +127,19 @@ impl Inner {
         answer.await.ok()
     }
 
-    /// Removes a node that does not run for good: what it holds of queues goes elsewhere first.
+    /// Permanently removes a node, which must be down unless it `leaves` by itself. Its replicas are moved away first.
     pub(super) async fn forget(&self, name: &str, leaves: bool) -> Rows {
         let refused = |text: String| Err(Failure::new(status::SOFTWARE, text));
         let picture = self.view.picture();
         let missing = "The node selected is not in the cluster.";
-        let found = self.member_called(name);
+        let found = self.find_member(name);
         let found = found.ok_or_else(|| Failure::new(status::UNAVAILABLE, missing))?;
         let name = found.name.as_str();
         let Some((node, _)) = picture.nodes().find(|(_, known)| known.name == name) else {
             return Err(Failure::new(status::UNAVAILABLE, missing));
         };
         if leaves {
-            return self.let_go(node, name).await;
+            return self.remove_running_node(node, name).await;
         }
         if self.running().contains(&node) {
             return refused(format!(
@@ -151,7 +151,7 @@ impl Inner {
             .map_err(|refusal| Failure::new(status::SOFTWARE, refusal.to_string()))?;
         let group = self.describe_group().await;
         if group.is_some_and(|group| group.is_pair && group.voters.contains(&node)) {
-            // The tool then has a stopped node leave by itself.
+            // On this error, the command-line tool asks the stopped node to leave by itself.
             let text = format!(
                 "a cluster of two can only agree on something with both nodes: start {name}, or stop it with stop_app. If it \
                  is lost, stop this node and call recover_lost_majority"
@@ -172,12 +172,12 @@ impl Inner {
                 let text = "the node is forgotten, and votes on the metadata until more of the others can be reached";
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(rows)
     }
 
-    /// Others may hear a node that this one does not.
+    /// Waits until the metadata mark the node as down. Other nodes may still reach a node that this one cannot.
     async fn await_end(&self, node: NodeId, name: &str) -> Result<(), Failure> {
         let until = tokio::time::Instant::now() + END_TIMEOUT;
         while self.view.picture().node(node).is_some_and(|known| known.live) {
@@ -186,12 +186,12 @@ impl Inner {
                     format!("node {name} counts as running: stop it, or wait until none has heard it for a minute");
                 return Err(Failure::new(status::TEMPORARY, text));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Brings the replicas that are on that node elsewhere; all, or it fails.
+    /// Moves all replicas off that node. Fails if any of them cannot be moved.
     pub(super) async fn move_away(&self, picture: &Picture, node: NodeId, name: &str, runs: bool) -> Rows {
         let there: Vec<Arc<Queue>> = picture
             .all_queues()
@@ -213,10 +213,10 @@ impl Inner {
             return Err(Failure::new(status::SOFTWARE, text));
         }
         let replicas = self.replicas_of(there.iter().map(|queue| queue.group).collect()).await;
-        // A leader that has nothing to do does not notice that the others are gone.
+        // An idle leader does not notice that it has lost its quorum.
         let leads = |queue: &&Arc<Queue>| {
             let known = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-            leader_of(known).is_some() && self.hears_most_of(queue)
+            leader_of(known).is_some() && self.reaches_majority_of(queue)
         };
         let stuck: Vec<&Arc<Queue>> = there.iter().filter(|queue| !leads(queue)).collect();
         if !stuck.is_empty() {
@@ -234,7 +234,7 @@ impl Inner {
             .filter(|other| picture.node(*other).is_some_and(|known| known.live && !known.draining))
             .map(|other| (other, picture.load(other).replicas))
             .collect();
-        let moves: Vec<Move> = there.iter().map(|queue| elsewhere(queue, node, &mut load)).collect();
+        let moves: Vec<Move> = there.iter().map(|queue| replace_replica(queue, node, &mut load)).collect();
         let mut rows = Vec::new();
         let mut failed = None;
         for batch in moves.chunks(BATCH) {
@@ -257,12 +257,12 @@ impl Inner {
         }
     }
 
-    /// Whether the nodes of a majority of the queue's replicas run, as far as this one hears.
-    fn hears_most_of(&self, queue: &Queue) -> bool {
-        shrink::hears_most(queue.replicas(), &self.running())
+    /// Whether this node can reach a majority of the queue's replicas.
+    fn reaches_majority_of(&self, queue: &Queue) -> bool {
+        shrink::reaches_majority(queue.replicas(), &self.running())
     }
 
-    /// The replica of a queue that is here goes on alone: the majority of them is lost for good.
+    /// Forces the recovery of a queue from the local replica alone, after a permanent quorum loss.
     pub(super) async fn force_shrink(&self, vhost: &str, name: &str) -> Rows {
         let queue = self.queue(vhost, name, status::DATA)?;
         let own = self.directory.node();
@@ -293,8 +293,8 @@ impl Inner {
     }
 }
 
-/// Where a queue's replicas shall be without that node: the one that holds the fewest takes its place, if there is one.
-fn elsewhere(queue: &Arc<Queue>, node: NodeId, load: &mut BTreeMap<NodeId, usize>) -> Move {
+/// The queue's placement without `node`. The eligible node with the fewest replicas, if any, replaces it.
+fn replace_replica(queue: &Arc<Queue>, node: NodeId, load: &mut BTreeMap<NodeId, usize>) -> Move {
     let mut wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
     if queue.wanted().contains(&node) {
         let others = load.iter().filter(|(other, _)| !wanted.contains(other));

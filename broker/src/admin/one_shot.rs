@@ -1,4 +1,4 @@
-//! A session that asks a queue one thing, for the operator.
+//! A short-lived session that sends a single command to a queue on behalf of an operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use warren_proto::record::{BatchWriter, Command, Delivery, SessionId};
 
 use crate::directory::{Directory, Leader, SessionEvent};
 
-/// When the question is asked again.
-const REPEAT: Duration = Duration::from_millis(500);
-/// When it is given up.
-const GIVE_UP: Duration = Duration::from_secs(10);
+/// The interval at which the command is resent.
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for the reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks the queue's leader, wherever it is; `None` if it does not answer in time or the queue goes meanwhile.
+/// Sends a command to the queue's leader on any node. Returns `None` on timeout, or if the queue is deleted meanwhile.
 pub(super) async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Option<Reply> {
     let (reply, _) = ask_for_message(directory, group, command).await?;
     Some(reply)
 }
 
-/// The same for a command whose answer may come with a message.
+/// Like [`ask_queue`], for a command whose reply may come with a message.
 pub(super) async fn ask_for_message(
     directory: Arc<Directory>,
     group: u64,
@@ -53,7 +53,7 @@ struct Question {
 impl Question {
     fn send(&self) {
         if let Some((_, batch, leader)) = &self.asked {
-            // What is not sent now is sent with the next repeat.
+            // If sending fails, the timer retries it.
             let _ = self.directory.send(self.group, leader, batch.clone());
         }
     }
@@ -68,8 +68,8 @@ impl Actor for Question {
         let batch = self.command.clone().with_session(session).finish();
         self.asked = Some((session, batch, leader));
         self.send();
-        ctx.run_interval(REPEAT, |question, _| question.send());
-        ctx.run_later(GIVE_UP, |_, ctx| ctx.stop());
+        ctx.run_interval(RESEND_INTERVAL, |question, _| question.send());
+        ctx.run_later(REPLY_TIMEOUT, |_, ctx| ctx.stop());
     }
 
     fn stopped(&mut self, _: &mut Self::Context) {
@@ -90,7 +90,7 @@ impl Handler<SessionEvent> for Question {
                 if let Some(reply) = reply
                     && let Some(answer) = self.answer.take()
                 {
-                    // The operator may have gone.
+                    // The caller may have stopped waiting.
                     let _ = answer.send((reply, events.deliveries.into_iter().next()));
                     ctx.stop();
                 }
@@ -101,12 +101,12 @@ impl Handler<SessionEvent> for Question {
                 }
                 self.send();
             }
-            // It is nobody's.
+            // This session belongs to no user or vhost.
             SessionEvent::Deleted(_) => {}
             SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } | SessionEvent::Close { .. } => {
                 ctx.stop()
             }
-            // It has no channels.
+            // This session has no channels.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
         }
     }

@@ -1,4 +1,4 @@
-//! A ready message as an operator looks at it: it stays in its queue, and no delivery is counted.
+//! Shows a ready message to an operator. The message stays in its queue, and no delivery is counted.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -42,7 +42,7 @@ impl Inner {
     }
 }
 
-/// The message under the names that rabbitmq-queues prints.
+/// The message's fields, with the names that rabbitmq-queues prints.
 fn fields(stored: &Stored<'_>, failed: u32) -> Map<String, Value> {
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
     let properties = Properties::decode(&Bytes::copy_from_slice(stored.properties));

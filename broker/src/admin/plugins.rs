@@ -27,7 +27,7 @@ pub const BUILT_IN: [(&str, &str); 12] = [
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
 ];
 
-/// Those that RabbitMQ enables with others, and marks as such.
+/// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
 pub const IMPLICIT: [&str; 2] = ["rabbitmq_management_agent", "rabbitmq_web_dispatch"];
 
 /// Whether this plugin is built in.

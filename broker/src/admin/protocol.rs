@@ -1,4 +1,4 @@
-//! What an operator's tool asks a node, and what the node answers: one JSON document each way, made of these types.
+//! The protocol between the command-line tools and a node: requests and answer rows, each a JSON document.
 //!
 //! ```text
 //! warrenctl -> node   {"verb":"list_queues","vhost":"/","columns":["name","messages"]}
@@ -17,9 +17,9 @@
 //! | `cluster_status` | one [`ClusterStatusRow`] |
 //! | `list_certificates` | a [`CertificateRow`] per certificate that the node shows clients or other nodes |
 //! | `quorum_status` | a [`ReplicaRow`] per replica of the queue; [`status::DATA`] if there is no such queue |
-//! | `inspect` | what [`InspectCall`] says; [`status::DATA`] without the queue or vhost that it names |
-//! | `node` | what [`NodeCall`] says, about the node that is asked |
-//! | `list_queues` ... `list_consumers` | one row of the type below per thing, ordered by name; an unknown vhost has none |
+//! | `inspect` | see [`InspectCall`]; [`status::DATA`] without the queue or vhost that it names |
+//! | `node` | see [`NodeCall`] |
+//! | `list_queues` ... `list_consumers` | one row per object, ordered by name; an unknown vhost has none |
 //! | `list_permissions`, `list_policies`, `list_vhost_limits`, ... | the same; [`status::DATA`] without the vhost |
 //! | `list_user_permissions`, `list_user_limits`, ... | the same; [`status::UNAVAILABLE`] without the user |
 //! | `add_user` | [`status::SOFTWARE`] if the user is there already |
@@ -33,21 +33,21 @@
 //! | `resume_queue` | done; [`status::DATA`] without the queue, or if its replicas have not crashed on that entry |
 //! | `grow`, `shrink` | a [`MoveRow`] per queue |
 //! | `rebalance` | a [`BalanceRow`] per node; [`status::TEMPORARY`] while another one runs |
-//! | `drain`, `revive` | done, of the node that is asked |
+//! | `drain`, `revive` | done; applies to the node that is called |
 //! | `check_quorum` | no rows; [`status::UNAVAILABLE`] if a queue would lose its quorum without this node |
 //! | `join_cluster` | one [`JoinedRow`]; [`status::DATA`] if the node cannot join, with the reason |
 //! | `forget_cluster_node` | a [`MoveRow`] per queue that had a replica there; [`status::SOFTWARE`] if it is refused, [`status::UNAVAILABLE`] without the node |
 //! | `delete_queue` | one [`DeletedRow`]; [`status::USAGE`] without the queue (sic: scripts test for rabbitmqctl's) |
-//! | `set_policy`, `set_vhost_limits`, `set_user_limits` | [`status::UNAVAILABLE`] and `Validation failed` if it does not do |
+//! | `set_policy`, `set_vhost_limits`, `set_user_limits` | [`status::UNAVAILABLE`] and `Validation failed` if invalid |
 //! | `clear_policy`, `clear_parameter` | [`status::UNAVAILABLE`] if there is none |
 //! | `close_connection` | [`status::DATA`] without the connection |
-//! | `close_connections` | one [`ClosedRow`] of all nodes that are heard |
+//! | `close_connections` | one [`ClosedRow`] for all reachable nodes |
 //! | `export_definitions` | pieces of one document, in order |
-//! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the entry that does not do, and nothing is changed |
+//! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the invalid entry, and nothing is changed |
 //!
-//! Any verb may end with [`status::UNAVAILABLE`] (no majority, or the queue's leader out of reach).
-//! Fields have the names of rabbitmqctl's columns. Fields are only ever added: a reader passes over those it does not
-//! know, and takes the default for those that are missing, so tool and node need not be of one version.
+//! Any verb may fail with [`status::UNAVAILABLE`] (no majority, or the queue's leader is unreachable). Fields have the
+//! names of rabbitmqctl's columns. Fields are only ever added: a reader ignores unknown ones and uses defaults for
+//! missing ones, so the tool and the node may have different versions.
 
 use std::collections::BTreeMap;
 
@@ -81,16 +81,16 @@ pub use self::settings::{ImportedRow, ParameterRow, PolicyRow, TopicPermissionRo
 
 /// Exit statuses, as rabbitmqctl uses sysexits.
 pub mod status {
-    /// A command line that means nothing.
+    /// The command line is invalid.
     pub const USAGE: u8 = 64;
-    /// Something that was named is not there, or does not fit.
+    /// A named object does not exist, or the input is invalid.
     pub const DATA: u8 = 65;
     pub const NO_USER: u8 = 67;
-    /// The node, or what it would need to answer, cannot be reached.
+    /// The node is unreachable, or something that it needs for the answer is.
     pub const UNAVAILABLE: u8 = 69;
-    /// Refused, or failed for no better reason.
+    /// The request was refused, or failed for a reason without a more specific status.
     pub const SOFTWARE: u8 = 70;
-    /// Not yet, or not in time: try again.
+    /// Not ready yet, or timed out: try again.
     pub const TEMPORARY: u8 = 75;
     pub const CONFIG: u8 = 78;
 }
@@ -111,7 +111,7 @@ pub enum Request {
     ListCertificates,
     ListFeatureFlags,
     EnableFeatureFlag {
-        /// Or `all`.
+        /// A flag's name, or `all`.
         name: String,
     },
     QuorumStatus {
@@ -120,16 +120,16 @@ pub enum Request {
     },
     ListQueues {
         vhost: String,
-        /// What will be shown. Fields that are not named may keep their default where they cost a question to
-        /// another node: see [`QueueRow::asks_leaders`].
+        /// The columns to show. Other fields may keep their defaults if filling them needs a query to other nodes: see
+        /// [`QueueRow::asks_leaders`].
         columns: Vec<String>,
-        /// All if it is not said.
+        /// `None`: all queues.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         only: Option<Which>,
     },
     ListExchanges {
         vhost: String,
-        /// As of queues: only `messages_delayed` costs a question.
+        /// As for queues. Only `messages_delayed` needs a query to other nodes.
         #[serde(default)]
         columns: Vec<String>,
     },
@@ -139,9 +139,9 @@ pub enum Request {
     ListConsumers {
         vhost: String,
     },
-    /// Of all nodes.
+    /// Lists the connections of all nodes.
     ListConnections,
-    /// Of all nodes.
+    /// Lists the channels of all nodes.
     ListChannels,
     ListUsers,
     ListVhosts,
@@ -154,7 +154,7 @@ pub enum Request {
     AddUser {
         user: String,
         password: Secret,
-        /// The password is a hash: salt and digest in base64, of an algorithm that their length tells.
+        /// Whether `password` is a hash: salt and digest in base64. The algorithm is inferred from the length.
         #[serde(default)]
         hashed: bool,
     },
@@ -233,7 +233,7 @@ pub enum Request {
     },
     Shrink {
         node: String,
-        /// Only the rows of those that could not be.
+        /// Returns only the queues for which it failed.
         #[serde(default)]
         errors_only: bool,
     },
@@ -243,35 +243,35 @@ pub enum Request {
         vhost_pattern: String,
         queue_pattern: String,
     },
-    /// Of the node that is asked.
+    /// Drains the node that is called.
     Drain,
     Revive,
     CheckQuorum,
-    /// A new node, or somebody for it, asks to be part of the cluster.
+    /// Adds a node to the cluster. Sent by the new node or on its behalf.
     JoinCluster {
         name: String,
-        /// Where others reach it.
+        /// The node's advertised address.
         address: String,
-        /// The first run that had its data directory; 0: still to be found out.
+        /// Identifies the node's data directory by the first incarnation that used it; 0: not known yet.
         directory: u64,
-        /// The nodes that it knows of.
+        /// The node's configured seeds.
         seeds: Vec<MemberRow>,
     },
     ForgetClusterNode {
         node: String,
-        /// It runs, and asks for it by itself.
+        /// Whether the node is running and requests its own removal.
         #[serde(default)]
         leaves: bool,
     },
-    /// A queue that lost the majority of its replicas goes on with the one on the node that is asked.
-    /// Starts the crashed replicas of a queue again.
+    /// Restarts the crashed replicas of a queue.
     ResumeQueue {
         vhost: String,
         queue: String,
-        /// The log entry that they must not apply any more.
+        /// A log entry that the replicas must skip.
         #[serde(default)]
         skipped_entry: Option<u64>,
     },
+    /// After quorum loss, forces the recovery of a queue from the replica on the node that is called.
     ForceShrink {
         vhost: String,
         queue: String,
@@ -295,7 +295,7 @@ pub enum Request {
     SetPolicy {
         vhost: String,
         name: String,
-        /// Of an operator.
+        /// Whether it is an operator policy.
         operator: bool,
         pattern: String,
         apply_to: String,
@@ -319,7 +319,7 @@ pub enum Request {
         limits: String,
     },
     ListVhostLimits {
-        /// Of all vhosts if none is named.
+        /// `None`: all vhosts.
         vhost: Option<String>,
     },
     /// Adds to the limits of the user.
@@ -330,11 +330,11 @@ pub enum Request {
     },
     ClearUserLimits {
         user: String,
-        /// `all`, or one.
+        /// A limit's name, or `all`.
         limit: String,
     },
     ListUserLimits {
-        /// Of all users if none is named.
+        /// `None`: all users.
         user: Option<String>,
     },
     SetTopicPermissions {
@@ -347,7 +347,7 @@ pub enum Request {
     ClearTopicPermissions {
         vhost: String,
         user: String,
-        /// Those for all exchanges if none is named.
+        /// `None`: all exchanges.
         exchange: Option<String>,
     },
     ListTopicPermissions {
@@ -356,7 +356,7 @@ pub enum Request {
     ListUserTopicPermissions {
         user: String,
     },
-    /// Replaces what is named of what the vhost says about itself.
+    /// Updates a vhost's metadata. Fields that are `None` stay unchanged.
     UpdateVhost {
         vhost: String,
         description: Option<String>,
@@ -366,7 +366,7 @@ pub enum Request {
         protected: Option<bool>,
     },
     SetParameter {
-        /// Vhost and component are empty for a parameter of the whole cluster.
+        /// Vhost and component are empty for a global parameter.
         vhost: String,
         component: String,
         name: String,
@@ -379,14 +379,14 @@ pub enum Request {
         name: String,
     },
     ListParameters {
-        /// Empty: those of the whole cluster.
+        /// Empty for the global parameters.
         vhost: String,
     },
     CloseConnection {
         pid: String,
         reason: String,
     },
-    /// Of all vhosts and users unless one is named.
+    /// Closes all connections, or only those of the given vhost or user.
     CloseConnections {
         vhost: Option<String>,
         user: Option<String>,
@@ -395,22 +395,22 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         limit: Option<u64>,
     },
-    /// About the node that is asked: see there.
+    /// A request that concerns only the node that is called.
     Node(NodeCall),
     /// Rows are pieces of one JSON document, as strings.
     ExportDefinitions {
-        /// Of the whole cluster if none is named.
+        /// `None`: the whole cluster.
         vhost: Option<String>,
     },
     ImportDefinitions {
-        /// Where to put what names no vhost.
+        /// The vhost for entries that specify none.
         vhost: Option<String>,
         /// A JSON document.
         definitions: String,
     },
 }
 
-/// A node and where others reach it.
+/// A node's name and advertised address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberRow {
@@ -527,7 +527,7 @@ pub struct ExchangeRow {
     pub internal: bool,
     pub arguments: Arguments,
     pub policy: String,
-    /// What an `x-delayed-message` exchange holds back; others have none.
+    /// The number of messages that an `x-delayed-message` exchange is delaying; `None` for other types.
     pub messages_delayed: Option<u64>,
 }
 
@@ -576,7 +576,7 @@ pub struct VhostMetadata {
     pub default_queue_type: String,
 }
 
-/// Of a vhost's users, or of a user's vhosts.
+/// One user's permissions in one vhost.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PermissionRow {
@@ -597,7 +597,7 @@ pub struct ReplicaRow {
     /// `leader`, `follower`, `candidate`, `noproc`, or `crashed: ` and the reason.
     #[serde(rename = "Raft State")]
     pub state: String,
-    /// `voter` or `non_voter`.
+    /// `voter`, `promotable` or `non_voter`.
     #[serde(rename = "Membership")]
     pub membership: String,
     #[serde(rename = "Last Log Index")]
@@ -637,7 +637,7 @@ pub struct StatusRow {
     pub is_under_maintenance: bool,
     /// Always `none`.
     pub erlang_version: String,
-    /// In seconds: how long a node may be silent before the others take it for down.
+    /// How long a node may be silent before the others consider it down, in seconds.
     pub net_ticktime: u64,
     pub tags: Vec<String>,
     /// Nodes of the cluster that this node cannot reach.
@@ -655,7 +655,7 @@ pub struct StatusRow {
     pub memory: Memory,
     /// Resident, in bytes.
     pub memory_used: u64,
-    /// An object: `relative`, a part of the machine's memory, or `absolute`, in bytes.
+    /// An object: `relative`, a fraction of the machine's memory, or `absolute`, in bytes.
     pub vm_memory_high_watermark_setting: Value,
     /// The same as [`Memory::strategy`].
     pub vm_memory_calculation_strategy: String,
@@ -710,7 +710,7 @@ pub struct Listener {
     pub purpose: String,
 }
 
-/// Maps go by node name.
+/// The maps are keyed by node name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterStatusRow {
@@ -719,12 +719,12 @@ pub struct ClusterStatusRow {
     pub cluster_name: String,
     /// All members.
     pub disk_nodes: Vec<String>,
-    /// The members that the answering node hears, itself included.
+    /// The members that the answering node can reach, including itself.
     pub running_nodes: Vec<String>,
     pub alarms: Vec<String>,
-    /// An object of texts; an empty list if there are none, as rabbitmqctl has it.
+    /// An object of strings. As in rabbitmqctl, an empty list if there are no tags.
     pub cluster_tags: Value,
-    /// Members that the answering node does not hear, under its name.
+    /// The members that the answering node cannot reach, keyed by its own name.
     pub partitions: BTreeMap<String, Vec<String>>,
     pub maintenance_status: BTreeMap<String, String>,
     pub listeners: BTreeMap<String, Vec<Listener>>,
@@ -749,7 +749,7 @@ pub struct FeatureFlag {
     pub name: String,
     /// `enabled` or `disabled`.
     pub state: String,
-    /// `required`: it is enabled without anybody's doing.
+    /// `required` or `stable`. Both kinds are enabled automatically.
     pub stability: String,
     pub provided_by: String,
     pub desc: String,
@@ -759,7 +759,7 @@ pub struct FeatureFlag {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeletedRow {
-    /// Ready messages that went with the queue.
+    /// The number of ready messages deleted with the queue.
     pub messages: u64,
 }
 
@@ -782,13 +782,13 @@ pub struct CertificateRow {
     pub expires_in: i64,
 }
 
-/// What became of a queue that was to have other replicas.
+/// The result of changing one queue's replicas.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MoveRow {
     pub vhost: String,
     pub name: String,
-    /// How many replicas it shall have.
+    /// The target number of replicas.
     pub size: u64,
     /// `ok`, or `error: ` and why.
     pub result: String,

@@ -88,7 +88,7 @@ impl Inner {
         }
     }
 
-    /// With what only the leader knows.
+    /// Fills in the columns that come from the leader.
     fn with_figures(&self, row: QueueRow, leader: &Replica, is_transient: bool) -> QueueRow {
         let messages = leader.ready + leader.unacked + leader.resting + leader.dead;
         let of_durable = |figure: u64| if is_transient { 0 } else { figure };
@@ -132,7 +132,7 @@ impl Inner {
         }
     }
 
-    /// Queues that nobody answers for within that time, as their leader.
+    /// Lists the queues for which no leader answers within the timeout.
     pub(super) async fn list_unresponsive(&self, vhost: &str, timeout_ms: u64, local: bool) -> Rows {
         let picture = self.view.picture();
         let own = self.directory.node();
@@ -152,7 +152,7 @@ impl Inner {
             if tokio::time::Instant::now() >= until {
                 break;
             }
-            tokio::time::sleep(super::members::LOOK).await;
+            tokio::time::sleep(super::members::POLL_INTERVAL).await;
         }
         let rows = silent.iter().map(|queue| UnresponsiveRow {
             name: queue.name.to_string(),
@@ -165,7 +165,7 @@ impl Inner {
     }
 }
 
-/// One that there is not is empty, as rabbitmqctl has it.
+/// A missing value is an empty string, as in rabbitmqctl.
 fn figure(value: Option<u64>) -> Value {
     value.map_or_else(|| Value::from(""), Value::from)
 }

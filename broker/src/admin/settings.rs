@@ -14,7 +14,7 @@ use crate::name::VhostName;
 const LIMITS_OF_VHOST: (&str, &str) = ("vhost-limits", "limits");
 
 impl Inner {
-    /// The change that the call asks for; `None` if it is no call of this module.
+    /// The metadata change for the request; `None` if this module does not handle the request.
     pub(super) fn setting(&self, request: Request) -> Result<Option<Change>, Failure> {
         Ok(Some(match request {
             Request::SetPolicy {
@@ -267,7 +267,7 @@ impl Inner {
     }
 }
 
-/// What a vhost may name as the type of queues that name none.
+/// Validates a vhost's default queue type.
 pub(super) fn check_queue_type(name: &str) -> Result<(), Failure> {
     if name.is_empty() || crate::metadata::Kind::from_name(name).is_some() {
         return Ok(());

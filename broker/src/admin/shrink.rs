@@ -1,14 +1,15 @@
-//! Whether the replica of a queue on one node may go on alone, as far as that node can find out.
+//! Checks, from one node's view, whether a forced recovery of a queue from that node's replica is allowed.
 //!
-//! It may while the majority is lost, and with what holds the most. Others that run on unheard are fenced off by the
-//! group, and what they confirm meanwhile is lost.
+//! It is allowed only after quorum loss, and only from a replica that has all entries known to be committed.
+//! Unreachable replicas that are still running are fenced off by the group, and messages that they confirm meanwhile
+//! are lost.
 
 use warren_cluster::NodeId;
 
 use super::local::Replica;
 use super::protocol::status;
 
-/// Why not.
+/// Why a forced recovery is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("the node has no replica of it")]
@@ -30,27 +31,27 @@ impl Refusal {
     }
 }
 
-/// Whether the nodes of a majority of these replicas are among those that are heard.
-pub(super) fn hears_most(replicas: &[NodeId], running: &[NodeId]) -> bool {
+/// Whether a majority of these replicas is on reachable nodes.
+pub(super) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool {
     let heard = replicas.iter().filter(|node| running.contains(node)).count();
     2 * heard > replicas.len()
 }
 
-/// `replicas`: where the queue is. `running`: the nodes that are heard, this one among them. `known`: the replicas as
-/// those nodes describe them.
+/// `replicas`: the queue's placement. `running`: the reachable nodes, including this one. `known`: the replicas that
+/// those nodes report.
 pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known: &[Replica]) -> Result<(), Refusal> {
     if !replicas.contains(&own) {
         return Err(Refusal::NotHere);
     }
-    if hears_most(replicas, running) {
+    if reaches_majority(replicas, running) {
         return Err(Refusal::MajorityRuns);
     }
-    let is_whole = |replica: &&Replica| !replica.may_have_lost_log && replica.last_index.is_some();
+    let is_intact = |replica: &&Replica| !replica.may_have_lost_log && replica.last_index.is_some();
     let here = known.iter().find(|replica| replica.node == own);
-    let here = here.filter(is_whole).ok_or(Refusal::LostHere)?;
-    // Of several that are left, the one that knows of the most that was confirmed is to go on.
-    let holds_less = |other: &&Replica| other.commit > here.last_index;
-    match known.iter().find(holds_less) {
+    let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
+    // If another survivor has committed entries that this replica lacks, the recovery must start from that one.
+    let is_ahead = |other: &&Replica| other.commit > here.last_index;
+    match known.iter().find(is_ahead) {
         Some(other) => Err(Refusal::HeldElsewhere(other.node)),
         None => Ok(()),
     }
@@ -70,25 +71,25 @@ mod tests {
     }
 
     #[test]
-    fn the_last_replica_that_is_whole_goes_on() {
+    fn an_intact_survivor_may_recover() {
         assert_eq!(check(1, &[1, 2, 3], &[1, 4], &[replica(1, 9, 7)]), Ok(()));
-        // Of two out of five, the other one knows of nothing that was confirmed and is not here.
+        // Two of five survive, and this one has every entry that the other knows to be committed.
         let both = [replica(1, 9, 7), replica(2, 12, 9)];
         assert_eq!(check(1, &[1, 2, 3, 4, 5], &[1, 2], &both), Ok(()));
     }
 
     #[test]
-    fn where_a_majority_runs_nothing_is_lost() {
+    fn recovery_is_refused_while_a_majority_runs() {
         let here = [replica(1, 9, 7)];
         for running in [&[1, 2][..], &[1, 2, 3], &[2, 3]] {
             assert_eq!(check(1, &[1, 2, 3], running, &here), Err(Refusal::MajorityRuns));
         }
-        // Half of them is no majority.
+        // Half of the replicas are not a majority.
         assert_eq!(check(1, &[1, 2], &[1], &here), Ok(()));
     }
 
     #[test]
-    fn what_was_lost_does_not_go_on() {
+    fn recovery_is_refused_after_log_loss() {
         let fresh = Replica {
             may_have_lost_log: true,
             ..replica(1, 0, 0)
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_that_holds_more_goes_on() {
+    fn only_the_most_up_to_date_survivor_may_recover() {
         let both = [replica(1, 9, 7), replica(2, 12, 10)];
         let all = [1, 2, 3, 4, 5];
         assert_eq!(check(1, &all, &[1, 2], &both), Err(Refusal::HeldElsewhere(2)));

@@ -27,7 +27,7 @@ const START_BYTES_MIN: u64 = 8 << 20;
 /// than [`ENOUGH_BYTES`].
 const RETRY_BYTES: u64 = 16 << 20;
 const ENOUGH_BYTES: u64 = 256 << 20;
-/// Between two looks whether there is space again.
+/// The interval for polling the free space.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// See the module.

@@ -1,4 +1,4 @@
-//! What follows a method that carries a message: content header, properties, body frames.
+//! Message content: the content header, its properties, and the body frames.
 
 use std::ops::Range;
 
@@ -16,13 +16,13 @@ pub use super::wire::Error;
 /// The class of every method that carries content.
 pub const BASIC_CLASS: u16 = 60;
 
-/// Class, weight and body size: what precedes the properties.
+/// The size of class, weight and body size, which precede the properties.
 const HEAD_LEN: usize = 12;
 
-/// An upper bound of the frames around a short body, properties and body not counted.
+/// An upper bound for the framing overhead of a content header and a single body frame.
 pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
 
-/// A content header, its properties not looked into.
+/// A content header with undecoded properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub class: u16,
@@ -32,7 +32,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Decodes a header frame's payload. The weight, which is always 0, is not looked at.
+    /// Decodes a header frame's payload. The weight, which is always 0, is ignored.
     pub fn decode(payload: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(payload);
         let class = reader.short()?;
@@ -58,10 +58,10 @@ fn put_header(out: &mut BytesMut, class: u16, body_size: u64, properties: &[u8])
     out.put_slice(properties);
 }
 
-/// Appends a header frame and as many body frames as `frame_max` asks for: none for an empty body.
+/// Appends a header frame and as many body frames as `frame_max` requires: none for an empty body.
 ///
-/// A `frame_max` below the smallest that can be negotiated counts as that one. Properties are not split: they came in
-/// one frame, and a client whose frames are too small for them cannot be told.
+/// A `frame_max` below the protocol's minimum is raised to that. Properties are never split: they arrived in one frame,
+/// and there is no way to tell a client that its `frame_max` is too small for them.
 pub fn put_content(out: &mut impl Sink, channel: u16, properties: &[u8], body: &Bytes, frame_max: u32) {
     frame::put_framed(out.buffer(), Kind::Header, channel, |out| {
         put_header(out, BASIC_CLASS, body.len() as u64, properties);
@@ -93,29 +93,29 @@ mod flag {
     pub(super) const USER_ID: u16 = 1 << 4;
     pub(super) const APP_ID: u16 = 1 << 3;
     pub(super) const CLUSTER_ID: u16 = 1 << 2;
-    /// No property. Like RabbitMQ we pass it on unseen.
+    /// Not assigned to a property. Like RabbitMQ, we ignore it and pass it on.
     pub(super) const UNUSED: u16 = 1 << 1;
     /// Announces a second word of flags, which the basic class does not have.
     pub(super) const MORE: u16 = 1;
 }
 
-/// What the broker itself acts upon.
+/// The properties that the broker itself uses.
 ///
-/// The strings here must be UTF-8. The other short strings of a message are the business of its publisher and its
-/// consumers, some of which put raw bytes into a correlation id, so of those only the lengths are checked.
+/// These strings must be UTF-8. For a message's other short strings only the length is checked: they matter only to
+/// clients, some of which put raw bytes into a correlation id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Glance {
     pub delivery_mode: Option<u8>,
     pub priority: Option<u8>,
-    /// Milliseconds in decimal, if it is what it should be.
+    /// Milliseconds as a decimal number; not validated here.
     pub expiration: Option<ShortStr>,
     pub reply_to: Option<ShortStr>,
     pub user_id: Option<ShortStr>,
-    /// A table with its length, well formed: [`Table::decode`] takes it.
+    /// A well-formed encoded table, including its length prefix. [`Table::decode`] accepts it.
     pub headers: Option<Bytes>,
 }
 
-/// Checks all of a message's properties and picks out what the broker acts upon, in one pass that builds nothing.
+/// Validates a message's properties and extracts those that the broker uses, in one pass without decoding tables.
 pub fn glance(properties: &Bytes) -> Result<Glance, Error> {
     let mut glance = Glance::default();
     walk(properties, |flag, at| {
@@ -133,12 +133,12 @@ pub fn glance(properties: &Bytes) -> Result<Glance, Error> {
     Ok(glance)
 }
 
-/// The same properties with other headers (`None`: without any) and, if told so, without expiration, as a
-/// dead-lettered message has them. Everything else stays byte for byte.
+/// Replaces the headers (`None` removes them) and, unless `keep_expiration`, removes the expiration, as dead-lettering
+/// requires. All other properties are copied byte for byte.
 pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration: bool) -> Result<Bytes, Error> {
     let mut out = BytesMut::with_capacity(properties.len());
     let mut flags = 0;
-    // Written once the properties that precede it have been.
+    // The new headers are written once, right after the properties that precede them.
     let mut headers = headers;
     let mut put_headers = |out: &mut BytesMut, flags: &mut u16| {
         if let Some(table) = headers.take() {
@@ -162,7 +162,7 @@ pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration
     Ok(out.freeze())
 }
 
-/// The same properties with another reply-to, where they have one. Everything else stays byte for byte.
+/// Replaces reply-to, if it is present. All other properties are copied byte for byte.
 pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error> {
     let mut found = None;
     walk(properties, |flag, at| {
@@ -182,7 +182,7 @@ pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error>
     Ok(out.freeze())
 }
 
-/// Hands each property that is present to `visit`: its flag and where it is, a length included where it has one.
+/// Calls `visit` for each present property, with its flag and its byte range, including any length prefix.
 fn walk(properties: &Bytes, mut visit: impl FnMut(u16, Range<usize>) -> Result<(), Error>) -> Result<(), Error> {
     let mut reader = Reader::new(properties);
     let mut flags = reader.short()?;
@@ -209,12 +209,12 @@ fn short_str(properties: &Bytes, at: Range<usize>) -> Result<ShortStr, Error> {
     Ok(ShortStr::try_from(short_bytes(properties, at))?)
 }
 
-/// `at` is a range that `walk` gave, so a length octet is its first.
+/// `at` comes from `walk`, so it starts with the length octet.
 fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
     properties.slice(at.start + 1..at.end)
 }
 
-/// All properties of a message, decoded: for display and for the few who need all of them.
+/// All properties of a message, decoded: for display, and for the few callers that need all of them.
 ///
 /// Decoding accepts exactly what [`glance`] accepts; in the strings that `glance` does not check, bytes that are not
 /// UTF-8 become U+FFFD. So a message is relayed by its [`Header::properties`] and never by encoding this.

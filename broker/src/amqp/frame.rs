@@ -53,7 +53,7 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// The stream cannot be read further; each of these is a 501 for the connection.
+/// A framing error. The stream cannot be read further, and the connection is closed with 501.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Both numbers count payload bytes.
@@ -65,12 +65,11 @@ pub enum Error {
     BadEnd(u8),
 }
 
-/// Takes one frame off the front of `buffer`, or nothing (`None`) if it has not all arrived.
+/// Takes one frame off the front of `buffer`. Returns `None` if the frame is incomplete.
 ///
-/// `frame_max` counts the whole frame. As RabbitMQ does, a payload up to `frame_max` itself is let through, eight bytes
-/// more than the letter of the specification: some clients count without the overhead. Zero does not mean "no limit"
-/// here. Kind and size are judged as soon as they are there, so a caller never buffers more than `frame_max` + 8 bytes
-/// for a frame to complete.
+/// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`, eight bytes more than
+/// the specification allows, because some clients do not count the overhead. Zero does not mean "no limit" here. Kind
+/// and size are checked as soon as they arrive, so a caller never buffers more than `frame_max` + 8 bytes for a frame.
 pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Error> {
     let Some(&octet) = buffer.first() else { return Ok(None) };
     let kind = Kind::from_octet(octet).ok_or(Error::UnknownKind(octet))?;

@@ -1,6 +1,6 @@
-//! Every method of AMQP 0-9-1 and of RabbitMQ's extensions: its ids, its fields, its coding.
+//! All methods of AMQP 0-9-1 and of RabbitMQ's extensions: their ids, fields and encoding.
 //!
-//! One list describes them all; decoding, encoding, names and the instances the tests run over are made from it.
+//! Decoders, encoders, names and test strategies are all generated from one list.
 
 use bytes::{Buf, Bytes, BytesMut};
 use warren_proto::buffer::Append;
@@ -10,7 +10,7 @@ use super::short_str::ShortStr;
 use super::table::Table;
 use super::wire::{self, Field, Reader, Writer};
 
-/// Why a method frame's payload is no method.
+/// Why a method frame's payload cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("unimplemented method {class}.{method}")]
@@ -34,7 +34,7 @@ impl From<wire::Error> for Error {
             wire::Error::MalformedUtf8 => Self::MalformedUtf8,
             wire::Error::UnknownFieldType(tag) => Self::UnknownFieldType(tag),
             wire::Error::TooDeep => Self::TooDeep,
-            // Flags are a matter of content headers only.
+            // `UnknownFlags` only occurs in content headers.
             wire::Error::Trailing | wire::Error::UnknownFlags => Self::Trailing,
         }
     }
@@ -42,9 +42,9 @@ impl From<wire::Error> for Error {
 
 /// `Name = (class, method, "class.method" [, content]) [reserved] { fields } [reserved]`
 ///
-/// The type of a field is its wire type: `bool` bit, `u8` octet, `u16` short, `u32` long, `u64` longlong,
-/// `ShortStr` shortstr, `Bytes` longstr, `Table` table. Reserved arguments stand only first or last in a method;
-/// they are read and dropped, and written as their type's default.
+/// The type of a field is its wire type: `bool` bit, `u8` octet, `u16` short, `u32` long, `u64` longlong, `ShortStr`
+/// shortstr, `Bytes` longstr, `Table` table. Reserved arguments only come first or last in a method; they are read and
+/// dropped, and written as their type's default.
 macro_rules! methods {
     ($(
         $name:ident = ($class:literal, $method:literal, $text:literal $(, $content:ident)?)
@@ -98,7 +98,7 @@ macro_rules! methods {
                 }
             }
 
-            /// As the specification writes it: `basic.publish`.
+            /// The method's name in the specification, such as `basic.publish`.
             pub const fn name(&self) -> &'static str {
                 match self {
                     $(Self::$name { .. } => $text,)*
@@ -229,7 +229,7 @@ methods! {
     BasicRecoverAsync = (60, 100, "basic.recover-async") { requeue: bool };
     BasicRecover = (60, 110, "basic.recover") { requeue: bool };
     BasicRecoverOk = (60, 111, "basic.recover-ok") {};
-    // From the server it refuses publishes; `requeue` means nothing then and is sent as its default, true.
+    // The server sends it as a negative confirm. `requeue` is meaningless then, and is sent as its default, true.
     BasicNack = (60, 120, "basic.nack") { delivery_tag: u64, multiple: bool, requeue: bool };
 
     ConfirmSelect = (85, 10, "confirm.select") { no_wait: bool };
@@ -243,7 +243,7 @@ methods! {
     TxRollbackOk = (90, 31, "tx.rollback-ok") {};
 }
 
-/// The ids a method frame's payload begins with: what a fault names when the rest cannot be decoded.
+/// The class and method id at the start of a payload, for reporting a method whose arguments cannot be decoded.
 pub fn peek_id(mut payload: &[u8]) -> Option<(u16, u16)> {
     Some((payload.try_get_u16().ok()?, payload.try_get_u16().ok()?))
 }

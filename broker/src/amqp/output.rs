@@ -1,4 +1,4 @@
-//! What waits to be written to a socket: small pieces run together, big bodies passed through uncopied.
+//! A socket's output buffer: small writes are coalesced, large bodies are passed through without copying.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -14,7 +14,7 @@ use super::wire::{Writer, put_short_bytes};
 /// Pieces of a body at least this long are not copied. Below it a copy is cheaper than one more slice in a write.
 pub const SHARE_MIN: usize = 4096;
 
-/// Room for small bytes that an idle output keeps; what one burst needed beyond it is given back.
+/// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in a burst is freed.
 const KEEP_MAX: usize = 64 * 1024;
 
 /// Where encoders put bytes.
@@ -43,7 +43,7 @@ impl Sink for BytesMut {
 /// ```
 #[derive(Debug, Default)]
 pub struct Output {
-    /// None is empty.
+    /// No chunk is empty.
     chunks: VecDeque<Bytes>,
     /// Bytes in `chunks`.
     chunked_len: usize,
@@ -56,7 +56,7 @@ impl Output {
         Self::default()
     }
 
-    /// Bytes that wait.
+    /// The number of bytes not yet written.
     pub fn len(&self) -> usize {
         self.chunked_len + self.tail.len()
     }
@@ -80,7 +80,7 @@ impl Output {
         frame::put_heartbeat(&mut self.tail);
     }
 
-    /// Fills `slices` from the front with what is to be written next and returns how many it filled.
+    /// Fills `slices` with the next chunks to write, and returns how many it filled.
     pub fn chunks<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let tail = Some(&self.tail[..]).filter(|tail| !tail.is_empty());
         let waiting = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
@@ -91,7 +91,7 @@ impl Output {
             .count()
     }
 
-    /// Drops `written` bytes off the front; panics if there are not so many.
+    /// Drops `written` bytes off the front. Panics if fewer are buffered.
     pub fn advance(&mut self, mut written: usize) {
         assert!(written <= self.len(), "{written} bytes written of {}", self.len());
         while let Some(chunk) = self.chunks.front_mut() {
@@ -111,14 +111,14 @@ impl Output {
         }
     }
 
-    /// Drops everything that waits.
+    /// Discards all buffered bytes.
     pub fn clear(&mut self) {
         self.chunks.clear();
         self.chunked_len = 0;
         self.clear_tail();
     }
 
-    /// Unlike advancing, clearing makes the room before the written bytes usable at once.
+    /// Unlike advancing, clearing makes the space of the written bytes reusable at once.
     fn clear_tail(&mut self) {
         if self.tail.capacity() > KEEP_MAX {
             self.tail = BytesMut::new();
@@ -152,10 +152,10 @@ const DELIVER: u16 = 60;
 const GET_OK: u16 = 71;
 const RETURN: u16 = 50;
 
-/// An upper bound of a method frame beside its short strings: overhead, ids, and the fixed fields of any method here.
+/// An upper bound for these method frames without their short strings: overhead, ids and fixed-size fields.
 const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
 
-/// Appends `basic.deliver` with its content. `properties` are flags and values as they came.
+/// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.
 #[expect(
     clippy::too_many_arguments,
     reason = "the fields of one method; a struct would only be taken apart again"
@@ -247,7 +247,7 @@ pub fn put_return(
     content::put_content(out, channel, properties, &body, frame_max);
 }
 
-/// One allocation at most for all that a message adds to the tail.
+/// Reserves space in the tail, so that appending a message allocates at most once.
 fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
     let copied = if body.len() < SHARE_MIN { body.len() } else { 0 };
     out.tail

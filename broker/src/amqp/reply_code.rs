@@ -1,4 +1,4 @@
-//! What the broker says when it refuses: reply codes, and faults that end a channel or a connection.
+//! Reply codes, and the errors that close a channel or a connection.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ macro_rules! reply_codes {
                 self as u16
             }
 
-            /// As reply texts begin: `NOT_FOUND`.
+            /// The name with which reply texts begin, such as `NOT_FOUND`.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
@@ -36,7 +36,7 @@ macro_rules! reply_codes {
                 }
             }
 
-            /// Whether it ends the connection wherever it was raised; otherwise it ends a channel.
+            /// Whether it is a hard error, which always closes the connection. A soft error closes a channel.
             pub const fn is_hard(self) -> bool {
                 match self {
                     $(Self::$name => reply_codes!(@$hardness),)*
@@ -70,14 +70,14 @@ reply_codes! {
     InternalError = 541 "INTERNAL_ERROR" hard;
 }
 
-/// A refusal that ends a channel, or the connection if its code is hard or it was raised on channel 0.
+/// An error that closes a channel, or the connection if its code is hard or it was raised on channel 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} - {text}", code.name())]
 pub struct Fault {
     pub code: ReplyCode,
     /// The explanation alone, without the code's name.
     pub text: String,
-    /// With `method` the ids of the method that failed; 0 and 0 if it was none.
+    /// `class` and `method` identify the method that failed. Both are 0 if no method caused the error.
     pub class: u16,
     pub method: u16,
 }
@@ -92,14 +92,14 @@ impl Fault {
         }
     }
 
-    /// The same fault, blamed on the method of that class and method id.
+    /// Attributes the fault to the method with this class id and method id.
     #[must_use]
     pub fn of(mut self, (class, method): (u16, u16)) -> Self {
         (self.class, self.method) = (class, method);
         self
     }
 
-    /// `NAME - explanation`; if that exceeds 255 bytes it is cut between characters and ends in `...`.
+    /// `NAME - explanation`. Beyond 255 bytes it is truncated at a character boundary and ends in `...`.
     pub fn reply_text(&self) -> ShortStr {
         const ELLIPSIS: &str = "...";
         let mut text = String::with_capacity(LEN_MAX);
@@ -148,7 +148,7 @@ impl From<method::Error> for Fault {
     }
 }
 
-/// For content headers and tables, which are undecodable arguments as those of a method are.
+/// Malformed content headers and tables are frame errors, like malformed method arguments.
 impl From<wire::Error> for Fault {
     fn from(error: wire::Error) -> Self {
         match error {

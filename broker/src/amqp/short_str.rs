@@ -19,7 +19,7 @@ pub const LEN_MAX: usize = 255;
 #[derive(Clone, Default)]
 pub struct ShortStr(Bytes);
 
-/// Why some text or bytes are no short string.
+/// Why the input is not a valid short string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("{0} bytes do not fit a short string of at most 255")]
@@ -44,7 +44,7 @@ impl ShortStr {
         Self(Bytes::copy_from_slice(cut_to(text, LEN_MAX).as_bytes()))
     }
 
-    /// Takes bytes of any content: what is not UTF-8 becomes U+FFFD, what does not fit is cut off.
+    /// Accepts any bytes: invalid UTF-8 becomes U+FFFD, and the result is truncated to fit.
     pub(super) fn lossy(bytes: Bytes) -> Self {
         match Self::try_from(bytes.clone()) {
             Ok(valid) => valid,
@@ -73,7 +73,7 @@ impl ShortStr {
         self.0.is_empty()
     }
 
-    /// The same text in an allocation of its own, for keeping: a slice of a read buffer holds all of that buffer.
+    /// Copies the text into its own allocation. Use it before storing: a slice keeps the whole read buffer alive.
     pub fn detach(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
@@ -116,7 +116,7 @@ impl Borrow<str> for ShortStr {
     }
 }
 
-/// For literals of the program itself; panics on one that does not fit.
+/// For string literals. Panics if the literal is too long.
 impl From<&'static str> for ShortStr {
     fn from(text: &'static str) -> Self {
         assert!(
@@ -202,7 +202,7 @@ impl Ord for ShortStr {
     }
 }
 
-/// As `str` hashes, which `Borrow<str>` demands.
+/// Hashes like `str`, as `Borrow<str>` requires.
 impl Hash for ShortStr {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_str().hash(state);

@@ -11,18 +11,17 @@ use super::wire::{self, Reader};
 
 pub use super::wire::Error;
 
-/// How many tables and arrays may be inside one another. It bounds the recursion of whoever walks a table.
+/// Maximum nesting depth of tables and arrays. It bounds the recursion of all code that walks a table.
 pub const DEPTH_MAX: usize = 256;
 
-/// Keeps the order of its fields, and even repeated names, as they came.
+/// A field table. It preserves the order of its fields, and duplicate names.
 ///
 /// Two tables are equal if they hold the same fields, in whatever order: a client's map has no order of its own, and
 /// a binding made twice with the same arguments is one binding.
 #[derive(Debug, Clone, Default)]
 pub struct Table(pub Vec<(ShortStr, Value)>);
 
-/// A table in its encoded form, for tables that are kept: many small fields take forty times as much memory when they are
-/// decoded.
+/// An encoded table, for long-term storage: many small fields take forty times as much memory when decoded.
 #[derive(Clone, Debug, Default)]
 pub struct PackedTable(Bytes);
 
@@ -90,7 +89,7 @@ impl Table {
         Self(Vec::new())
     }
 
-    /// Reads a table that is all of `bytes`, its four-octet length included.
+    /// Decodes a table with its four-octet length prefix. Trailing bytes are an error.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(bytes);
         let table = Self::read(&mut reader)?;
@@ -98,7 +97,7 @@ impl Table {
         Ok(table)
     }
 
-    /// Reads fields that are not preceded by a length, as the response of `AMQPLAIN` has them.
+    /// Decodes fields without a length prefix, as in the response of `AMQPLAIN`.
     pub fn decode_fields(bytes: &Bytes) -> Result<Self, Error> {
         read_fields(Reader::new(bytes), DEPTH_MAX)
     }
@@ -109,7 +108,7 @@ impl Table {
 
     /// Appends the table, its four-octet length first.
     pub fn encode(&self, out: &mut BytesMut) {
-        put_counted(out, |out| {
+        put_length_prefixed(out, |out| {
             for (name, value) in &self.0 {
                 wire::put_short_bytes(out, name.as_bytes());
                 value.encode(out);
@@ -158,7 +157,7 @@ impl Table {
         self.0.len()
     }
 
-    /// The number of its values, including those inside others.
+    /// The number of its values, including nested ones.
     pub fn count_values(&self) -> usize {
         self.0.iter().map(|(_, value)| value.count()).sum()
     }
@@ -167,7 +166,7 @@ impl Table {
         self.0.is_empty()
     }
 
-    /// The same table in allocations of its own, for keeping: slices of a read buffer hold all of that buffer.
+    /// Deep-copies the table. Use it before storing: slices keep the whole read buffer alive.
     pub fn detach(&self) -> Self {
         Self(
             self.0
@@ -177,7 +176,7 @@ impl Table {
         )
     }
 
-    /// By name; fields of one name stay in the order they came.
+    /// The fields, stably sorted by name.
     fn sorted(&self) -> Vec<&(ShortStr, Value)> {
         let mut fields: Vec<_> = self.0.iter().collect();
         fields.sort_by(|one, other| one.0.cmp(&other.0));
@@ -275,7 +274,7 @@ impl Value {
         }
     }
 
-    /// This value and those inside it.
+    /// Counts this value and those nested in it.
     fn count(&self) -> usize {
         let inside = match self {
             Self::Array(values) => values.iter().map(Self::count).sum(),
@@ -315,7 +314,7 @@ impl Value {
                 out.put_u32(*value);
             }
             Self::LongStr(bytes) | Self::ByteArray(bytes) => wire::put_long_bytes(out, bytes),
-            Self::Array(values) => put_counted(out, |out| values.iter().for_each(|value| value.encode(out))),
+            Self::Array(values) => put_length_prefixed(out, |out| values.iter().for_each(|value| value.encode(out))),
             Self::Timestamp(seconds) => out.put_u64(*seconds),
             Self::Table(table) => table.encode(out),
             Self::Void => {}
@@ -366,7 +365,7 @@ fn read_fields(mut reader: Reader<'_>, depth_left: usize) -> Result<Table, Error
     Ok(Table(fields))
 }
 
-/// Moves `reader` past a table that [`Table::read`] would accept, building nothing.
+/// Validates a table as [`Table::read`] does and moves `reader` past it, without allocating.
 pub(super) fn check(reader: &mut Reader<'_>) -> Result<(), Error> {
     check_fields(reader.nested()?, DEPTH_MAX)
 }
@@ -403,8 +402,8 @@ fn check_value(reader: &mut Reader<'_>, depth_left: usize) -> Result<(), Error> 
     reader.skip(len).map(drop)
 }
 
-/// Appends what `fill` writes, its length in four octets first.
-fn put_counted(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
+/// Appends the output of `fill` with a four-octet length prefix.
+fn put_length_prefixed(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_u32(0);
     fill(out);
@@ -414,7 +413,7 @@ fn put_counted(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
-        // Values are compared once whichever way it goes: twice per level would be exponential in the nesting.
+        // Both branches compare each value only once: twice per level would be exponential in the nesting depth.
         self.0.len() == other.0.len()
             && if self.0.iter().zip(&other.0).all(|(one, other)| one.0 == other.0) {
                 self.0 == other.0
@@ -448,7 +447,7 @@ impl Hash for Table {
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            // Not through the order: telling tables apart is cheaper than sorting them.
+            // Avoids `cmp`: testing tables for equality is cheaper than sorting them.
             (Self::Table(one), Self::Table(other)) => one == other,
             (Self::Array(one), Self::Array(other)) => one == other,
             _ => self.cmp(other).is_eq(),
@@ -464,7 +463,7 @@ impl PartialOrd for Value {
     }
 }
 
-/// Values of different types are ordered by type: 1 in two octets is not 1 in four.
+/// Values of different types are ordered by type: `I16(1)` differs from `I32(1)`.
 impl Ord for Value {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {

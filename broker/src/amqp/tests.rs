@@ -1,4 +1,4 @@
-//! What the codec must survive: the round trip, being cut anywhere, nonsense, and a second opinion.
+//! Codec tests: round trips, truncated input, garbage, and differential tests against another codec.
 
 mod contents;
 mod differential;

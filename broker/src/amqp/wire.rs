@@ -6,7 +6,7 @@ use warren_proto::buffer::Append;
 use super::short_str::{self, LEN_MAX, ShortStr};
 use super::table::Table;
 
-/// How bytes fail to be what they should be.
+/// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("it ends too early")]
@@ -25,7 +25,7 @@ pub enum Error {
 
 impl From<short_str::Error> for Error {
     fn from(_: short_str::Error) -> Self {
-        // The length octet cannot announce too much, so it is the text.
+        // A one-octet length cannot exceed the limit, so the error must be invalid UTF-8.
         Self::MalformedUtf8
     }
 }
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
         Ok(self.source.slice(start..start + len))
     }
 
-    /// What follows a one-octet length, unchecked.
+    /// Reads a short string without validating its UTF-8.
     pub(super) fn short_bytes(&mut self) -> Result<Bytes, Error> {
         let len = self.octet()?;
         self.slice(len.into())
@@ -129,7 +129,7 @@ impl<'a> Reader<'a> {
         self.slice(len as usize)
     }
 
-    /// Moves past a short string without looking into it.
+    /// Skips a short string without validating its UTF-8.
     pub(super) fn skip_short_str(&mut self) -> Result<(), Error> {
         let len = self.octet()?;
         self.skip(len.into()).map(drop)
@@ -159,7 +159,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The counterpart of [`Reader`], which only bits need: it remembers the octet they are being packed into.
+/// The counterpart of [`Reader`]. It is only needed for bits: it tracks the octet that they are packed into.
 pub(super) struct Writer<'a> {
     pub(super) out: &'a mut BytesMut,
     /// The mask of the next bit in the last octet of `out`; 0 if the next bit starts a new octet.
@@ -182,14 +182,14 @@ impl<'a> Writer<'a> {
         self.bit <<= 1;
     }
 
-    /// The buffer, for anything but a bit.
+    /// Ends the current run of bits, and returns the buffer for writing any other type.
     pub(super) fn whole(&mut self) -> &mut BytesMut {
         self.bit = 0;
         self.out
     }
 }
 
-/// Appends a short string; more than 255 bytes, which no checked name has, would be cut rather than break the stream.
+/// Appends a short string. Validated names always fit; longer input is truncated so that the stream stays valid.
 pub(super) fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(LEN_MAX)];
     out.put_u8(bytes.len() as u8);

@@ -1,7 +1,7 @@
-//! Checks and makes password hashes that take long on purpose, away from the threads that serve clients.
+//! Verifies and creates deliberately slow password hashes, off the threads that serve clients.
 //!
-//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time. Three things keep that from hurting anybody but
-//! those who guess:
+//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time. Three things keep that from hurting anybody
+//! but those who guess:
 //! - A password that was right is remembered, so that only the first login of a client on each node takes that long.
 //! - At most half of the processors, rounded up, check passwords at a time. For each client address and user, only one
 //!   login at a time is checked or waits for a processor.
@@ -22,7 +22,7 @@ use warren_cluster::admission::source_of;
 
 use super::{Algorithm, PasswordHash};
 
-/// Passwords that are remembered; the oldest are forgotten first.
+/// The size of the cache of verified passwords. The oldest are evicted first.
 const KNOWN_MAX: usize = 10_000;
 /// A refusal takes this many times as long as a check.
 const REFUSAL_FACTOR: u32 = 3;
@@ -69,7 +69,7 @@ type Line = tokio::sync::Mutex<()>;
 struct State {
     /// For each password that was right: the salted SHA-256 digest of the user's password hash and the password.
     known: FxHashSet<[u8; 32]>,
-    /// The same, from the oldest on.
+    /// The same digests, oldest first.
     order: VecDeque<[u8; 32]>,
     lines: FxHashMap<(IpAddr, String), Weak<Line>>,
     /// How long the last check took.

@@ -14,13 +14,13 @@ use crate::joining::{self, Joined};
 use crate::replicas::metadata::Recovery;
 use crate::{fatal, files, recovery, stage};
 
-/// The open data directory of this run.
+/// The open data directory.
 pub(super) struct Data {
     pub(super) store: Arc<dyn LogStore>,
-    /// This run's number, greater than that of every earlier run of the node.
+    /// This process's incarnation, greater than all earlier ones of the node.
     pub(super) incarnation: u64,
-    /// Identifies the data directory: the incarnation of the first process that used it. So a node that has lost its disk
-    /// is told from what it was before.
+    /// Identifies the data directory: the incarnation of the first process that used it. A new id reveals that a node
+    /// has lost its disk.
     pub(super) data_dir_id: u64,
     /// What the cluster answered when the node joined it; none for one of the first nodes.
     pub(super) joined: Option<Joined>,

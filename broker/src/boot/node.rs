@@ -36,8 +36,8 @@ use crate::replicas::metadata::News;
 use crate::stage::Stage;
 use crate::statistics;
 
-/// How long a node that is to leave its cluster tries to reach it.
-const LEAVES_WITHIN: Duration = Duration::from_secs(60);
+/// How long a leaving node tries to reach its cluster.
+const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
@@ -47,15 +47,15 @@ const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 pub(super) struct Node {
     links: transport::Handle,
     writer: Arc<Writer>,
-    /// Its threads end with it.
+    /// The worker threads, held for the node's lifetime.
     _threads: Vec<Arbiter>,
-    /// Becomes true once the cluster's metadata list this run as alive.
+    /// Becomes true once the cluster's metadata list this incarnation as alive.
     ready: watch::Receiver<bool>,
     first: First,
     pub(super) shared: Shared,
 }
 
-/// What serving clients takes.
+/// The handles that are needed to serve clients.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub(super) threads: Vec<ArbiterHandle>,
@@ -64,15 +64,15 @@ pub(super) struct Shared {
     pub(super) alarms: Arc<Alarms>,
     pub(super) counts: Arc<ConnectionCounts>,
     pub(super) admin: Admin,
-    /// The nodes that began the cluster together; none if this one joined it later.
+    /// The nodes that bootstrapped the cluster together; none if this one joined it later.
     pub(super) founders: Vec<NodeId>,
     /// Whether an operator wants clients to be served by other nodes.
     pub(super) drains: watch::Receiver<bool>,
 }
 
-/// What has become of a node that waited for its cluster.
+/// The result of waiting for the cluster.
 pub(super) enum Joining {
-    /// The cluster has taken this run in.
+    /// The metadata list this incarnation as alive.
     Member(Member),
     /// The node stops before that, with this next stage of its process.
     Stops(Option<Stage>),
@@ -80,7 +80,7 @@ pub(super) enum Joining {
 
 /// The other nodes, as far as this one knows them before it has the metadata.
 struct Others {
-    /// Those that began the cluster with this one, itself included; none if this one joined it later.
+    /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
     /// See [`Environment`].
@@ -111,7 +111,7 @@ impl Others {
                 recovery_epoch: 0,
             };
         };
-        // The members of its cluster are told by the metadata.
+        // A node that joined later gets the membership from the metadata. The join reply only adds peers to connect to.
         let is_unknown = |peer: &Peer| !peers.iter().any(|known| known.node == peer.node);
         let told: Vec<Peer> = joined.peers(name).into_iter().filter(is_unknown).collect();
         peers.extend(told);
@@ -164,7 +164,7 @@ impl Node {
             ..transport::Options::default()
         };
         let founds_alone_after = Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK;
-        // After a forced recovery the lost nodes must not be heard before the metadata say that they are lost.
+        // After a forced recovery, link only to survivors: the metadata may not have forgotten the lost nodes yet.
         let mut first_peers = others.peers.clone();
         if let Some(recovery) = &data.recovery {
             first_peers.retain(|peer| recovery.survivors.contains(&peer.node));
@@ -263,13 +263,13 @@ impl Node {
         })
     }
 
-    /// What answers operators.
+    /// The handler for operators' requests.
     pub(super) fn admin(&self) -> &Admin {
         &self.shared.admin
     }
 
-    /// Waits until the cluster has taken this run in, then imports the configured definitions. A node that was started to
-    /// leave its cluster does that instead.
+    /// Waits until the metadata list this incarnation as alive, then imports the configured definitions. A node that
+    /// was started to leave its cluster does that instead.
     pub(super) async fn join(
         &self,
         config: &Config,
@@ -279,7 +279,7 @@ impl Node {
     ) -> anyhow::Result<Joining> {
         let patience = async {
             match stage {
-                Stage::Leaves => tokio::time::sleep(LEAVES_WITHIN).await,
+                Stage::Leaves => tokio::time::sleep(LEAVE_CONNECT_TIMEOUT).await,
                 Stage::Serves | Stage::Stopped { .. } => std::future::pending().await,
             }
         };
@@ -340,7 +340,8 @@ fn first(config: &Config) -> First {
     }
 }
 
-/// Where definitions are to be imported, nobody can log in as the first user before: they may define the users.
+/// The initial metadata. If definitions will be imported, the default user cannot log in yet, because they may define
+/// the users.
 fn bootstrap(config: &Config, first: &First) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
     Bootstrap {
@@ -354,8 +355,8 @@ fn bootstrap(config: &Config, first: &First) -> Bootstrap {
     }
 }
 
-/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues crash on
-/// log entries that contain its value.
+/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues crash
+/// on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     Options {
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),

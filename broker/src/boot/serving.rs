@@ -28,7 +28,7 @@ use crate::stage::{self, Stage};
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// See the module. A majority of the cluster stands behind this run.
+/// See the module. The metadata list this incarnation as alive.
 pub(super) struct Member {
     shared: Shared,
 }
@@ -53,7 +53,7 @@ impl Member {
             drains,
             ..
         } = &mut self.shared;
-        // Operators who look at the cluster do not take time from the threads of queues and connections.
+        // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
         let mut is_managed = false;
         loop {
@@ -73,7 +73,7 @@ impl Member {
                 is_managed = true;
             }
             let registries = listeners.iter().map(|listener| listener.registry().clone()).collect();
-            let watch = actix::spawn(report_shortages(alarms.clone(), directory.clone(), registries));
+            let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), registries));
             stage::settle();
             reset::belongs(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -127,7 +127,8 @@ impl Member {
             consumer_timeout_ms: shared.admin.consumer_timeout_ms(),
             publish_timeout_ms: config.amqp.publish_timeout_ms,
             unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max).unwrap_or(usize::MAX),
-            // Room for some messages of the largest size, whose frames clients with threads may mix.
+            // Room for several messages of the maximum size, because multi-threaded clients may interleave their
+            // frames.
             unfinished_bytes_max: messages_of_largest_size(3),
             buffers: NodeMemory::new(client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
             unread: NodeMemory::new(client_max.max(messages_of_largest_size(4))),
@@ -170,8 +171,8 @@ impl Member {
     }
 }
 
-/// Tells the other nodes what this one is short of, and its clients what the cluster is short of.
-async fn report_shortages(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Vec<Registry>) {
+/// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's connections.
+async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Vec<Registry>) {
     let mut watch = Watch::new(alarms);
     loop {
         let Changes { own, cluster } = watch.next().await;

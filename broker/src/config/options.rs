@@ -1,4 +1,4 @@
-//! Every option, once: its key in the file, which gives its variable and its flag, and how its value is read.
+//! The list of all options. Each has a key in the file, from which its variable and flag are derived, and a parser.
 
 use std::{ops::RangeInclusive, path::PathBuf, sync::LazyLock};
 
@@ -14,18 +14,18 @@ use super::{
     values::{Address, Secret, check_name, size},
 };
 
-/// The largest number of things that can be asked for.
+/// The upper bound for options that are counts.
 const COUNT_MAX: i64 = 1_000_000_000;
 
 pub(super) struct Opt {
     pub(super) section: &'static str,
     pub(super) name: &'static str,
-    /// What stands for the value in the help text.
+    /// The value's placeholder in the help text.
     pub(super) shape: &'static str,
     pub(super) help: &'static str,
-    /// Its value shows in no message.
+    /// Whether its value is redacted in messages.
     pub(super) secret: bool,
-    /// Checks, then changes; the error says what the value must be.
+    /// Validates the value, then sets it. The error says what the value must be.
     pub(super) set: fn(&mut Config, &Value) -> Result<(), String>,
 }
 
@@ -83,7 +83,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "data_dir",
         "DIR",
         "Where everything that must survive is kept",
-        |c, v| put(&mut c.node.data_dir, filled(v).map(PathBuf::from)),
+        |c, v| put(&mut c.node.data_dir, non_empty(v).map(PathBuf::from)),
     ),
     option(
         "cluster",
@@ -393,17 +393,17 @@ pub(super) static OPTIONS: &[Opt] = &[
         "default_user",
         "NAME",
         "The administrator that the first start creates",
-        |c, v| put(&mut c.users.default_user, filled(v)),
+        |c, v| put(&mut c.users.default_user, non_empty(v)),
     ),
     hidden(option("users", "default_pass", "TEXT", "Its password", |c, v| {
-        put(&mut c.users.default_pass, filled(v).map(|text| Secret::new(&text)))
+        put(&mut c.users.default_pass, non_empty(v).map(|text| Secret::new(&text)))
     })),
     option(
         "users",
         "default_vhost",
         "NAME",
         "The vhost that the first start creates",
-        |c, v| put(&mut c.users.default_vhost, filled(v)),
+        |c, v| put(&mut c.users.default_vhost, non_empty(v)),
     ),
     option(
         "users",
@@ -492,7 +492,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         |c, v| {
             put(
                 &mut c.log.filter,
-                filled(v).and_then(|text| match EnvFilter::try_new(&text) {
+                non_empty(v).and_then(|text| match EnvFilter::try_new(&text) {
                     Ok(_) => Ok(text),
                     Err(error) => Err(error.to_string()),
                 }),
@@ -511,7 +511,7 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
 ];
 
-/// The option with this key, or what may stand there instead.
+/// The option with this key. The error lists the valid alternatives.
 pub(super) fn find(section: &str, name: &str) -> Result<&'static Opt, String> {
     if let Some(found) = OPTIONS
         .iter()
@@ -531,7 +531,7 @@ pub(super) fn find(section: &str, name: &str) -> Result<&'static Opt, String> {
     })
 }
 
-/// "the sections are ..."
+/// Lists the valid sections, for error messages.
 pub(super) fn sections() -> String {
     let mut names: Vec<&str> = OPTIONS.iter().map(|option| option.section).collect();
     names.dedup();
@@ -543,7 +543,7 @@ fn put<T>(place: &mut T, value: Result<T, String>) -> Result<(), String> {
     Ok(())
 }
 
-fn filled(value: &Value) -> Result<String, String> {
+fn non_empty(value: &Value) -> Result<String, String> {
     match value.text()? {
         "" => Err("must not be empty".into()),
         text => Ok(text.to_owned()),
@@ -562,14 +562,14 @@ fn prefix(value: &Value) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Empty: none.
+/// An empty string means no path.
 fn path(value: &Value) -> Result<Option<PathBuf>, String> {
     let text = value.text()?;
     Ok((!text.is_empty()).then(|| PathBuf::from(text)))
 }
 
 fn name(value: &Value) -> Result<String, String> {
-    let text = filled(value)?;
+    let text = non_empty(value)?;
     check_name(&text)?;
     Ok(text)
 }

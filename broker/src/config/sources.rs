@@ -13,16 +13,16 @@ use super::{
 /// Names the configuration file when no flag does.
 pub const CONFIG_VARIABLE: &str = "WARREN_CONFIG";
 
-/// What containers made for RabbitMQ set. Weaker than our own variables, stronger than the file.
-const BORROWED: [(&str, &str, &str); 4] = [
+/// Variables that RabbitMQ container setups use. They override the file; our own variables override them.
+const RABBITMQ_VARIABLES: [(&str, &str, &str); 4] = [
     ("RABBITMQ_NODENAME", "node", "name"),
     ("RABBITMQ_DEFAULT_USER", "users", "default_user"),
     ("RABBITMQ_DEFAULT_PASS", "users", "default_pass"),
     ("RABBITMQ_DEFAULT_VHOST", "users", "default_vhost"),
 ];
 
-/// Read by our scripts, and inherited by what they start.
-const OF_SCRIPTS: [&str; 5] = [
+/// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
+const SCRIPT_VARIABLES: [&str; 5] = [
     "WARREN_CLUSTER_DIR",
     "WARREN_CLUSTER_BASE",
     "WARREN_AMQP_BASE",
@@ -40,14 +40,14 @@ pub(super) struct Setting {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     Integer(i64),
-    /// As it was written.
+    /// A float, in its original spelling.
     Fraction(String),
     Text(String),
     Boolean(bool),
     List(Vec<String>),
-    /// From a variable or a flag: text that may stand for any kind, a list's items apart by commas.
-    Loose(String),
-    /// A kind that no option has.
+    /// Untyped text from a variable or a flag. List items are separated by commas.
+    Untyped(String),
+    /// A TOML value that no option accepts, described for error messages.
     Other(&'static str),
 }
 
@@ -55,7 +55,7 @@ impl Value {
     pub(super) fn integer(&self) -> Result<i64, String> {
         match self {
             Self::Integer(number) => Ok(*number),
-            Self::Loose(text) => text.parse().map_err(|_| "must be a whole number".into()),
+            Self::Untyped(text) => text.parse().map_err(|_| "must be a whole number".into()),
             Self::Fraction(_) | Self::Text(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
                 Err("must be a whole number".into())
             }
@@ -64,7 +64,7 @@ impl Value {
 
     pub(super) fn text(&self) -> Result<&str, String> {
         match self {
-            Self::Text(text) | Self::Loose(text) => Ok(text),
+            Self::Text(text) | Self::Untyped(text) => Ok(text),
             Self::Integer(_) | Self::Fraction(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
                 Err("must be text in quotes".into())
             }
@@ -74,7 +74,7 @@ impl Value {
     pub(super) fn boolean(&self) -> Result<bool, String> {
         let text = match self {
             Self::Boolean(value) => return Ok(*value),
-            Self::Loose(text) => text.as_str(),
+            Self::Untyped(text) => text.as_str(),
             Self::Integer(_) | Self::Fraction(_) | Self::Text(_) | Self::List(_) | Self::Other(_) => "",
         };
         text.parse().map_err(|_| "must be true or false".into())
@@ -84,7 +84,7 @@ impl Value {
     pub(super) fn loose_text(&self) -> Result<String, String> {
         match self {
             Self::Integer(number) => Ok(number.to_string()),
-            Self::Fraction(text) | Self::Text(text) | Self::Loose(text) => Ok(text.clone()),
+            Self::Fraction(text) | Self::Text(text) | Self::Untyped(text) => Ok(text.clone()),
             Self::Boolean(_) | Self::List(_) | Self::Other(_) => Err("must be a number or text in quotes".into()),
         }
     }
@@ -92,7 +92,7 @@ impl Value {
     pub(super) fn list(&self) -> Result<Vec<String>, String> {
         match self {
             Self::List(items) => Ok(items.clone()),
-            Self::Loose(text) => Ok(text
+            Self::Untyped(text) => Ok(text
                 .split(',')
                 .map(str::trim)
                 .filter(|item| !item.is_empty())
@@ -112,7 +112,7 @@ impl fmt::Display for Value {
             Self::Text(text) => write!(f, "{text:?}"),
             Self::Boolean(value) => write!(f, "{value}"),
             Self::List(items) => write!(f, "{items:?}"),
-            Self::Fraction(text) | Self::Loose(text) => f.write_str(text),
+            Self::Fraction(text) | Self::Untyped(text) => f.write_str(text),
             Self::Other(kind) => write!(f, "({kind})"),
         }
     }
@@ -204,15 +204,15 @@ fn value(given: &DeValue<'_>) -> Value {
     }
 }
 
-/// The settings among `env`: borrowed ones first, so that ours override them.
+/// The settings in `env`. RabbitMQ's variables come first, so that ours override them.
 pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>, Error> {
     let setting = |option, variable: &str, text: &str| Setting {
         option,
-        value: Value::Loose(text.to_owned()),
+        value: Value::Untyped(text.to_owned()),
         origin: Origin::Variable(variable.to_owned()),
     };
     let mut settings = Vec::new();
-    for (variable, section, name) in BORROWED {
+    for (variable, section, name) in RABBITMQ_VARIABLES {
         if let (Some(text), Ok(option)) = (env.get(variable), options::find(section, name)) {
             settings.push(setting(option, variable, text));
         }
@@ -238,8 +238,8 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
     Ok(settings)
 }
 
-/// The section that `variable` must mean an option of, so that a misspelt one is not passed over.
-/// Variables of our scripts, and those Kubernetes sets for a service that is called like a section, mean none.
+/// The section that `variable` belongs to by its prefix, so that a misspelt option is reported. `None` for our scripts'
+/// variables, and for those that Kubernetes sets for a service named like a section.
 fn section_of(variable: &str) -> Option<&'static str> {
     let rest = variable.strip_prefix("WARREN_")?;
     let section = OPTIONS.iter().map(|option| option.section).find(|section| {
@@ -250,7 +250,7 @@ fn section_of(variable: &str) -> Option<&'static str> {
         || rest.contains("_SERVICE_PORT")
         || rest.ends_with("_PORT")
         || rest.contains("_TCP");
-    (!OF_SCRIPTS.contains(&variable) && !of_service).then_some(section)
+    (!SCRIPT_VARIABLES.contains(&variable) && !of_service).then_some(section)
 }
 
 pub(super) struct Flags {
@@ -272,7 +272,7 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
         if let Some(text) = matches.remove_one::<String>(flag) {
             settings.push(Setting {
                 option,
-                value: Value::Loose(text),
+                value: Value::Untyped(text),
                 origin: Origin::Flag(format!("--{flag}")),
             });
         }

@@ -9,7 +9,7 @@ use super::{Config, Error, LogFormat, Secret, options::OPTIONS, sources, values:
 
 const LONG: &str = "0123456789abcdef";
 
-/// What `args` and `env` give, where `file.toml` holds `file` and `secret` holds sixteen bytes and a line end.
+/// Loads a configuration with fake files: `file.toml` holds `file`, and `secret` holds sixteen bytes and a newline.
 fn load(file: &str, env: &[(&str, &str)], args: &[&str]) -> Result<Config, Error> {
     let env = env
         .iter()
@@ -45,7 +45,7 @@ fn the_default_file_is_read_if_it_exists() {
 }
 
 #[test]
-fn without_anything_the_defaults_hold() {
+fn defaults_apply_without_settings() {
     assert_eq!(load("", &[], &[]).expect("defaults are legal"), Config::default());
     assert_eq!(from_file("").expect("an empty file is legal"), Config::default());
 }
@@ -151,7 +151,7 @@ fn everything_changed() -> Config {
             .find(|option| option.key() == key)
             .expect("the table names options");
         let before = config.clone();
-        (option.set)(&mut config, &sources::Value::Loose(text.to_owned())).expect("the value fits");
+        (option.set)(&mut config, &sources::Value::Untyped(text.to_owned())).expect("the value fits");
         assert_ne!(config, before, "{key} sets nothing");
     }
     config
@@ -436,7 +436,7 @@ fn faults_of_variables_and_flags_name_them() {
 }
 
 #[test]
-fn foreign_variables_are_passed_over() {
+fn unrelated_variables_are_ignored() {
     let env = [
         ("PATH", "/bin"),
         ("WARREN_CLUSTER_DIR", "/tmp"),

@@ -30,7 +30,7 @@ impl Address {
         self.port
     }
 
-    /// The address as the system looks it up now.
+    /// Resolves the address with the system's resolver.
     pub fn resolve(&self) -> anyhow::Result<SocketAddr> {
         let text = self.to_string();
         let mut found = text
@@ -39,12 +39,12 @@ impl Address {
         found.next().with_context(|| format!("the address {text} is unknown"))
     }
 
-    /// Whether no machine is meant, but every address of the one that listens.
+    /// Whether the host is a wildcard address, such as `0.0.0.0`.
     pub fn is_unspecified(&self) -> bool {
         self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
 
-    /// Whether only this machine can be meant.
+    /// Whether the host is `localhost` or a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
@@ -109,7 +109,7 @@ impl FromStr for Member {
     }
 }
 
-/// What a node's or a cluster's name may be.
+/// Validates the name of a node or a cluster.
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
     if name.is_empty() || name.len() > 64 || !name.chars().all(legal) {
@@ -118,7 +118,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Text that shows nowhere; written out only where the operator's tool sends a password to a node.
+/// A string that is redacted in `Debug` output. It is serialised only when `warrenctl` sends a password to a node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
@@ -169,10 +169,10 @@ impl FromStr for LogFormat {
 
 const WATERMARK_BYTES_MIN: u64 = 1_000_000;
 
-/// How much memory is too much.
+/// A memory limit, relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watermark {
-    /// Thousandths of what there is.
+    /// Thousandths of the total memory.
     Part(u16),
     Bytes(u64),
 }
@@ -190,10 +190,10 @@ impl Watermark {
 impl FromStr for Watermark {
     type Err = String;
 
-    /// A number with a point is a part: `0.6`, `1.0`.
+    /// A number with a decimal point is a fraction: `0.6`, `1.0`.
     fn from_str(text: &str) -> Result<Self, String> {
         if !text.contains('.') {
-            // Whoever means 60 % does not mean 60 bytes. 0 holds publishers back for good, as an operator may want.
+            // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all publishers.
             return match size(text)? {
                 1..WATERMARK_BYTES_MIN => Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into()),
                 bytes => Ok(Self::Bytes(bytes)),

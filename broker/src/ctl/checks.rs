@@ -235,7 +235,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
             ok("Cluster reported no policies that enable classic queue mirroring".to_owned())
         }
         Diagnostic::MaybeStuck => ok("Found 0 suspicious processes.".to_owned()),
-        // What scripts for versions before 3.8 look for.
+        // Scripts for RabbitMQ before 3.8 look for this text.
         Diagnostic::NodeHealthCheck => ok("Health check passed".to_owned()),
         Diagnostic::RotateLogs
         | Diagnostic::ForceGc { .. }
@@ -294,7 +294,7 @@ fn ports(listeners: &[Listener]) -> String {
     ports.join(", ")
 }
 
-/// The node does not know which part of it uses how much, so everything is in one category.
+/// The node does not track memory per component, so everything is in one category.
 fn memory(row: &StatusRow, unit: ByteUnit) -> CheckResult {
     let bytes = row.memory_used;
     let text = format!("other_system: {} (100.0%)", report::amount(bytes, unit));

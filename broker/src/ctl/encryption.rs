@@ -1,11 +1,11 @@
-//! `encode`, `decode` and their sisters: values of RabbitMQ's configuration files, encrypted with a passphrase.
+//! `encode`, `decode` and related commands: values of RabbitMQ's configuration files, encrypted with a passphrase.
 //!
 //! ```text
 //! passphrase ── PBKDF2 ──▶ key ─┐
 //! value ──▶ external term format ─ encrypt ──▶ base64 of salt, initialization vector, ciphertext
 //! ```
 //!
-//! Warren's own configuration has no encrypted values. The commands are for whoever keeps files for both.
+//! Warren's own configuration has no encrypted values. The commands are for operators who maintain files for both.
 
 use aes::cipher::{BlockDecrypt, BlockEncrypt, KeyInit};
 use aes::{Aes128, Aes192, Aes256};
@@ -20,7 +20,7 @@ use super::expressions::{atom, is_plain_atom};
 
 const SALT_LEN: usize = 16;
 
-/// How values are encrypted. Whoever decrypts one has to name the same.
+/// The encryption parameters. Decryption needs the same ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Method {
     pub(super) cipher: String,
@@ -120,7 +120,7 @@ impl Method {
         })
     }
 
-    /// The base64 text for an Erlang term, as it is written.
+    /// Encrypts a term given in Erlang syntax, and returns base64.
     pub(super) fn encrypt(&self, term: &str, passphrase: &str) -> Result<String, Error> {
         let random: [u8; SALT_LEN + 16] = rand::random();
         self.encrypt_with(term, passphrase, &random)
@@ -149,8 +149,8 @@ impl Method {
         Ok(BASE64.encode([salt, vector, &text].concat()))
     }
 
-    /// The Erlang term that was encrypted, as it is written. `text` is `{encrypted,<<"BASE64">>}`, `encrypted:BASE64`, or the
-    /// base64 alone.
+    /// Decrypts a term and returns it in Erlang syntax. `text` is `{encrypted,<<"BASE64">>}`, `encrypted:BASE64`, or
+    /// plain base64.
     pub(super) fn decrypt(&self, text: &str, passphrase: &str) -> Result<String, Error> {
         let cipher = self.cipher()?;
         let text: String = text.chars().filter(|c| !c.is_whitespace()).collect();
@@ -166,25 +166,25 @@ impl Method {
         let text = text.strip_prefix("encrypted:").unwrap_or(text);
         let bytes = BASE64.decode(text).map_err(|_| Error::Encrypted)?;
         let (salt, rest) = bytes.split_at_checked(SALT_LEN).ok_or(Error::Encrypted)?;
-        let (vector, hidden) = rest.split_at_checked(cipher.block_len).ok_or(Error::Encrypted)?;
-        if !cipher.is_cfb && hidden.len() % cipher.block_len > 0 {
+        let (vector, ciphertext) = rest.split_at_checked(cipher.block_len).ok_or(Error::Encrypted)?;
+        if !cipher.is_cfb && ciphertext.len() % cipher.block_len > 0 {
             return Err(Error::Encrypted);
         }
         let block = self.block(passphrase, salt)?;
-        let mut shown = hidden.to_vec();
+        let mut plaintext = ciphertext.to_vec();
         let mut last = vector.to_vec();
-        for (part, hidden) in shown.chunks_mut(cipher.block_len).zip(hidden.chunks(cipher.block_len)) {
+        for (part, ciphertext) in plaintext.chunks_mut(cipher.block_len).zip(ciphertext.chunks(cipher.block_len)) {
             if cipher.is_cfb {
                 block(&mut last, true);
             } else {
                 block(part, false);
             }
             xor(part, &last);
-            last[..hidden.len()].copy_from_slice(hidden);
+            last[..ciphertext.len()].copy_from_slice(ciphertext);
         }
-        let padding = usize::from(*shown.last().ok_or(Error::Encrypted)?);
-        let len = shown.len().checked_sub(padding).ok_or(Error::Encrypted)?;
-        from_external(&shown[..len]).ok_or(Error::Encrypted)
+        let padding = usize::from(*plaintext.last().ok_or(Error::Encrypted)?);
+        let len = plaintext.len().checked_sub(padding).ok_or(Error::Encrypted)?;
+        from_external(&plaintext[..len]).ok_or(Error::Encrypted)
     }
 }
 
@@ -197,7 +197,7 @@ fn xor(bytes: &mut [u8], with: &[u8]) {
 /// Converts an Erlang binary, string, atom or integer to Erlang's external term format.
 fn to_external(term: &str) -> Option<Vec<u8>> {
     let term = term.trim();
-    // Erlang makes one byte of each character.
+    // Erlang encodes these as Latin-1, one byte per character.
     let latin = |text: &str| -> Option<Vec<u8>> { text.chars().map(|c| u8::try_from(u32::from(c)).ok()).collect() };
     let quoted = |text: &str, quote: char| -> Option<String> {
         let text = text.strip_prefix(quote)?.strip_suffix(quote)?;

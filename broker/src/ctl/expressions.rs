@@ -1,4 +1,4 @@
-//! The Erlang expressions of `rabbitmqctl eval` that scripts ask most, answered from what a node tells about itself.
+//! The Erlang expressions that scripts most often pass to `rabbitmqctl eval`, answered from a node's status.
 //!
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
@@ -11,16 +11,16 @@ use crate::admin::protocol::{NodeCall, Request};
 mod changes;
 mod erlang;
 
-/// An expression that is known.
+/// A supported expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Expression {
     /// The name of the node that answers.
     Node,
-    /// Always the same.
+    /// A constant result.
     Fixed(&'static str),
     /// The version of RabbitMQ that Warren is compatible with.
     Version,
-    /// The same as `{ok,VERSION}`.
+    /// The same version, formatted as `{ok,VERSION}`.
     VersionKey,
     /// Whether the node serves clients.
     IsRunning,
@@ -32,7 +32,7 @@ pub(super) enum Expression {
     /// The nodes in this field of the cluster's status.
     Nodes(&'static str),
     Alarms,
-    /// The number of this field of the node's status, as a JSON pointer.
+    /// The number at this JSON pointer in the node's status.
     Number(&'static str),
     /// How many nodes this field of the cluster's status has.
     Count(&'static str),
@@ -48,13 +48,13 @@ pub(super) enum Expression {
     Applications,
     /// The cluster's nodes, and those that run.
     ClusterStatus,
-    /// A list of how much memory the node uses.
+    /// The node's memory usage, as a property list.
     Memory,
     /// A setting of RabbitMQ.
     Setting(String),
 }
 
-/// What to ask for the value of the expression `code`, if it is known.
+/// Recognises `code`, and returns the request that provides its value. `None` if it is not supported.
 pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     let written = code;
     let code: String = code.chars().filter(|c| !c.is_whitespace()).collect();
@@ -78,7 +78,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     let of_node = |expression| Some((Request::Status, expression));
     match code {
         "node()" | "erlang:node()" => of_node(Expression::Node),
-        // Measures for RabbitMQ's own caches, statistics and processes, which Warren does not have.
+        // No-ops: these maintain RabbitMQ's caches, statistics and processes, which Warren does not have.
         "ok"
         | "ssl:clear_pem_cache()"
         | "rabbit_diagnostics:maybe_stuck()"
@@ -146,7 +146,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     }
 }
 
-/// The value as Erlang writes it. `row` is what the node has answered.
+/// The expression's value in Erlang syntax. `row` is the node's answer.
 pub(super) fn evaluate(expression: &Expression, row: &Value) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     let texts = |name: &str| -> Vec<String> {

@@ -7,7 +7,7 @@ use super::{
     plan::Columns,
 };
 
-/// How the line wants its answer.
+/// The output options from the command line.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Style {
     formatter: Option<Formatter>,
@@ -68,13 +68,13 @@ impl Style {
                     .collect()
             })
             .collect();
-        // Nothing to list has no headings either, as rabbitmqctl has it.
+        // As in rabbitmqctl, an empty listing has no header.
         if lines.is_empty() {
             return String::new();
         }
         let headings = self.headings.then_some(columns.names.as_slice());
         match formatter {
-            // With -s too, as rabbitmqctl has it.
+            // As in rabbitmqctl, this format has a header even with `-s`.
             Formatter::PrettyTable => framed(Some(&columns.names), &lines),
             Formatter::Csv => joined(headings, &lines, ",", |text| {
                 format!("\"{}\"", text.replace('"', "\"\""))
@@ -83,7 +83,7 @@ impl Style {
         }
     }
 
-    /// As it stands in a report, among others.
+    /// The style for a listing inside `report`.
     pub(super) fn in_report(self) -> Self {
         Self {
             formatter: None,
@@ -93,7 +93,7 @@ impl Style {
         }
     }
 
-    /// One object that is told in words, unless as JSON.
+    /// Formats a single object with `words`, unless JSON or Erlang output is requested.
     pub(super) fn report(self, row: &Value, words: impl Fn(&Value, bool) -> String) -> String {
         match self.formatter {
             Some(Formatter::Json) => format!("{row}\n"),
@@ -253,12 +253,12 @@ fn argument(item: &Value) -> String {
     }
 }
 
-/// The same for a text of several lines.
+/// Like [`plain`], but keeps line breaks.
 pub(super) fn plain_lines(text: &str) -> String {
     text.split('\n').map(plain).collect::<Vec<_>>().join("\n")
 }
 
-/// A name may hold a line end, a tab, or a terminal's commands: these show escaped, so that a row stays a row.
+/// Escapes control characters, so that a name with a newline, a tab or a terminal escape sequence cannot break a row.
 fn plain(text: &str) -> String {
     if text.contains(char::is_control) {
         text.chars()

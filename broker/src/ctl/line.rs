@@ -39,7 +39,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// `args` with the program's name first. Options of a command may stand before its name, as in
+    /// `args` starts with the program's name. A command's options may precede its name, as in
     /// `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
     pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let mut args: Vec<OsString> = args.into_iter().collect();
@@ -60,7 +60,7 @@ pub(super) fn commands_with(prefix: &str) -> Vec<String> {
     names
 }
 
-/// Where the command's name stands; `None` if there is none, or none that is known.
+/// The index of the command's name in `args`; `None` if it is missing or unknown.
 fn command_at(args: &[OsString]) -> Option<usize> {
     let line = Line::command();
     // Whether the word is an option whose value is the next word. `None`: an option of the command, which may have one.

@@ -1,4 +1,4 @@
-//! From a command to what is asked of the node and how its answer is shown.
+//! Maps each command to a request and an output format.
 
 use serde_json::Value;
 
@@ -25,17 +25,17 @@ pub(super) struct Plan {
     pub(super) request: Request,
     pub(super) banner: Option<String>,
     pub(super) show: Show,
-    /// Whether to call again while the node is away or not ready.
+    /// Whether to retry while the node is unreachable or not ready.
     pub(super) waits: bool,
-    /// Unless the line says otherwise.
+    /// The default for `--timeout`.
     pub(super) timeout_s: u64,
     /// The password is missing on the command line and has to be read from standard input.
     pub(super) asks_password: bool,
     /// A document is to be read first: from a file, or from standard input if none is named.
     pub(super) reads: Option<Option<String>>,
-    /// The node of this machine, which is stopped, joins the cluster of that one.
+    /// For `join_cluster`: a node of the cluster to join.
     pub(super) joins: Option<String>,
-    /// The stopped node of this machine goes on with these survivors; whether the loss is accepted.
+    /// For a forced recovery of the stopped local node: the survivors, and whether `--accept-loss` was given.
     pub(super) recovers: Option<(Vec<String>, bool)>,
 }
 
@@ -55,7 +55,7 @@ pub(super) enum Show {
     Stream(Columns),
     /// The stored offsets of a stream's readers: there are none.
     Tracking(Columns),
-    /// A message's properties, one in a row.
+    /// A message's properties, one per row.
     Message,
     /// A hint for interactive use, or nothing.
     Done(String),
@@ -77,12 +77,12 @@ pub(super) enum Show {
     },
     /// How much was imported.
     Imported,
-    /// Done once so many nodes run.
+    /// Succeeds once this many nodes are running.
     Online(usize),
-    /// Done unless a certificate expires within so many seconds.
+    /// Fails if a certificate expires within `seconds`.
     Certificates {
         seconds: i64,
-        /// The time as the line has it.
+        /// The period as given on the command line.
         within: String,
     },
     /// A hash of the cluster's secret, without a call.
@@ -91,18 +91,18 @@ pub(super) enum Show {
     Ended {
         /// Whether to wait for it.
         waits: bool,
-        /// Whether to say so.
+        /// Whether to print a confirmation.
         says: bool,
-        /// Whether a node that cannot be reached is as good.
+        /// Whether an unreachable node counts as success.
         idempotent: bool,
     },
     Environment,
     Report,
     /// The value of an Erlang expression.
     Value(Expression),
-    /// Known without a call.
+    /// Text that is printed without calling a node.
     Text(String),
-    /// The hash of a password, which is read from standard input if it is none.
+    /// The hash of this password. `None`: the password is read from standard input.
     Hash(Option<String>),
 }
 
@@ -132,7 +132,7 @@ const NO_ERLANG: &str = "Warren cannot evaluate Erlang code. Use 'status' for th
     'check_running' or 'await_startup' to see if it is up, 'environment' for its settings, and 'import_definitions' or \
     'delete_queue' for queues";
 
-/// The plan for `command`, in the virtual host that the line named.
+/// The plan for `command`. `named` is the virtual host from the command line, if any.
 pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit> {
     let vhost = named.clone().unwrap_or_else(|| "/".to_owned());
     Ok(match command {
@@ -253,7 +253,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
                     _ if local => Some(Which::Local),
                     (true, false) => Some(Which::Online),
                     (false, true) => Some(Which::Offline),
-                    // Each is one or the other.
+                    // Every queue is either online or offline, so both flags together select all.
                     (true, true) | (false, false) => None,
                 },
             };
@@ -280,7 +280,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             plan
         }
         Command::ListBindings { columns } => {
-            // Without a space, as rabbitmqctl has it.
+            // No space before the dots, as in rabbitmqctl.
             let banner = format!("Listing bindings for vhost {vhost}...");
             Plan::rows::<BindingRow>(Request::ListBindings { vhost }, columns, &[])?.with_banner(banner)
         }
@@ -503,7 +503,7 @@ impl Plan {
         }
     }
 
-    /// Shows `wanted`, or `usual` if the line names no columns, or all if `usual` is empty.
+    /// A listing with the columns `wanted`. If that is empty, uses `usual`; if both are, all columns.
     fn rows<R: Row>(request: Request, wanted: Vec<String>, usual: &[&str]) -> Result<Self, Exit> {
         let all = R::columns();
         let wanted: Vec<String> = wanted

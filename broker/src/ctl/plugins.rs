@@ -2,8 +2,8 @@
 //!
 //! Built-in plugins are always active. `enable` and `disable` only record the operator's choice in a file in RabbitMQ's
 //! format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its changes when it runs again. The server
-//! does not read this file. Without the file, all built-in plugins count as explicitly enabled, but for those that RabbitMQ
-//! enables with others.
+//! does not read this file. Without the file, all built-in plugins count as explicitly enabled, except those that
+//! RabbitMQ enables as dependencies.
 
 use std::collections::BTreeSet;
 

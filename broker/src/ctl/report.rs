@@ -1,4 +1,4 @@
-//! `status` and `cluster_status` in words, in rabbitmqctl's sections.
+//! Formats `status` and `cluster_status` as text, with rabbitmqctl's sections.
 
 use std::fmt::Display;
 
@@ -136,7 +136,7 @@ pub(super) fn stream_replica(row: &Value) -> Value {
     })
 }
 
-/// Everything that the node could list, under headings.
+/// The output of `report`: all parts, each under its heading.
 pub(super) fn all(style: Style, rows: &[Value]) -> String {
     let parts = rows.iter().filter_map(|row| serde_json::from_value(row.clone()).ok());
     let mut text = String::new();
@@ -244,7 +244,7 @@ pub(super) fn amount(bytes: u64, unit: ByteUnit) -> String {
     format!("{}.{:04} {name}", parts / 10_000, parts % 10_000)
 }
 
-/// What cannot be read shows as unknown rather than as an error: the node may be of a later version.
+/// A row that cannot be parsed yields defaults instead of an error: the node may have a later version.
 fn read<R: DeserializeOwned + Default>(row: &Value) -> R {
     serde_json::from_value(row.clone()).unwrap_or_default()
 }

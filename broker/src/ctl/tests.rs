@@ -126,7 +126,7 @@ fn other_formatters() {
     assert!(shown(&["quorum_status", "q", "--formatter", "json"], &replicas).contains("\"Membership\":null"));
 }
 
-/// What a line of the commands about replicas asks the node for, and what it says first.
+/// The request and the banner of each command about replicas.
 #[test]
 fn commands_about_replicas() {
     let asks = |line: &[&str], request: Request, banner: &str| {
@@ -432,7 +432,7 @@ fn definitions_come_from_a_file_and_go_to_one() {
         (export.output_file(), export.wants_document()),
         (Some("out.json"), None)
     );
-    // Pieces of one document, and nothing beside it on standard output.
+    // The chunks are joined, and nothing else goes to standard output.
     check(&["export_definitions"], &json!(["{\"a\":", "1}"]), "{\"a\":1}\n");
 }
 
@@ -484,7 +484,7 @@ fn the_node_is_found() {
 }
 
 #[test]
-fn commands_that_ask_why() {
+fn inspection_commands() {
     use crate::admin::protocol::InspectCall;
 
     let (vhost, queue) = ("v".to_owned(), "q".to_owned());
@@ -609,7 +609,7 @@ fn a_certificate_that_expires_soon_is_an_error() {
 
 #[test]
 fn nodes_join_and_leave() {
-    // Whoever joins asks a node of the cluster; its own number is known only when its directory is.
+    // The request goes to an existing member. The joining node's directory id is filled in later.
     for existing in ["b", "b=10.0.0.2:7101", "10.0.0.2:7101"] {
         let mut joins = parse(&["--config", "file.toml", "join_cluster", existing], &[]).expect("legal");
         assert_eq!(joins.node, "10.0.0.2:7101");
@@ -645,7 +645,7 @@ fn nodes_join_and_leave() {
 }
 
 #[test]
-fn what_concerns_a_stopped_node_calls_none() {
+fn offline_commands_call_no_node() {
     let env = [("WARREN_NODE_DATA_DIR", "/nowhere/at/all")];
     let line = ["recover_lost_majority", "--survivors", "a,b"];
     let exit = parse(&line, &env)

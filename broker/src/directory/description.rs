@@ -22,7 +22,7 @@ pub struct Description {
     pub raft: Option<Status>,
     /// The voters of its group, as this replica knows them; none for a transient queue.
     pub voters: Vec<NodeId>,
-    /// Those that are sent its log and have no vote, as this replica knows them.
+    /// The learners of its group, as this replica knows them.
     pub learners: Vec<NodeId>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     pub may_have_lost_log: bool,
@@ -69,7 +69,7 @@ pub struct Details {
 /// A consumer as operators see it.
 #[derive(Clone, Debug)]
 pub struct ConsumerDescription {
-    /// Whose it is.
+    /// The consumer's session.
     pub session: SessionId,
     /// How it was started.
     pub attach: queue::Attach,

@@ -1,4 +1,4 @@
-//! What the actors of queues and of the metadata take in, and how much of it may wait before them.
+//! The messages for the actors of queues and of the metadata, and the size limit for their mailboxes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,10 +16,10 @@ use crate::mailbox::{Mailbox, Refused};
 use crate::metadata::Queue;
 use crate::queue::machine::{BrowseFrom, BrowsedPart};
 
-/// Bytes of batches that may wait in one mailbox, and as many of Raft messages.
+/// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
 pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// What a queue's or the metadata's actor takes in.
+/// A message for the actor of a queue or of the metadata.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum Inbound {
@@ -27,57 +27,57 @@ pub enum Inbound {
     Group(Event),
     /// Commands for its machine.
     Batch {
-        /// The node that the sender is on: where a wrong address is corrected.
+        /// The sender's node, which is redirected if this replica is not the leader.
         from: NodeId,
         /// As in `record.rs`; metadata commands for the metadata group.
         bytes: Bytes,
-        /// What it takes of the room before the actor.
+        /// Its reservation in the mailbox's byte budget.
         room: Room,
     },
     /// A Raft message for its group.
     Raft {
         /// Opaque.
         bytes: Bytes,
-        /// What it takes of the room before the actor.
+        /// Its reservation in the mailbox's byte budget.
         room: Room,
     },
     /// A session asks what is checked out to it.
     Resync(queue::Resync),
-    /// A node's run has certainly ended.
+    /// A node's incarnation has certainly ended.
     RunEnded {
         /// The node.
         node: NodeId,
-        /// All its runs up to this one.
+        /// All its incarnations up to this one have ended.
         incarnation: u64,
     },
     /// Messages to and from that node may have been lost.
     LinkReset(NodeId),
     /// The link to that node has room again.
     LinkWritable(NodeId),
-    /// Somebody asks who leads.
+    /// That node asks who the leader is.
     LeaderQuery(NodeId),
-    /// The queue's settings are others now.
+    /// The queue's settings changed.
     Configured(Arc<Queue>),
-    /// The queue shall have these replicas and this leader.
+    /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
-    /// A node begins to drain, or does not any more.
+    /// A node started or stopped draining.
     Drains(NodeId),
     /// A node is about to leave the cluster. The metadata's leader removes it from the group. Expires unless repeated.
     Leaves(NodeId),
-    /// The queue's leader asks whether this replica knows that it is one.
+    /// The queue's leader asks which placement epoch this replica knows.
     ReplicaQuery(NodeId),
-    /// A node has a replica, and knows of this decision on it.
+    /// A node reports that it has a replica.
     ReplicaIs {
         /// The node.
         node: NodeId,
-        /// The decision.
+        /// The placement epoch that the replica knows.
         placement_epoch: u64,
     },
-    /// The replica is no member of its group any more: end, and delete all data but what binds a later replica. The
-    /// listener is told when that is on the disk.
+    /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
+    /// this node must honour. The listener is notified when that is on disk.
     Retire(Arc<dyn Persisted>),
-    /// Everything that a crashed replica had submitted to the log is written, so that it can be opened again. The number
-    /// is that of the request to be told so.
+    /// Everything that a crashed replica had submitted to the log is written, so that it can be opened again. The
+    /// number identifies the request for this notification.
     Restart(u64),
     /// An operator wants a crashed replica to start again.
     Resume,
@@ -102,7 +102,7 @@ pub enum Inbound {
         /// Receives the samples.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// End; with `delete`, leave nothing behind.
+    /// Stop; with `delete`, also delete all data.
     Stop {
         /// Whether the queue was deleted.
         delete: bool,
@@ -123,12 +123,12 @@ impl Inbound {
     }
 }
 
-/// Bytes that wait before an actor, given back when the message is dropped.
+/// A reservation in a mailbox's byte budget, released when the message is dropped.
 #[derive(Debug, Default)]
 pub struct Room(Option<(Arc<AtomicUsize>, usize)>);
 
 impl Room {
-    /// Takes so much of what `most` leaves; whatever its size, one message fits where nothing waits.
+    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
     fn take(waiting: &Arc<AtomicUsize>, bytes: usize, most: usize) -> Option<Self> {
         let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
         waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
@@ -144,7 +144,7 @@ impl Drop for Room {
     }
 }
 
-/// An actor's mailbox that also bounds the bytes in it, each kind apart: what is refused is sent again.
+/// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it refuses.
 #[derive(Debug)]
 pub(super) struct Bounded<M> {
     mailbox: M,

@@ -1,4 +1,4 @@
-//! The way of direct replies between nodes: at most once, and never waited for.
+//! Forwards direct replies between nodes, at most once and without waiting.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ impl Directory {
         session.node == self.node && session.incarnation == self.incarnation
     }
 
-    /// Sends a reply to its requester, wherever that is. Dropped if the way there is full or down.
+    /// Sends a reply to its requester, wherever that is. Dropped if the link is full or down.
     pub fn send_reply(&self, reply: Reply) {
         let node = reply.token.session.node;
         if node == self.node {
-            return self.hand_reply(reply);
+            return self.deliver_reply(reply);
         }
         let message = DirectReply {
             vhost: reply.vhost.as_str().to_owned(),
@@ -36,7 +36,7 @@ impl Directory {
         self.tell(node, Kind::DirectReply(message));
     }
 
-    fn hand_reply(&self, reply: Reply) {
+    fn deliver_reply(&self, reply: Reply) {
         let session = reply.token.session;
         if !self.is_here(session) {
             return;
@@ -55,10 +55,10 @@ impl Directory {
         let Some(token) = Token::parse(&message.queue) else {
             return;
         };
-        self.hand_reply(Reply {
+        self.deliver_reply(Reply {
             token,
             vhost: message.vhost.as_str().into(),
-            // The payload is a slice of all that came with it.
+            // Copied, so that the reply does not keep the whole receive buffer alive.
             properties: Bytes::copy_from_slice(&message.properties),
             body: Bytes::copy_from_slice(&message.body),
         });
@@ -78,7 +78,7 @@ impl Directory {
         self.tell(token.session.node, Kind::DirectReplyQuery(query));
     }
 
-    /// Another node asks for a requester that would be here.
+    /// Another node asks whether a requester exists on this node.
     pub fn reply_asked(&self, from: NodeId, query: DirectReplyQuery) {
         let exists = Token::parse(&query.queue)
             .is_some_and(|token| self.is_here(token.session) && self.replies.contains(&token, &query.vhost));
@@ -102,7 +102,7 @@ impl Directory {
         if answer.incarnation == self.incarnation
             && let Some(mailbox) = mailbox
         {
-            // A peer answers what was asked, and a channel asks one thing at a time.
+            // Bounded: there is one answer per query, and a channel has one query at a time.
             mailbox.always(SessionEvent::ReplyQueueIs {
                 channel: ChannelId {
                     number,

@@ -3,7 +3,7 @@ use warren_cluster::transport::{OutgoingSnapshot, PeerState, SendError};
 use super::inbound::WAITING_BYTES_MAX;
 use super::*;
 
-/// Keeps what it is given, and has room for so many messages.
+/// A mailbox that records its messages.
 #[derive(Clone, Debug, Default)]
 struct Kept(Arc<Mutex<Vec<Inbound>>>);
 
@@ -24,7 +24,7 @@ impl Mailbox<Inbound> for Kept {
     }
 }
 
-/// Links to nobody.
+/// A transport without peers.
 struct Unlinked;
 
 impl Transport for Unlinked {
@@ -68,7 +68,7 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
     assert_eq!(mailbox.offer(Inbound::batch(2, large.clone())), Err(Refused::Full));
     let sent = directory.send(7, &Leader::Local(mailbox.clone()), large.clone());
     assert_eq!(sent, Err(NotSent::Full), "its session sends it again");
-    // The other kind has room of its own, and what must not be lost always comes in.
+    // Raft messages have their own budget, and control messages need none.
     assert_eq!(mailbox.offer(Inbound::raft(large.clone())), Ok(()));
     assert_eq!(mailbox.offer(Inbound::LinkReset(2)), Ok(()));
     kept.0.lock().expect("one thread").remove(0);
@@ -82,18 +82,18 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
 fn runs_end_for_good_or_until_they_are_back() {
     let directory = alone();
     assert!(!directory.has_ended(session(2, 5)));
-    directory.run_concluded(2, 5);
+    directory.marked_down(2, 5);
     assert!(directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
     assert!(!directory.has_ended(session(2, 6)) && !directory.has_ended(session(3, 5)));
-    directory.run_returned(2, 5, 0);
+    directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
     directory.run_ended(2, 5);
-    directory.run_returned(2, 5, 0);
+    directory.marked_alive(2, 5, 0);
     assert!(directory.has_ended(session(2, 5)), "the word of its return was late");
 }
 
 #[test]
-fn whoever_was_given_up_leads_no_more_whatever_its_term() {
+fn an_abandoned_leader_is_ignored_whatever_its_term() {
     let directory = alone();
     directory.watch(7, session(1, 1));
     let led_by = |directory: &Directory| match directory.watch(7, session(1, 1)) {
@@ -107,10 +107,10 @@ fn whoever_was_given_up_leads_no_more_whatever_its_term() {
     directory.leader_is(7, (4, 6), Some(3));
     directory.leader_is(7, (0, 10), Some(2));
     assert_eq!(led_by(&directory), Some(3));
-    // A build that does not say which decision is obeyed.
-    directory.hear_leader(7, None, 5, Some(2));
+    // A report from an older build, without the recovery epoch.
+    directory.leader_reported(7, None, 5, Some(2));
     assert_eq!(led_by(&directory), Some(3));
-    directory.hear_leader(7, None, 7, Some(2));
+    directory.leader_reported(7, None, 7, Some(2));
     assert_eq!(led_by(&directory), Some(2));
 }
 
@@ -121,14 +121,14 @@ fn sessions_of_a_run_that_was_counted_as_ended_do_not_come_back_with_it() {
         id,
         ..session(2, incarnation)
     };
-    directory.run_returned(2, 5, 0);
+    directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(numbered(5, 1)));
-    directory.run_concluded(2, 5);
-    directory.run_returned(2, 5, 4);
+    directory.marked_down(2, 5);
+    directory.marked_alive(2, 5, 4);
     assert!(directory.has_ended(numbered(5, 3)) && !directory.has_ended(numbered(5, 4)));
-    directory.run_returned(2, 5, 0);
+    directory.marked_alive(2, 5, 0);
     assert!(directory.has_ended(numbered(5, 3)), "an earlier word of it was late");
-    directory.run_returned(2, 6, 0);
-    directory.run_concluded(2, 5);
+    directory.marked_alive(2, 6, 0);
+    directory.marked_down(2, 5);
     assert!(directory.has_ended(numbered(5, 4)) && !directory.has_ended(numbered(6, 1)));
 }

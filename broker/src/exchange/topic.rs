@@ -127,7 +127,7 @@ struct Walk<'a> {
     /// Counts each visited node.
     work: &'a Work,
     out: &'a mut Vec<Target>,
-    /// For the node behind a pattern's second `#`, by its address: the word from which on it was searched already.
+    /// For the node behind a pattern's second `#`, by its address: the earliest word from which it has been searched.
     /// Every way to match the first `#` leads to this node again, but only the words that were not searched yet can
     /// give new matches.
     second: BTreeMap<usize, usize>,

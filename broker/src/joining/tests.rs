@@ -34,7 +34,7 @@ fn a_directory_keeps_its_number_and_what_was_answered() {
 }
 
 #[test]
-fn what_holds_a_log_is_no_new_node() {
+fn a_directory_with_a_log_cannot_join() {
     let path = directory("log");
     std::fs::create_dir_all(path.join(LOG)).expect("a temporary directory can be made");
     let error = number_directory(&path).expect_err("it holds a log");
@@ -43,7 +43,7 @@ fn what_holds_a_log_is_no_new_node() {
 }
 
 #[test]
-fn whoever_listens_everywhere_has_to_say_where_it_is_reached() {
+fn a_wildcard_listener_needs_an_advertised_address() {
     let mut config = Config::default();
     config.cluster.listen = "0.0.0.0:7101".parse().expect("an address");
     assert!(matches!(request(&config, 1), Err(Error::NoAddress(_))));

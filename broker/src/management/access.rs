@@ -1,7 +1,7 @@
-//! Who may ask what: Basic authentication, users' tags, and access to virtual hosts.
+//! Authentication and authorisation: Basic authentication, user tags, and access to virtual hosts.
 //!
-//! Guessing has to be slow. An address with many wrong logins gets one check per second; only logins that succeeded from
-//! there before do not have to wait, so that a monitor behind the same proxy goes on.
+//! Password guessing is throttled: an address with many failed logins gets one check per second. Credentials that
+//! recently succeeded from that address are exempt, so that a monitor behind the same proxy keeps working.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -21,37 +21,37 @@ use crate::config::Secret;
 use crate::metadata::{Picture, User, View};
 use crate::statistics::Statistics;
 
-/// Wrong logins that an address has within [`WINDOW`] before it has to wait.
+/// An address is throttled after this many failed logins. The count resets after a [`WINDOW`] without failures.
 const FREE_FAILURES: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(60);
-/// Between two checks for an address with too many wrong logins.
-const PACE: Duration = Duration::from_secs(1);
-/// Requests of one address that wait for a check; more are refused.
+/// The interval between password checks for a throttled address.
+const THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How many requests from one address may wait for a check. Further ones are refused.
 const WAITING_MAX: u32 = 16;
-/// How long a successful login needs no waiting.
-const KNOWN_FOR: Duration = Duration::from_secs(600);
-/// Addresses, and successful logins, that are remembered.
+/// How long credentials are exempt from throttling after a successful login.
+const EXEMPTION_TTL: Duration = Duration::from_secs(600);
+/// The size limit for the table of addresses, and for the table of successful logins.
 const REMEMBERED_MAX: usize = 4_096;
 
-/// Whom a route is for.
+/// The access level that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     /// No credentials are needed.
     Anybody,
     /// A user with any of the tags that the management API knows.
     Management,
-    /// The same, with access to the virtual host in the path.
+    /// Like `Management`, with access to the virtual host in the path.
     Vhost,
-    /// The same, or with the tag monitoring.
+    /// Like `Vhost`, but a user with the tag monitoring needs no access to the virtual host.
     VhostOrMonitoring,
     Monitoring,
-    /// With access to the virtual host in the path.
+    /// A policymaker with access to the virtual host in the path.
     Policymaker,
     Administrator,
 }
 
 impl Access {
-    /// For the description of the API.
+    /// The text for the OpenAPI description.
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::Anybody => "No credentials needed.",
@@ -103,7 +103,7 @@ fn is_manager(user: &User) -> bool {
     tags.iter().any(|tag| user.has_tag(tag))
 }
 
-/// Sees what belongs to others.
+/// Whether the user may see other users' objects, such as their connections.
 pub(super) fn is_monitor(user: &User) -> bool {
     user.has_tag("monitoring") || is_administrator(user)
 }
@@ -116,33 +116,33 @@ pub(super) fn is_administrator(user: &User) -> bool {
     user.has_tag("administrator")
 }
 
-/// Whether lists show this user what is in the virtual host.
+/// Whether the user may see the objects in the virtual host.
 pub(super) fn may_see(user: &User, vhost: &str, picture: &Picture) -> bool {
     is_administrator(user) || picture.permission(&user.name, vhost).is_some()
 }
 
-/// Whether this user sees that there is the virtual host, and its totals.
+/// Whether the user may see the virtual host itself and its totals.
 pub(super) fn may_list(user: &User, vhost: &str, picture: &Picture) -> bool {
     is_monitor(user) || may_see(user, vhost, picture)
 }
 
-/// What an address did wrong.
+/// The failed logins and the throttling state of one address.
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     count: u32,
     since: Instant,
-    /// When the next check may be.
+    /// The time of the latest scheduled password check.
     next: Instant,
     waiting: u32,
 }
 
-/// See the module.
+/// Authenticates requests and throttles password guessing.
 pub(super) struct Logins {
     view: View,
     passwords: Arc<Passwords>,
     loopback_users: Vec<String>,
     failures: RefCell<FxHashMap<IpAddr, Failures>>,
-    /// Digests of what succeeded, with the time when it counts no longer.
+    /// Digests of the address and credentials of successful logins, each with its expiry time.
     known: RefCell<FxHashMap<[u8; 32], Instant>>,
     salt: [u8; 16],
     statistics: Arc<Statistics>,
@@ -166,7 +166,7 @@ impl Logins {
         }
     }
 
-    /// Who the header `Authorization` says it is, if that is proven.
+    /// Authenticates a request by its `Authorization` header.
     pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Answer> {
         let challenge = |answer: Answer| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
         let refused = || Answer::error(401, "not_authorized", "Not_Authorized");
@@ -177,15 +177,15 @@ impl Logins {
             return Err(refused());
         };
         let digest = self.digest(peer, &name, &password);
-        self.pace(peer, &digest).await?;
+        self.throttle(peer, &digest).await?;
         let attempt = self.view.picture().login_attempt(peer, &name, password.as_bytes());
         let is_right = self.passwords.is_known(&attempt) || {
-            // It counts as wrong until it is known to be right. Otherwise, whoever hangs up in time, or sends many requests
-            // at once, could guess without a limit.
+            // Count the attempt as failed until it is verified. Otherwise a client could guess without limit by
+            // disconnecting early or by sending many requests at once.
             self.failed(peer);
             let is_right = self.passwords.check(attempt).await;
             if is_right {
-                self.has_not_failed(peer);
+                self.undo_failure(peer);
             }
             is_right
         };
@@ -204,7 +204,7 @@ impl Logins {
             known.retain(|_, until| *until > now);
         }
         if known.len() < REMEMBERED_MAX {
-            known.insert(digest, Instant::now() + KNOWN_FOR);
+            known.insert(digest, Instant::now() + EXEMPTION_TTL);
         }
         let password = Secret::new(&password);
         Ok(Login { user, password })
@@ -217,8 +217,8 @@ impl Logins {
         digest.finalize().into()
     }
 
-    /// Waits until the address may have a login checked.
-    async fn pace(&self, peer: IpAddr, digest: &[u8; 32]) -> Result<(), Answer> {
+    /// If the address is throttled, waits until its next password check is due.
+    async fn throttle(&self, peer: IpAddr, digest: &[u8; 32]) -> Result<(), Answer> {
         let now = Instant::now();
         let turn = {
             let mut failures = self.failures.borrow_mut();
@@ -237,16 +237,16 @@ impl Logins {
                 return Err(answer.with("retry-after", WAITING_MAX.to_string()));
             }
             failures.waiting += 1;
-            failures.next = failures.next.max(now) + PACE;
+            failures.next = failures.next.max(now) + THROTTLE_INTERVAL;
             failures.next
         };
-        let _place = Place(self, peer);
+        let _guard = WaitGuard(self, peer);
         sleep_until(turn).await;
         Ok(())
     }
 
-    /// Takes back one call of [`Self::failed`].
-    fn has_not_failed(&self, peer: IpAddr) {
+    /// Undoes one call of [`Self::failed`].
+    fn undo_failure(&self, peer: IpAddr) {
         if let Some(failures) = self.failures.borrow_mut().get_mut(&peer) {
             failures.count = failures.count.saturating_sub(1);
         }
@@ -272,10 +272,10 @@ impl Logins {
     }
 }
 
-/// A request that waits for its check; its client may go meanwhile.
-struct Place<'a>(&'a Logins, IpAddr);
+/// Releases a throttled request's waiting slot on drop, even if the client disconnects during the wait.
+struct WaitGuard<'a>(&'a Logins, IpAddr);
 
-impl Drop for Place<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         if let Some(failures) = self.0.failures.borrow_mut().get_mut(&self.1) {
             failures.waiting = failures.waiting.saturating_sub(1);
@@ -294,7 +294,7 @@ fn credentials(authorization: &str) -> Option<(String, String)> {
     Some((user.to_owned(), password.to_owned()))
 }
 
-/// The user's name, if anybody is logged in.
+/// The authenticated user, or 401.
 pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Answer> {
     let login = call.login.as_ref();
     login

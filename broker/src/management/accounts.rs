@@ -1,4 +1,4 @@
-//! Users, what they may do, and their limits.
+//! Users, their permissions and their limits.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(super) async fn user(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&row(&*known(&api.admin.picture(), &call)?)))
 }
 
-/// The password that a body gives a user; none clears what was there.
+/// The password hash for the request body. `None` clears the user's password.
 async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Answer> {
     match (fields.get("password"), fields.get("password_hash")) {
         (Some(_), Some(_)) => Err(Answer::bad_request("both_password_and_password_hash_are_provided")),
@@ -122,13 +122,13 @@ pub(super) async fn delete_users(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// Whether a row of that user and virtual host is meant, where the path names one of them.
-fn is_meant(call: &Call, user: &str, vhost: &str) -> bool {
+/// Whether `user` and `vhost` match the path. If the path omits one of them, any value matches.
+fn matches_path(call: &Call, user: &str, vhost: &str) -> bool {
     let fits = |wanted: &str, name: &str| wanted.is_empty() || wanted == name;
     fits(call.name("user"), user) && fits(call.name("vhost"), vhost)
 }
 
-/// A list of one user or one virtual host is 404 without it.
+/// Fails with 404 if the path names a user or a virtual host that does not exist.
 fn check_named(picture: &Picture, call: &Call) -> Result<(), Answer> {
     let (user, vhost) = (call.name("user"), call.name("vhost"));
     let is_there =
@@ -139,7 +139,7 @@ fn check_named(picture: &Picture, call: &Call) -> Result<(), Answer> {
 fn permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
     let rows = picture
         .permissions()
-        .filter(|(user, vhost, _)| is_meant(call, user, vhost));
+        .filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = rows.map(|(user, vhost, permission)| {
         json!({
             "user": user.as_str(),
@@ -155,7 +155,7 @@ fn permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
 fn topic_permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
     let meant = picture
         .all_topic_permissions()
-        .filter(|(user, vhost, _)| is_meant(call, user, vhost));
+        .filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = meant.flat_map(|(user, vhost, permissions)| {
         permissions.iter().map(move |(exchange, permission)| {
             json!({
@@ -191,7 +191,7 @@ pub(super) async fn permission(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(rows.first().ok_or_else(Answer::not_found)?))
 }
 
-/// A user has a list of them in a virtual host, one for each exchange.
+/// Returns a list, because a user has one topic permission per exchange in a virtual host.
 pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
     let rows = topic_permission_rows(&api.admin.picture(), &call);
     if rows.is_empty() {
@@ -200,14 +200,14 @@ pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
     answer_rows(&call, rows).await
 }
 
-/// Who gets permissions must be there.
-fn check_ends(picture: &Picture, call: &Call) -> Result<(), Answer> {
+/// Fails with 400 if the user or the virtual host does not exist.
+fn check_user_and_vhost(picture: &Picture, call: &Call) -> Result<(), Answer> {
     check_named(picture, call).map_err(|_| Answer::bad_request("vhost_or_user_not_found"))
 }
 
 pub(super) async fn set_permission(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
-    check_ends(&picture, &call)?;
+    check_user_and_vhost(&picture, &call)?;
     let fields = call.fields()?;
     fields.need(&["configure", "write", "read"])?;
     let request = Request::SetPermissions {
@@ -232,7 +232,7 @@ pub(super) async fn clear_permission(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn set_topic_permission(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
-    check_ends(&picture, &call)?;
+    check_user_and_vhost(&picture, &call)?;
     let fields = call.fields()?;
     fields.need(&["exchange", "write", "read"])?;
     let request = Request::SetTopicPermissions {
@@ -260,7 +260,7 @@ pub(super) async fn clear_topic_permission(api: Rc<Api>, call: Call) -> Answered
     Ok(Answer::done())
 }
 
-/// Administrators may ask for all, monitors for each, others for their own.
+/// Administrators may list the limits of all users. Monitors may query any single user, others only themselves.
 pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
     let (asking, named) = (user_of(&call)?, call.name("user"));
@@ -271,7 +271,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
         return Err(Answer::not_authorised("User not authorised to access object"));
     }
     check_named(&picture, &call)?;
-    let is_limited = |user: &&Arc<User>| !user.limits.0.is_empty() && is_meant(&call, &user.name, "");
+    let is_limited = |user: &&Arc<User>| !user.limits.0.is_empty() && matches_path(&call, &user.name, "");
     let limited = picture.users().filter(is_limited).collect();
     let row = |user: &&Arc<User>| json!({"user": user.name.as_str(), "value": user.limits.0});
     list::answer(&call, limited, |user| user.name.as_str(), row).await

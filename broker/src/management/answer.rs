@@ -1,4 +1,4 @@
-//! What a request is answered with, and every way in which one can fail.
+//! HTTP responses, including all error responses.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use super::body::Rest;
 use crate::admin::Failure;
 use crate::amqp::{Fault, ReplyCode};
 
-/// An answer before it becomes bytes of HTTP.
+/// A response before it is encoded as HTTP.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -17,7 +17,7 @@ pub(super) struct Answer {
     pub(super) headers: Vec<(&'static str, String)>,
 }
 
-/// A handler's end. Both sides are answers, so that `?` ends a handler with an error for the client.
+/// A handler's result. The error is a response too, so that `?` returns it to the client.
 pub(super) type Answered = Result<Answer, Answer>;
 
 impl Answer {
@@ -26,7 +26,7 @@ impl Answer {
         Self::text(value.to_string())
     }
 
-    /// 200 with a document that is written already.
+    /// 200 with an already serialized document.
     pub(super) fn text(body: impl Into<Bytes>) -> Self {
         Self {
             status: 200,
@@ -51,7 +51,7 @@ impl Answer {
         }
     }
 
-    /// 201 where something is new, else 204.
+    /// 201 if the resource was created, otherwise 204.
     pub(super) fn put(is_new: bool) -> Self {
         if is_new { Self::empty(201) } else { Self::done() }
     }
@@ -80,12 +80,12 @@ impl Answer {
         Self::error(400, "bad_request", reason)
     }
 
-    /// What was to be read or deleted is not there.
+    /// 404: the object to read or delete does not exist.
     pub(super) fn not_found() -> Self {
         Self::error(404, "Object Not Found", "Not Found")
     }
 
-    /// What was to be changed or used is not there.
+    /// 404: the object to change or use does not exist.
     pub(super) fn missing(reason: impl AsRef<str>) -> Self {
         Self::error(404, "not_found", reason)
     }
@@ -100,8 +100,8 @@ impl Answer {
         Self::error(503, "unavailable", reason)
     }
 
-    /// What an AMQP method was refused with. `in_full` keeps the code and its name in the text, as answers to publish and
-    /// get have it.
+    /// Converts an AMQP error. `in_full` keeps the reply code and its name in the text, as the publish and get
+    /// endpoints require.
     pub(super) fn of_fault(fault: &Fault, in_full: bool) -> Self {
         match fault.code {
             ReplyCode::AccessRefused | ReplyCode::NotAllowed => Self::not_authorised("Access refused."),
@@ -114,7 +114,7 @@ impl Answer {
 }
 
 impl From<Failure> for Answer {
-    /// What the operator's commands fail with. Those that name something missing are asked only after it was looked up.
+    /// Converts the failure of an admin command. Never 404, because handlers look objects up before the command.
     fn from(failure: Failure) -> Self {
         if failure.is_passing() {
             Self::unavailable(failure.text)

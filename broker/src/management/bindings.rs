@@ -1,4 +1,4 @@
-//! Bindings, each with a key that names it among those between the same two ends.
+//! Bindings. A `properties_key` identifies a binding among those with the same source and destination.
 //!
 //! | routing key and arguments | `properties_key` |
 //! |---|---|
@@ -24,7 +24,7 @@ use crate::amqp::{Method, Table};
 use crate::metadata::{Binding, Destination, Picture};
 use crate::name::{ExchangeName, QueueName};
 
-/// One row. Queues are bound to the default exchange without anybody's doing.
+/// A binding in a list. Every queue is implicitly bound to the default exchange.
 #[derive(Clone, Debug)]
 enum Bound {
     Declared(Arc<Binding>),
@@ -70,7 +70,7 @@ impl Bound {
     }
 }
 
-/// Letters, digits, `.`, `-` and `_` as they are, a space as `+`, all else as `%XX`.
+/// Form encoding: keeps letters, digits, `.`, `-` and `_`, writes a space as `+` and everything else as `%XX`.
 fn escaped(text: &str) -> String {
     text.replace(' ', "\0")
         .bytes()
@@ -80,7 +80,7 @@ fn escaped(text: &str) -> String {
         })
 }
 
-/// The same for a segment of a path, in which a space is `%20` and `~` stands as it is.
+/// Percent-encodes a path segment. Unlike [`escaped`], it writes a space as `%20` and keeps `~`.
 fn in_path(text: &str) -> String {
     text.bytes().fold(String::new(), |out, byte| push(out, byte, b".-_~"))
 }
@@ -94,7 +94,7 @@ fn push(mut out: String, byte: u8, plain: &[u8]) -> String {
     out
 }
 
-/// See the module. The same for the same binding, on every node.
+/// See the table in the module's documentation. Every node computes the same key for a binding.
 fn properties_key(routing_key: &str, arguments: &Table) -> String {
     if arguments.is_empty() {
         return if routing_key.is_empty() {
@@ -170,7 +170,7 @@ pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Answered {
     answer(&call, rows.cloned().map(Bound::Declared).collect()).await
 }
 
-/// The receiving end in the path.
+/// The destination named in the path.
 fn destination(call: &Call) -> Destination {
     match call.names.iter().any(|(key, _)| *key == "queue") {
         true => Destination::Queue(QueueName::from(call.name("queue"))),
@@ -178,7 +178,7 @@ fn destination(call: &Call) -> Destination {
     }
 }
 
-/// The bindings between the two ends in the path.
+/// The bindings between the source and the destination in the path.
 fn found(api: &Api, call: &Call) -> Vec<Bound> {
     let picture = api.admin.picture();
     let (vhost, source) = (call.name("vhost"), call.exchange("source"));

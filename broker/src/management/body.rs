@@ -1,6 +1,6 @@
-//! The bodies of answers. A long one is sent while its handler writes it, so it is never in memory as a whole.
+//! Response bodies. A large one is streamed while its handler writes it, so it is never in memory as a whole.
 //!
-//! Clients that accept it get bodies compressed: lists shrink to less than a tenth.
+//! Bodies are compressed for clients that accept gzip: lists shrink to less than a tenth.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -21,17 +21,17 @@ use hyper::header::ACCEPT_ENCODING;
 
 use super::answer::{Answer, Answered};
 
-/// Handlers pass long answers on in pieces of about this size.
-pub(super) const PIECE: usize = 64 << 10;
-/// Shorter bodies are sent as they are.
+/// Handlers stream large responses in chunks of about this size.
+pub(super) const CHUNK_LEN: usize = 64 << 10;
+/// Shorter bodies are not compressed.
 const COMPRESSED_MIN: usize = 1 << 10;
 
-/// Where a handler passes on the pieces of a long answer. It works on the next one once the client takes this one.
+/// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken (back-pressure).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outlet(Rc<RefCell<Option<Bytes>>>);
+pub(super) struct ChunkSink(Rc<RefCell<Option<Bytes>>>);
 
-impl Outlet {
-    /// The task that runs the handler also sends what it passes on, so nobody needs to be woken.
+impl ChunkSink {
+    /// Sends a chunk and waits until it is taken. Needs no waker: the task that polls the handler also takes the chunk.
     pub(super) async fn pass_on(&self, piece: impl Into<Bytes>) {
         self.0.replace(Some(piece.into()));
         let taken = |_: &mut Context<'_>| match *self.0.borrow() {
@@ -46,19 +46,19 @@ impl Outlet {
     }
 }
 
-/// How to get the whole document from the first bytes of an answer.
+/// How the `body` of an [`Answer`] relates to the whole document.
 #[derive(Debug)]
 pub(super) enum Rest {
-    /// More pieces follow them.
+    /// The body is the first chunk, and more follow.
     Streamed(Producer),
-    /// They are the whole document in gzip format.
+    /// The body is the whole document in gzip format.
     Compressed,
 }
 
-/// A handler that has passed on a part of its answer, and works on the rest while the client reads.
+/// A handler that has sent part of its response and produces the rest as the client reads.
 pub(super) struct Producer {
     handler: Option<LocalBoxFuture<'static, Answered>>,
-    outlet: Outlet,
+    outlet: ChunkSink,
 }
 
 impl fmt::Debug for Producer {
@@ -68,7 +68,7 @@ impl fmt::Debug for Producer {
 }
 
 impl Producer {
-    /// The next piece; none after the last one.
+    /// The next chunk, or `None` after the last one.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         let Some(handler) = &mut self.handler else {
             return Poll::Ready(None);
@@ -87,8 +87,8 @@ impl Producer {
     }
 }
 
-/// Runs a handler until it ends, or has passed on the first piece of a long answer.
-pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet: Outlet) -> Answered {
+/// Runs a handler until it finishes or sends the first chunk of a streamed response.
+pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet: ChunkSink) -> Answered {
     let begun = poll_fn(|context| match handler.as_mut().poll(context) {
         Poll::Ready(answer) => Poll::Ready(Err(answer)),
         Poll::Pending => outlet.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok(piece))),
@@ -104,10 +104,10 @@ pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet
     }
 }
 
-/// Runs a handler to its end and returns its document in gzip format. Other requests run between the pieces.
-pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &Outlet) -> Result<Bytes, Answer> {
+/// Runs a handler to completion and returns its document in gzip format. Yields to other requests between chunks.
+pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &ChunkSink) -> Result<Bytes, Answer> {
     let mut handler = pin!(handler);
-    // Created with the first piece, so that a request that still waits takes no memory for it.
+    // Created with the first chunk, so that a waiting request holds no encoder memory.
     let mut gzip = None;
     loop {
         let next = poll_fn(|context| match handler.as_mut().poll(context) {
@@ -132,16 +132,16 @@ fn encoder() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::fast())
 }
 
-/// Decompresses piece by piece, for a client that does not accept gzip.
+/// Decompresses chunk by chunk, for a client that does not accept gzip.
 fn decompress(gzip: Bytes) -> Producer {
-    let outlet = Outlet::default();
+    let outlet = ChunkSink::default();
     let pieces = outlet.clone();
     let handler = async move {
         let mut text = GzDecoder::new(&gzip[..]);
         loop {
-            let mut piece = Vec::with_capacity(PIECE);
-            let read = (&mut text).take(PIECE as u64).read_to_end(&mut piece);
-            if read.expect("this process has compressed it") < PIECE {
+            let mut piece = Vec::with_capacity(CHUNK_LEN);
+            let read = (&mut text).take(CHUNK_LEN as u64).read_to_end(&mut piece);
+            if read.expect("this process has compressed it") < CHUNK_LEN {
                 return Ok(Answer::text(piece));
             }
             pieces.pass_on(piece).await;
@@ -153,7 +153,7 @@ fn decompress(gzip: Bytes) -> Producer {
     }
 }
 
-/// What a client is sent.
+/// A response body for hyper.
 pub(super) struct Body {
     first: Bytes,
     rest: Option<Producer>,
@@ -163,7 +163,7 @@ pub(super) struct Body {
 }
 
 impl Body {
-    /// Compressed if that pays, and the client accepts it.
+    /// The body is compressed if it is large enough and the client accepts gzip.
     pub(super) fn new(first: Bytes, rest: Option<Rest>, client: &HeaderMap) -> Self {
         let pays = rest.is_some() || first.len() >= COMPRESSED_MIN;
         let is_compressed = pays && accepts_gzip(client);
@@ -187,7 +187,7 @@ impl Body {
 
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if !self.first.is_empty() {
-            let len = if self.gzip.is_some() { PIECE } else { usize::MAX };
+            let len = if self.gzip.is_some() { CHUNK_LEN } else { usize::MAX };
             return Poll::Ready(Some(Ok(self.first.split_to(len.min(self.first.len())))));
         }
         let rest = self.rest.as_mut();
@@ -224,7 +224,7 @@ impl hyper::body::Body for Body {
                 return Poll::Ready(last.map(|last| Ok(Frame::data(last.into()))));
             };
             gzip.write_all(&piece)?;
-            if gzip.get_ref().len() >= PIECE / 4 {
+            if gzip.get_ref().len() >= CHUNK_LEN / 4 {
                 let compressed = std::mem::take(gzip.get_mut());
                 return Poll::Ready(Some(Ok(Frame::data(compressed.into()))));
             }
@@ -251,9 +251,9 @@ mod tests {
 
     use super::*;
 
-    /// A list of so many pieces, each of 1,000 digits.
+    /// Streams `pieces` chunks of 1,000 digits each. Returns the content length, if known, and the bytes sent.
     async fn read(pieces: usize, accept: &'static str) -> (Option<u64>, Vec<u8>) {
-        let outlet = Outlet::default();
+        let outlet = ChunkSink::default();
         let pass = outlet.clone();
         let handler = async move {
             for _ in 1..pieces {
@@ -285,8 +285,8 @@ mod tests {
 
     #[tokio::test]
     async fn compressed_answers_reach_clients_with_and_without_gzip() {
-        for len in [2, PIECE, 3 * PIECE + 1] {
-            let outlet = Outlet::default();
+        for len in [2, CHUNK_LEN, 3 * CHUNK_LEN + 1] {
+            let outlet = ChunkSink::default();
             let handler = async {
                 outlet.pass_on("7".repeat(len - 1)).await;
                 Ok(Answer::text("7"))
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_say_what_they_accept() {
+    fn accept_encoding_is_parsed() {
         for (header, expected) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.1", true),

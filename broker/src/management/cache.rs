@@ -1,8 +1,8 @@
 //! A short-lived cache of responses that take a pass over many queues, so that ten monitors cost little more than one.
 //!
-//! A body is compressed while it is rendered and stored only in that form, so a slow reader holds little memory. Requests
-//! that arrive during rendering wait for its result. The key must contain everything that the response depends on,
-//! including what the user may see.
+//! A body is compressed while it is rendered and stored only in that form, so a slow reader holds little memory.
+//! Requests that arrive during rendering wait for its result. The key must contain everything that the response depends
+//! on, including what the user may see.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Duration, Instant};
 
 use super::answer::{Answer, Answered};
-use super::body::{self, Outlet};
+use super::body::{self, ChunkSink};
 
 /// Responses about at most this many queues are cheap, and are not cached.
 pub(super) const UNCACHED_QUEUES_MAX: usize = 500;
@@ -40,7 +40,7 @@ impl<K: PartialEq> Cache<K> {
     }
 
     /// The cached response for `key`, or else that of `render`, which writes to `outlet`. Errors are not cached.
-    pub(super) async fn get(&self, key: K, outlet: &Outlet, render: impl Future<Output = Answered>) -> Answered {
+    pub(super) async fn get(&self, key: K, outlet: &ChunkSink, render: impl Future<Output = Answered>) -> Answered {
         let slot = self.slot(key, Instant::now());
         let gzip = slot.get_or_try_init(|| body::compress(render, outlet)).await?;
         Ok(Answer::compressed(gzip.clone()))
@@ -79,7 +79,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_with_the_same_key_share_one_rendering() {
-        let (cache, outlet, renderings) = (Cache::new(), Outlet::default(), Cell::new(0));
+        let (cache, outlet, renderings) = (Cache::new(), ChunkSink::default(), Cell::new(0));
         let failed = cache.get(1, &outlet, async { Err(Answer::not_found()) }).await;
         assert_eq!(failed.expect_err("the handler's error").status, 404);
         let render = async || {

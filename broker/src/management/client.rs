@@ -1,7 +1,7 @@
-//! An AMQP connection of this process to itself, with which the HTTP API does what a user asks for.
+//! An AMQP connection from this process to itself, through which the HTTP API executes a user's requests.
 //!
-//! So permissions, limits and the texts of refusals are those of any client: the user logs in with the password of the
-//! request, and is seen as coming from the same address.
+//! Permissions, limits and error texts are therefore the same as for any client: the connection logs in with the
+//! request's credentials and appears to come from the request's address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ use crate::listener::Inside;
 
 /// The only channel.
 const CHANNEL: u16 = 1;
-/// For each answer; a publish that cannot be committed is refused a moment earlier.
-const PATIENCE: Duration = Duration::from_secs(35);
+/// The timeout for each reply. A publish that cannot be committed is nacked shortly before it expires.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The text of the fault for a nacked publish.
 pub(super) const NACKED: &str = "a queue refused the message";
@@ -34,9 +34,9 @@ pub(super) struct Client {
     frame_max: u32,
 }
 
-/// A message as `basic.get` gives it.
+/// A message from `basic.get` or from a delivery.
 #[derive(Debug)]
-pub(super) struct Got {
+pub(super) struct Received {
     pub(super) delivery_tag: u64,
     pub(super) redelivered: bool,
     pub(super) exchange: String,
@@ -47,14 +47,14 @@ pub(super) struct Got {
     pub(super) body: Bytes,
 }
 
-/// What becomes of a message that was published on a channel with confirms.
+/// The outcome of a publish on a channel in confirm mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Confirm {
-    /// A majority has the message of this number, and with `multiple` all before it.
-    Taken { number: u64, multiple: bool },
-    /// A queue did not take it.
-    Refused,
-    /// No queue wanted it.
+    /// `basic.ack`: a majority has the message with this sequence number and, with `multiple`, all earlier ones.
+    Acked { number: u64, multiple: bool },
+    /// `basic.nack`: a queue refused the message.
+    Nacked,
+    /// `basic.return`: the message was unroutable.
     Returned,
 }
 
@@ -65,14 +65,14 @@ fn lost(error: &io::Error) -> Fault {
     )
 }
 
-/// What was closed with that code. Texts begin with the code's name, which is not part of the explanation.
+/// Converts the reply code and text of a close method. Strips the code's name from the start of the text.
 fn closed(code: u16, text: &ShortStr) -> Fault {
     let code = ReplyCode::from_code(code).unwrap_or(ReplyCode::InternalError);
     let prefix = format!("{} - ", code.name());
     Fault::new(code, text.strip_prefix(prefix.as_str()).unwrap_or(text))
 }
 
-/// A name from a path or a body.
+/// Converts a name from the request to an AMQP short string.
 pub(super) fn short(text: &str) -> Result<ShortStr, Fault> {
     ShortStr::new(text).map_err(|_| {
         let shown: String = text.chars().take(32).collect();
@@ -84,7 +84,7 @@ pub(super) fn short(text: &str) -> Result<ShortStr, Fault> {
 }
 
 impl Client {
-    /// Logs in as the user of the call, with a channel in the virtual host.
+    /// Logs in to the virtual host as the requesting user and opens a channel.
     pub(super) async fn open(inside: &Inside, call: &Call, vhost: &str) -> Result<Self, Fault> {
         let login = call.login.as_ref();
         let login = login.ok_or_else(|| Fault::new(ReplyCode::AccessRefused, "nobody is logged in"))?;
@@ -166,10 +166,10 @@ impl Client {
             }
         };
         let late = || Fault::new(ReplyCode::InternalError, "the cluster does not answer in time");
-        timeout(PATIENCE, read).await.unwrap_or_else(|_| Err(late()))
+        timeout(REPLY_TIMEOUT, read).await.unwrap_or_else(|_| Err(late()))
     }
 
-    /// The next method. One that closes the channel or the connection is the fault that it names.
+    /// Reads the next method. `channel.close` and `connection.close` are returned as errors.
     async fn answer(&mut self) -> Result<Method, Fault> {
         loop {
             let frame = self.frame().await?;
@@ -202,7 +202,7 @@ impl Client {
         Ok((properties, body.freeze()))
     }
 
-    /// Publishes a message and waits for its confirm; whether it was routed to a queue.
+    /// Publishes a message and waits for its confirm. Returns whether it was routed to a queue.
     pub(super) async fn publish(
         &mut self,
         exchange: &str,
@@ -210,26 +210,26 @@ impl Client {
         properties: &Properties,
         body: Bytes,
     ) -> Result<bool, Fault> {
-        self.begin_confirms().await?;
+        self.enable_confirms().await?;
         self.publish_only(exchange, routing_key, properties, &body).await?;
         let mut is_routed = true;
         loop {
             match self.confirm().await? {
                 Confirm::Returned => is_routed = false,
-                Confirm::Taken { .. } => return Ok(is_routed),
-                Confirm::Refused => {
+                Confirm::Acked { .. } => return Ok(is_routed),
+                Confirm::Nacked => {
                     return Err(Fault::new(ReplyCode::PreconditionFailed, NACKED));
                 }
             }
         }
     }
 
-    /// From now on, each message is confirmed; they are numbered from 1.
-    pub(super) async fn begin_confirms(&mut self) -> Result<(), Fault> {
+    /// Enables publisher confirms. Sequence numbers start at 1.
+    pub(super) async fn enable_confirms(&mut self) -> Result<(), Fault> {
         self.ask(&Method::ConfirmSelect { no_wait: false }).await.map(drop)
     }
 
-    /// Publishes a mandatory message without waiting; [`Client::confirm`] tells what becomes of it.
+    /// Publishes a mandatory message without waiting. [`Client::confirm`] returns the outcome.
     pub(super) async fn publish_only(
         &mut self,
         exchange: &str,
@@ -249,29 +249,29 @@ impl Client {
         self.send(&frames).await
     }
 
-    /// The next news of published messages.
+    /// Waits for the next ack, nack or return.
     pub(super) async fn confirm(&mut self) -> Result<Confirm, Fault> {
         match self.answer().await? {
             Method::BasicReturn { .. } => {
                 self.content().await?;
                 Ok(Confirm::Returned)
             }
-            Method::BasicAck { delivery_tag, multiple } => Ok(Confirm::Taken {
+            Method::BasicAck { delivery_tag, multiple } => Ok(Confirm::Acked {
                 number: delivery_tag,
                 multiple,
             }),
-            Method::BasicNack { .. } => Ok(Confirm::Refused),
+            Method::BasicNack { .. } => Ok(Confirm::Nacked),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Whether something has come, or comes within that time.
-    pub(super) async fn has_news(&self, within: Duration) -> bool {
+    /// Whether input is available now or arrives before the timeout `within`.
+    pub(super) async fn has_input(&self, within: Duration) -> bool {
         !self.input.is_empty() || timeout(within, self.stream.peek(&mut [0])).await.is_ok()
     }
 
-    /// The next message of the subscription.
-    pub(super) async fn delivery(&mut self) -> Result<Got, Fault> {
+    /// Waits for the consumer's next delivery.
+    pub(super) async fn delivery(&mut self) -> Result<Received, Fault> {
         match self.answer().await? {
             Method::BasicDeliver {
                 delivery_tag,
@@ -281,7 +281,7 @@ impl Client {
                 ..
             } => {
                 let (properties, body) = self.content().await?;
-                Ok(Got {
+                Ok(Received {
                     delivery_tag,
                     redelivered,
                     exchange: exchange.into(),
@@ -307,7 +307,7 @@ impl Client {
     }
 
     /// Takes the next message; `None` if there is none.
-    pub(super) async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Got>, Fault> {
+    pub(super) async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Fault> {
         let queue = short(queue)?;
         match self.ask(&Method::BasicGet { queue, no_ack }).await? {
             Method::BasicGetOk {
@@ -318,7 +318,7 @@ impl Client {
                 message_count,
             } => {
                 let (properties, body) = self.content().await?;
-                Ok(Some(Got {
+                Ok(Some(Received {
                     delivery_tag,
                     redelivered,
                     exchange: exchange.into(),
@@ -338,7 +338,7 @@ impl Client {
         self.put(CHANNEL, method).await
     }
 
-    /// Ends in order: all that was sent before has been done then.
+    /// Closes gracefully. On success, the broker has processed everything sent before.
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         let close = |is_channel: bool| {
             let (reply_code, reply_text, class_id, method_id) = (200, "Goodbye".into(), 0, 0);

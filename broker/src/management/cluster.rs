@@ -23,11 +23,11 @@ use crate::exchange::Kind;
 use crate::metadata::Queue;
 use crate::statistics::{Ask, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, What};
 
-/// Clients read the major version of Erlang, and there is none.
+/// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";
 const ERLANG_FULL_VERSION: &str = concat!("Warren ", env!("CARGO_PKG_VERSION"), ", which needs no Erlang");
 const CRYPTO: &str = "rustls";
-/// How far back figures go, in seconds.
+/// The reported retention periods for samples, in seconds.
 const RETENTION: [u64; 4] = [600, 3_600, 28_800, 86_400];
 
 fn exchange_types() -> Value {
@@ -35,7 +35,7 @@ fn exchange_types() -> Value {
     Kind::ALL.into_iter().map(kind).collect()
 }
 
-/// HTTP is served there.
+/// The HTTP listeners, as RabbitMQ's web contexts.
 fn contexts(listeners: &[Listener]) -> Value {
     let http = listeners
         .iter()
@@ -72,7 +72,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
     let mut totals = NodeRow::default();
     figures.values().for_each(|node| totals.add(node));
     if !is_monitor(user) {
-        // Only of what the user may see.
+        // Count only the objects that the user may see.
         let vhosts = api.vhost_figures(spans).await;
         let mut sum = VhostRow::default();
         let seen_figures = seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str()));
@@ -129,7 +129,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(overview))))
 }
 
-/// A node, by its name, with what it says of itself and what it has counted, if it answers.
+/// A node's name and, if it responds, its status and statistics.
 type Node = (String, Option<(NodeFacts, NodeRow)>);
 
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Answer> {
@@ -231,7 +231,7 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
 }
 
-/// RabbitMQ's parts of a node's memory. Ours is one.
+/// RabbitMQ's memory breakdown. Warren reports all memory as `other_system`.
 fn memory_of((_, known): &Node) -> Value {
     let Some((facts, _)) = known else {
         return json!("not_available");
@@ -320,7 +320,7 @@ pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Answered {
     Ok(Answer::text("[]"))
 }
 
-/// Lists of what Warren does not have. Monitors ask for them, and take 404 for a failure.
+/// An empty list, for features that Warren lacks. Monitors request these lists and treat 404 as a failure.
 pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
@@ -426,7 +426,7 @@ pub(super) async fn effective_config(api: Rc<Api>, _: Call) -> Answered {
     Ok(Answer::json(rows.first().unwrap_or(&Value::Null)))
 }
 
-/// Statistics go back a day and take no room that could be given back.
+/// Does nothing: statistics cover a day in fixed-size buffers, so there is no memory to reclaim.
 pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
     if !call.name("node").is_empty() {
         named(&api, &call).await?;
@@ -434,7 +434,7 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// Goes on after the answer.
+/// Responds at once and rebalances in the background.
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
     actix_rt::spawn(async move {
         let request = Request::Rebalance {

@@ -1,4 +1,4 @@
-//! Client connections, their channels and consumers. Who is no monitor sees his own.
+//! Client connections, their channels and consumers. Users who are not monitors see only their own connections.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,13 +20,13 @@ use crate::amqp::Table;
 use crate::metadata::Queue;
 use crate::statistics::{self, Reading, Traffic};
 
-/// What clients are told if nobody says why.
+/// The close reason if the request has no `X-Reason` header.
 const REASON: &str = "Closed via management plugin";
 
-/// Connections by the name that channels and consumers refer to.
+/// Connections by `pid`, which channels and consumers refer to.
 type Clients<'a> = BTreeMap<&'a str, &'a ConnectionRow>;
 
-/// What connections have counted, by the same.
+/// Connection statistics by `pid`.
 type Figures = BTreeMap<String, statistics::ConnectionRow>;
 
 /// `<node.id>`
@@ -39,13 +39,13 @@ pub(super) fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
     leaders.max_by_key(|replica| replica.term)
 }
 
-/// Whether the user of the call may see what belongs to `owner`.
+/// Whether the requesting user may see the connections and channels of `owner`.
 fn is_visible(call: &Call, owner: &str) -> Result<bool, Answer> {
     let user = user_of(call)?;
     Ok(is_monitor(user) || *user.name == *owner)
 }
 
-/// The connections that the call is about, in the order of virtual hosts and names.
+/// The connections that match the path and are visible to the user, sorted by virtual host and name.
 async fn visible(api: &Api, call: &Call) -> Result<Vec<ConnectionRow>, Answer> {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
@@ -56,7 +56,7 @@ async fn visible(api: &Api, call: &Call) -> Result<Vec<ConnectionRow>, Answer> {
     let mut seen = Vec::with_capacity(rows.len());
     rows.sort_by(|one, other| (&one.vhost, &one.name).cmp(&(&other.vhost, &other.name)));
     for row in rows {
-        // What has not logged in yet belongs to nobody.
+        // A connection that has not logged in yet has no owner.
         if is_meant(&row) && is_visible(call, &row.user)? {
             seen.push(row);
         }
@@ -144,7 +144,7 @@ fn reason(call: &Call) -> String {
 pub(super) async fn close(api: Rc<Api>, call: Call) -> Answered {
     let row = named(&api, &call).await?;
     let (pid, reason) = (row.pid, reason(&call));
-    // It may have gone meanwhile.
+    // The connection may have closed meanwhile.
     let _closed = api.admin.perform(Request::CloseConnection { pid, reason }).await;
     Ok(Answer::done())
 }
@@ -176,7 +176,7 @@ pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// Those of AMQP 1.0, which is not spoken here.
+/// AMQP 1.0 sessions. Always empty, because Warren does not support that protocol.
 pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Answered {
     named(&api, &call).await?;
     Ok(Answer::text("[]"))
@@ -292,7 +292,7 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, clients: &
         "ack_required": !consumer.no_ack,
         "exclusive": consumer.exclusive,
         "prefetch_count": consumer.prefetch,
-        // RabbitMQ does not say this.
+        // RabbitMQ does not have this field.
         "messages_unacknowledged": consumer.unsettled,
         "consumer_timeout": timeout_ms,
         "arguments": to_json(&arguments),

@@ -1,8 +1,8 @@
-//! The web console: the files of `broker/console`, which are part of the program.
+//! The web console: the files of `broker/console`, embedded in the binary.
 //!
-//! They are served as they are, at `/`. The page needs nothing else: it asks the HTTP API of the same node with the user's
-//! credentials, and its security policy allows no other source of scripts, styles or data. What RabbitMQ's API does not have
-//! for it is below `/api/warren`, and answered by the modules of this folder.
+//! They are served unchanged at `/`. The page is self-contained: it calls the same node's HTTP API with the user's
+//! credentials, and its content security policy allows no other source of scripts, styles or data. The endpoints that
+//! it needs beyond RabbitMQ's API are under `/api/warren`, with their handlers in the submodules.
 
 use std::sync::LazyLock;
 
@@ -119,7 +119,7 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
         .with("content-type", file.content_type())
         .with("etag", &file.etag)
         .with("x-content-type-options", "nosniff");
-    // The policy of the page is also that of all that it loads.
+    // The page's policy also covers everything that it loads.
     let is_page = file.path == "index.html";
     Some(if is_page {
         answer
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_version_is_not_sent_again() {
+    fn a_matching_etag_gets_304() {
         let first = get("/app.js", &HeaderMap::new()).expect("a script");
         assert_eq!(header(&first, "content-type"), Some("text/javascript; charset=utf-8"));
         let etag = header(&first, "etag").expect("a tag");
@@ -185,13 +185,13 @@ mod tests {
     }
 
     #[test]
-    fn there_is_nothing_else() {
+    fn unknown_paths_are_not_served() {
         for path in ["", "/nope", "/../Cargo.toml", "/index.html/", "/cli/rabbitmqadmin"] {
             assert!(get(path, &HeaderMap::new()).is_none(), "{path}");
         }
     }
 
-    /// The page names all that its first view needs, so that a browser fetches it at once.
+    /// The page references every file that its first view needs, so that a browser fetches them in parallel.
     #[test]
     fn the_first_view_is_small() {
         let page = include_str!("../../console/index.html");

@@ -45,11 +45,11 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
     api.admin
         .perform(Request::ImportDefinitions { vhost, definitions })
         .await?;
-    api.look_again().await;
+    api.invalidate_caches().await;
     Ok(Answer::done())
 }
 
-/// What stands between the parts of a form, if the body is one.
+/// The boundary, if the content type is `multipart/form-data`.
 fn boundary(kind: &str) -> Option<String> {
     let (kind, parameters) = kind.split_once(';')?;
     if !kind.trim().eq_ignore_ascii_case("multipart/form-data") {

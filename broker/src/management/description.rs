@@ -1,4 +1,4 @@
-//! The description of the API, made of the table of routes.
+//! The OpenAPI description, generated from the route table.
 
 use std::rc::Rc;
 

@@ -1,4 +1,4 @@
-//! Figures that change with every message. Each node counts its own, see [`crate::statistics`]; here they are added up.
+//! Cluster-wide statistics. Each node keeps its own, see [`crate::statistics`]; this module adds them up.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,27 +19,27 @@ use crate::statistics::{
     VhostRow, What,
 };
 
-/// Replicas are asked one by one, so for lists of more queues they are not.
-const ASKED_MAX: usize = 500;
+/// The maximum number of queues whose replicas are queried for a list. Each replica takes a separate query.
+const QUERIED_MAX: usize = 500;
 
 /// Longer lists use statistics up to this age at once, and refresh them in the background.
-const LATEST_COUNTS: Duration = Duration::from_secs(2);
+const STALENESS_MAX: Duration = Duration::from_secs(2);
 
-/// Lists of more queues are without samples, of which each queue may have thousands.
+/// Longer queue lists omit samples, because each queue may have thousands.
 const QUEUES_WITH_SAMPLES_MAX: usize = 500;
 
-/// Figures of exchanges by vhost and name.
+/// Exchange statistics by vhost and name.
 pub(super) type Exchanges = BTreeMap<(String, String), Reading<ExchangeMessages>>;
 
-/// A queue that has a leader: on which node, and what it has counted.
+/// The node and the statistics of a queue's leader.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Led {
+pub(super) struct LeaderStats {
     pub(super) node: NodeId,
     pub(super) row: QueueRow,
 }
 
-impl Led {
-    /// What the leading replica says, with the rates of what it has handed over before.
+impl LeaderStats {
+    /// Combines the leader's live status with the rates from its earlier reports.
     pub(super) fn of_replica(leader: &Replica, counted: Option<&QueueRow>) -> Self {
         let counted = counted.cloned().unwrap_or_default();
         let lengths = Lengths {
@@ -70,12 +70,12 @@ impl Led {
 }
 
 /// Queues that have a leader, by group.
-pub(super) type Leaders = FxHashMap<GroupId, Led>;
+pub(super) type Leaders = FxHashMap<GroupId, LeaderStats>;
 
-/// Figures of queues by group.
+/// Queue statistics by group.
 pub(super) type Queues = BTreeMap<GroupId, QueueRow>;
 
-/// The samples that the call asks for.
+/// The sample ranges requested in the query string.
 pub(super) fn spans(call: &Call) -> Result<Spans, Answer> {
     Spans::read(|name| call.query(name)).map_err(|name| {
         let given = |what| call.query(&format!("{name}_{what}")).unwrap_or_default();
@@ -107,7 +107,7 @@ impl Api {
         vhosts
     }
 
-    /// Figures of the exchanges that were published to: of those named, or of all.
+    /// Statistics of the exchanges that have been published to, optionally filtered by vhost and name.
     pub(super) async fn exchange_figures(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Exchanges {
         let what = What::Exchanges {
             vhost: vhost.map(str::to_owned),
@@ -121,7 +121,7 @@ impl Api {
         exchanges
     }
 
-    /// Figures of connections and their channels, by the `pid` of the connection.
+    /// Statistics of connections and their channels, by the connection's `pid`.
     pub(super) async fn client_figures(&self, spans: Spans) -> BTreeMap<String, ConnectionRow> {
         let what = What::Connections;
         let rows: BTreeMap<_, Vec<ConnectionRow>> = self.admin.statistics(Ask { what, spans }).await;
@@ -132,7 +132,7 @@ impl Api {
             .collect()
     }
 
-    /// Where these queues are led and what they have counted, with the samples that the call asks for.
+    /// The leaders and statistics of these queues, with the requested samples.
     pub(super) async fn leaders_of(
         self: &Rc<Self>,
         call: &Call,
@@ -142,9 +142,9 @@ impl Api {
         if spans == Spans::default() || queues.len() > QUEUES_WITH_SAMPLES_MAX {
             let api = self.clone();
             let renewed = async move { api.renew_leaders().await };
-            // With many queues this takes a while, and the next one who asks gets it.
+            // With many queues a refresh is slow, so serve the previous result and refresh it for the next request.
             let latest = self.latest_leaders.borrow().clone();
-            let latest = latest.filter(|(at, _)| queues.len() > ASKED_MAX && at.elapsed() < LATEST_COUNTS);
+            let latest = latest.filter(|(at, _)| queues.len() > QUERIED_MAX && at.elapsed() < STALENESS_MAX);
             let Some((_, leaders)) = latest else {
                 return Ok(renewed.await);
             };
@@ -170,12 +170,12 @@ impl Api {
         let mut leaders = Leaders::default();
         leaders.reserve(by_node.values().map(Vec::len).sum());
         for (node, rows) in by_node {
-            leaders.extend(rows.into_iter().map(|row| (row.group, Led { node, row })));
+            leaders.extend(rows.into_iter().map(|row| (row.group, LeaderStats { node, row })));
         }
         leaders
     }
 
-    /// Figures of these queues by the node that leads them; of all queues if none is named.
+    /// Statistics of these queues by leader node. An empty `groups` selects all queues.
     pub(super) async fn queue_figures_by_node(
         &self,
         groups: Vec<GroupId>,
@@ -185,31 +185,32 @@ impl Api {
         self.admin.statistics(Ask { what, spans }).await
     }
 
-    /// Figures of these queues; of all if none is named.
+    /// Statistics of these queues by group. An empty `groups` selects all queues.
     pub(super) async fn queue_figures(&self, groups: Vec<GroupId>, spans: Spans) -> Queues {
         let rows = self.queue_figures_by_node(groups, spans).await;
         rows.into_values().flatten().map(|row| (row.group, row)).collect()
     }
 
-    /// The replicas of these queues: of all in a small cluster, which costs little and is up to the moment. In a large one,
-    /// of those that have handed over nothing, and of those that `is_worth_it`; but not of more than [`ASKED_MAX`].
+    /// Queries replicas for their live status. With few queues in the cluster, this is cheap and covers all of them.
+    /// Otherwise it covers up to [`QUERIED_MAX`] of `queues`: those without statistics and those that `needs_query`
+    /// selects.
     pub(super) async fn replicas_of(
         &self,
         queues: &[&Arc<Queue>],
         leaders: &Leaders,
-        is_worth_it: impl Fn(&Queue, &Led) -> bool,
+        needs_query: impl Fn(&Queue, &LeaderStats) -> bool,
     ) -> Rc<Replicas> {
-        if self.admin.picture().all_queues().take(ASKED_MAX + 1).count() <= ASKED_MAX {
+        if self.admin.picture().all_queues().take(QUERIED_MAX + 1).count() <= QUERIED_MAX {
             return self.replicas().await;
         }
         let is_asked = |queue: &&&Arc<Queue>| {
             let led = leaders.get(&queue.group);
-            led.is_none_or(|led| is_worth_it(queue, led))
+            led.is_none_or(|led| needs_query(queue, led))
         };
         let asked: Vec<GroupId> = queues
             .iter()
             .filter(is_asked)
-            .take(ASKED_MAX)
+            .take(QUERIED_MAX)
             .map(|queue| queue.group)
             .collect();
         if asked.is_empty() {

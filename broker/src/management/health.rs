@@ -31,7 +31,7 @@ fn queue_row(queue: &Queue) -> Value {
     })
 }
 
-/// The alarms of all nodes, or of that one.
+/// Checks the alarms of this node if `node` is given, otherwise those of all nodes.
 async fn check_alarms(api: &Api, node: Option<&str>) -> Answered {
     let mut alarms = Vec::new();
     let facts = match node {
@@ -122,7 +122,7 @@ pub(super) async fn port(api: Rc<Api>, call: Call) -> Answered {
     failed("No active listener", json!({"missing": port, "ports": ports}))
 }
 
-/// What RabbitMQ calls protocols beside the names in listings.
+/// Maps RabbitMQ's protocol aliases to the names used in listings.
 fn protocol(name: &str) -> &str {
     match name {
         "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0.8" | "amqp0.9" => "amqp",
@@ -196,7 +196,7 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
     failed("Certificates expiring", json!({"expired": expired}))
 }
 
-/// It is there as soon as this API is.
+/// The metadata store is available as soon as this API is.
 pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Answered {
     if api.admin.picture().is_bootstrapped() {
         return ok();
@@ -236,7 +236,7 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     )
 }
 
-/// The older check: the node runs and is short of nothing.
+/// The legacy check: the node is running and, if it is this node, has no resource alarm.
 pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
     let node = call.name("node");
     let node = if node.is_empty() { api.admin.own_name() } else { node };

@@ -1,6 +1,6 @@
-//! Lists: a page of them, sorted, searched by name, with only some columns.
+//! List responses: pagination, sorting, filtering by name and column selection.
 //!
-//! Rows are made one at a time and sent while the next ones are made, so that a long list takes little memory.
+//! Rows are rendered one at a time and streamed, so that a long list takes little memory.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -10,15 +10,15 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::answer::{Answer, Answered};
-use super::body::PIECE;
+use super::body::CHUNK_LEN;
 use super::request::Call;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// Rows between two pauses in which other requests have their turn.
+/// How many rows are processed before yielding to other requests.
 const ROWS_AT_ONCE: usize = 128;
 
-/// Which part of a list is wanted.
+/// The requested page.
 #[derive(Debug)]
 struct Page {
     number: usize,
@@ -47,7 +47,7 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
     }
 }
 
-/// What names are searched for.
+/// Builds the name filter from the parameters `name` and `use_regex`.
 fn search(call: &Call) -> Result<impl Fn(&str) -> bool + use<>, Answer> {
     let wanted = call.query("name").unwrap_or_default().to_owned();
     let lower = wanted.to_lowercase();
@@ -63,7 +63,7 @@ fn search(call: &Call) -> Result<impl Fn(&str) -> bool + use<>, Answer> {
     })
 }
 
-/// The columns that are wanted, each a path into the row; `None`: all.
+/// The requested columns, each a path into the row. `None` selects all.
 #[derive(Clone, Debug)]
 pub(super) struct Columns(Option<Rc<[Vec<String>]>>);
 
@@ -109,7 +109,7 @@ fn put(kept: &mut Map<String, Value>, path: &[String], value: Value) {
     }
 }
 
-/// What rows are ordered by. Numbers come before text, and what is missing is 0.
+/// A sort key. Numbers sort before text, and a missing value counts as 0.
 #[derive(Debug, PartialEq)]
 pub(super) enum Key {
     Number(f64),
@@ -136,7 +136,7 @@ impl Key {
     }
 }
 
-/// Answers with these items, which come in the order that holds without `sort`. `name` is what is searched.
+/// Responds with `items`, in the given order unless the query sorts them. The name filter applies to `name`.
 pub(super) async fn answer<T>(
     call: &Call,
     items: Vec<T>,
@@ -146,8 +146,8 @@ pub(super) async fn answer<T>(
     answer_sorted(call, items, name, |_, _| None, |item, _| row(item)).await
 }
 
-/// The same for long lists. `key` returns common sort keys without building the row, and `row` may skip the fields outside
-/// the given columns.
+/// The same for long lists. `key` returns common sort keys without building the row, and `row` may skip the fields
+/// outside the given columns.
 pub(super) async fn answer_sorted<T, R: Serialize>(
     call: &Call,
     mut items: Vec<T>,
@@ -202,7 +202,7 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
     Ok(Answer::text(text))
 }
 
-/// Adds the rows to `text`, and passes it on as it grows; the end of it is left.
+/// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent remainder.
 async fn rows<T, R: Serialize>(
     call: &Call,
     mut text: Vec<u8>,
@@ -213,8 +213,8 @@ async fn rows<T, R: Serialize>(
     text.push(b'[');
     for (at, item) in items.iter().enumerate() {
         pause(at).await;
-        if text.len() >= PIECE {
-            let next = Vec::with_capacity(PIECE + PIECE / 8);
+        if text.len() >= CHUNK_LEN {
+            let next = Vec::with_capacity(CHUNK_LEN + CHUNK_LEN / 8);
             call.outlet.pass_on(std::mem::replace(&mut text, next)).await;
         }
         if at > 0 {
@@ -231,7 +231,7 @@ async fn rows<T, R: Serialize>(
     text
 }
 
-/// Lets other requests have their turn now and then.
+/// Yields to other requests every [`ROWS_AT_ONCE`] rows.
 pub(super) async fn pause(at: usize) {
     if at % ROWS_AT_ONCE == ROWS_AT_ONCE - 1 {
         tokio::task::yield_now().await;

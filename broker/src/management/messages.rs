@@ -1,4 +1,4 @@
-//! Messages that are published and taken over HTTP.
+//! Publishing and getting messages over HTTP.
 
 use std::rc::Rc;
 
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::answer::{Answer, Answered};
-use super::client::{Client, Got, NACKED, short};
+use super::client::{Client, Received, NACKED, short};
 use super::outage::has_majority;
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
 use crate::amqp::{Fault, Method, Properties, ShortStr};
 
-/// Messages that one request may take: all of them are in memory until the answer is written.
+/// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
-/// The same in bytes; the answer ends with the message that exceeds it.
+/// The size limit for their bodies. The response ends with the message that exceeds it.
 const BYTES_MAX: usize = 64 << 20;
 
 fn in_full(fault: Fault) -> Answer {
@@ -60,7 +60,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
             }
         })?;
     client.close().await.map_err(in_full)?;
-    api.look_again().await;
+    api.invalidate_caches().await;
     Ok(Answer::json(&json!({"routed": routed})))
 }
 
@@ -107,20 +107,20 @@ fn properties(fields: &Fields) -> Result<Properties, Answer> {
     })
 }
 
-/// What becomes of messages that were taken.
+/// How fetched messages are settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Then {
-    /// They go back, as if they had not been taken.
+enum AckMode {
+    /// They are requeued without counting as failed deliveries.
     Return,
     Forget,
-    /// They go back as failed deliveries.
+    /// They are requeued as failed deliveries.
     Fail,
     /// They are dead-lettered.
     Discard,
 }
 
-impl Then {
-    /// Many older scripts say `requeue` instead.
+impl AckMode {
+    /// Parses `ackmode`, or the flag `requeue` that many older scripts send instead.
     fn of(fields: &Fields) -> Result<Self, Answer> {
         match fields.text("ackmode")? {
             "ack_requeue_true" => Ok(Self::Return),
@@ -188,7 +188,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         Some(_) => fields.need(&["count", "encoding"])?,
         None => fields.need(&["count", "ackmode", "encoding"])?,
     }
-    let then = Then::of(&fields)?;
+    let ack_mode = AckMode::of(&fields)?;
     let count = fields.integer("count")?.unwrap_or(1).clamp(0, COUNT_MAX);
     let truncate = fields.integer("truncate")?;
     let truncate = truncate.map_or(usize::MAX, |len| usize::try_from(len).unwrap_or(0));
@@ -200,7 +200,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let (mut messages, mut last, mut len) = (Vec::new(), 0, 0);
     for _ in 0..count {
-        let got = client.get(queue, then == Then::Forget).await.map_err(in_full)?;
+        let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
         let Some(got) = got else { break };
         last = got.delivery_tag;
         len += got.body.len();
@@ -210,14 +210,14 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         }
     }
     if last > 0 {
-        then.settle(&mut client, last).await.map_err(in_full)?;
+        ack_mode.settle(&mut client, last).await.map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
-    api.look_again().await;
+    api.invalidate_caches().await;
     Ok(Answer::json(&Value::Array(messages)))
 }
 
-fn message(got: &Got, is_text: bool, truncate: usize) -> Value {
+fn message(got: &Received, is_text: bool, truncate: usize) -> Value {
     let shown = got.body.slice(..got.body.len().min(truncate));
     let text = std::str::from_utf8(&shown).ok().filter(|_| is_text);
     let (payload, encoding) = match text {

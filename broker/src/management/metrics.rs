@@ -1,13 +1,13 @@
 //! Metrics of this node for Prometheus. Their names are RabbitMQ's, so that its dashboards and alert rules work.
 //!
-//! | path | what it has |
+//! | path | content |
 //! |---|---|
-//! | `/metrics` | sums, or each object if `prometheus.return_per_object_metrics` says so |
+//! | `/metrics` | aggregated series, or per-object series if `prometheus.return_per_object_metrics` is set |
 //! | `/metrics/per-object` | a series for each queue, exchange, connection and channel |
-//! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | the same of these families, vhosts and queues only, under other names |
+//! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | per-object series that match the filters, with another prefix |
 //!
-//! A node tells what it has counted itself, of the queues that it leads and the connections that it serves: whoever wants
-//! the cluster adds up its nodes. No queue is asked, and no other node.
+//! A node reports only the queues that it leads and the connections that it serves; cluster totals are the sum over all
+//! nodes. A scrape queries neither queues nor other nodes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use self::families::{
 use self::text::{Number, Text, Type, labels};
 use super::Api;
 use super::answer::{Answer, Answered};
-use super::body::Outlet;
+use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
 use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
@@ -31,35 +31,35 @@ use crate::statistics::{ExchangeMessages, Protocol, QueueReport, SIZES, Spans, S
 mod families;
 mod text;
 
-/// The bounds of [`SIZES`], and beyond. Dashboards compare them as text.
+/// The `le` labels for the buckets of [`SIZES`], and `+Inf`. Dashboards compare them as text.
 const SIZE_TEXTS: [&str; SIZES.len() + 1] = [
     "100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf",
 ];
 const PROTOCOL: &str = "protocol=\"amqp091\"";
-/// As RabbitMQ calls the types of queues and the strategies for dead letters, in the order of the statistics.
+/// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the statistics.
 const QUEUE_TYPES: [&str; 3] = ["rabbit_classic_queue", "rabbit_quorum_queue", "rabbit_stream_queue"];
 const STRATEGIES: [&str; 3] = ["disabled", "at_most_once", "at_least_once"];
-/// Each of them brings `queue_info` with it.
+/// Requesting any of these families also returns `queue_info`.
 const WITH_INFO: [&str; 3] = ["queue_coarse_metrics", "queue_consumer_count", "queue_metrics"];
-/// A link between two nodes that works, as Erlang counts the states of one.
+/// Erlang's code for a distribution link that is up.
 const LINK_IS_UP: u64 = 3;
 
 /// The endpoint and the parameters of a scrape.
 pub(super) type ScrapeKey = (&'static str, Vec<(String, String)>);
 
-/// What a path and its parameters ask for.
-pub(super) struct Wanted {
+/// The metrics that a scrape's path and parameters select.
+pub(super) struct Selection {
     parameters: Vec<(String, String)>,
     endpoint: &'static str,
     per_object: bool,
-    /// `None`: all that this path may have.
+    /// `None` selects all families of the endpoint.
     families: Option<Vec<String>>,
-    /// None: all.
+    /// An empty list selects all virtual hosts.
     vhosts: Vec<String>,
     queues: Option<Regex>,
 }
 
-impl Wanted {
+impl Selection {
     pub(super) fn read(path: &str, parameters: &[(String, String)], per_object: bool) -> Result<Self, Answer> {
         let (endpoint, per_object) = match path.trim_end_matches('/') {
             "/metrics" if per_object => ("per-object", true),
@@ -82,7 +82,7 @@ impl Wanted {
             per_object,
             families: match endpoint {
                 "detailed" => Some(all("family")),
-                // All of it is one part.
+                // Warren has no breakdown and reports only the total.
                 "memory-breakdown" => Some(vec!["node_coarse_metrics".to_owned()]),
                 _ => None,
             },
@@ -109,8 +109,8 @@ impl Wanted {
     }
 }
 
-/// Writes what is wanted.
-pub(super) async fn write(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answered {
+/// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a time.
+pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Answered {
     let queues = api.admin.own_statistics().totals().queues.gauges.queues;
     if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
         return render(api, wanted, outlet).await;
@@ -123,7 +123,7 @@ pub(super) async fn write(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answe
     api.scrapes.get(key, &outlet, in_turn).await
 }
 
-async fn render(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answered {
+async fn render(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Answered {
     let prefix = if wanted.is_detailed() {
         "rabbitmq_detailed_"
     } else {
@@ -144,16 +144,16 @@ async fn render(api: Rc<Api>, wanted: Wanted, outlet: Outlet) -> Answered {
 struct Scrape {
     api: Rc<Api>,
     statistics: std::sync::Arc<Statistics>,
-    /// Of the group that holds the metadata.
+    /// The Raft status of the metadata group.
     metadata: Option<Raft>,
-    wanted: Wanted,
+    wanted: Selection,
     text: Text,
 }
 
 /// A queue with the labels of its series.
 struct Queue {
     labels: String,
-    /// The same for what was published to it.
+    /// The labels for the [`PUBLISHED`] family.
     published: String,
     info: String,
     report: QueueReport,
@@ -168,7 +168,7 @@ impl Scrape {
         };
         self.identity();
         if self.wanted.families.is_none() {
-            self.node_alone(&node);
+            self.ungrouped_metrics(&node);
         }
         self.put(NODE, std::iter::once(("", &node)), None).await;
         self.queues(&node.totals).await;
@@ -179,7 +179,7 @@ impl Scrape {
         self.text.end()
     }
 
-    /// The wanted ones among `families`: of each object, or their sum if only that is asked for.
+    /// Writes the selected `families`: a series per object, or only `sum` if it is given and the scrape is aggregated.
     async fn put<'a, T: 'a>(
         &mut self,
         families: &[Family<T>],
@@ -209,7 +209,7 @@ impl Scrape {
         }
     }
 
-    /// Every dashboard joins with these, so they are there exactly once.
+    /// Writes `identity_info` and `build_info`. Every dashboard joins on them, so each must appear exactly once.
     fn identity(&mut self) {
         let admin = &self.api.admin;
         let identity = labels([
@@ -228,13 +228,13 @@ impl Scrape {
         ]);
         let text = &mut self.text;
         text.metric_with("rabbitmq_", "identity_info", Type::Untyped, "The node and its cluster");
-        text.series(&identity, Number::Whole(1));
+        text.series(&identity, Number::Integer(1));
         text.metric_with("rabbitmq_", "build_info", Type::Untyped, "The version");
-        text.series(&build, Number::Whole(1));
+        text.series(&build, Number::Integer(1));
     }
 
-    /// What belongs to no family.
-    fn node_alone(&mut self, node: &Node) {
+    /// Writes the node metrics that belong to no family.
+    fn ungrouped_metrics(&mut self, node: &Node) {
         let Node { facts, totals } = node;
         let (peers, running) = (self.api.admin.nodes(), self.api.admin.running());
         let text = &mut self.text;
@@ -245,13 +245,13 @@ impl Scrape {
             ("queues", "Queues that the node leads", totals.queues.gauges.queues),
         ] {
             text.metric(name, Type::Gauge, help);
-            text.series("", Number::Whole(value));
+            text.series("", Number::Integer(value));
         }
-        // promtool wants no gauge to be called so.
+        // Untyped, because promtool rejects a gauge whose name ends in `_count`.
         let help = "Nodes of the cluster that this one does not hear";
         text.metric("unreachable_cluster_peers_count", Type::Untyped, help);
         let unreachable = peers.len().saturating_sub(running.len());
-        text.series("", Number::Whole(unreachable as u64));
+        text.series("", Number::Integer(unreachable as u64));
         for (name, help, is_on) in [
             (
                 "alarms_memory_used_watermark",
@@ -271,7 +271,7 @@ impl Scrape {
             ),
         ] {
             text.metric(name, Type::Untyped, help);
-            text.series("", Number::Whole(is_on.into()));
+            text.series("", Number::Integer(is_on.into()));
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let started = now.as_secs_f64() - std::time::Duration::from_millis(facts.uptime_ms).as_secs_f64();
@@ -281,11 +281,11 @@ impl Scrape {
             Type::Gauge,
             "When the node started, since 1970",
         );
-        text.series("", Number::Part(started.round()));
+        text.series("", Number::Float(started.round()));
         let help = "3 for each node that this one hears";
         text.metric_with("", "erlang_vm_dist_node_state", Type::Gauge, help);
         for peer in running.iter().filter(|peer| **peer != facts.name) {
-            text.series(&labels([("peer", peer)]), Number::Whole(LINK_IS_UP));
+            text.series(&labels([("peer", peer)]), Number::Integer(LINK_IS_UP));
         }
         messages(text, totals);
     }
@@ -324,7 +324,7 @@ impl Scrape {
             self.text
                 .metric("queue_info", Type::Gauge, "The queue's type and this node's part in it");
             for queue in &queues {
-                self.text.series(&queue.info, Number::Whole(1));
+                self.text.series(&queue.info, Number::Integer(1));
                 self.text.pass_on().await;
             }
         }
@@ -411,7 +411,7 @@ impl Scrape {
             ] {
                 self.text.metric(&format!("{name}{kind}_total"), Type::Counter, help);
                 for (labels, failed, succeeded) in rows {
-                    self.text.series(labels, Number::Whole(read(*failed, *succeeded)));
+                    self.text.series(labels, Number::Integer(read(*failed, *succeeded)));
                 }
             }
         };
@@ -431,7 +431,7 @@ impl Scrape {
         }
     }
 
-    /// What is the same on all nodes, and only there for who names it.
+    /// Writes the cluster-wide metrics, which are the same on all nodes. Their families must be requested by name.
     fn metadata(&mut self) {
         if !self.wanted.is_detailed() {
             return;
@@ -450,7 +450,7 @@ impl Scrape {
                 "1: the virtual host is there",
             );
             for vhost in &vhosts {
-                text.series(&labels([("vhost", &vhost.name)]), Number::Whole(1));
+                text.series(&labels([("vhost", &vhost.name)]), Number::Integer(1));
             }
         }
         for (family, name, help) in [
@@ -468,7 +468,7 @@ impl Scrape {
                     _ => 1,
                 };
                 let labels = labels([("vhost", vhost), ("exchange", exchange), ("type", kind)]);
-                text.series(&labels, Number::Whole(value));
+                text.series(&labels, Number::Integer(value));
             }
         }
     }
@@ -498,14 +498,14 @@ fn messages(text: &mut Text, totals: &Totals) {
         ),
     ] {
         text.metric(&format!("global_messages_{name}_total"), Type::Counter, help);
-        text.series(PROTOCOL, Number::Whole(value));
+        text.series(PROTOCOL, Number::Integer(value));
     }
     for (name, help, value) in [
         ("publishers", "Channels that have published", totals.gauges.publishers),
         ("consumers", "Consumers", totals.gauges.consumers),
     ] {
         text.metric(&format!("global_{name}"), Type::Gauge, help);
-        text.series(PROTOCOL, Number::Whole(value));
+        text.series(PROTOCOL, Number::Integer(value));
     }
     for metric in DELIVERED {
         text.metric(metric.name, metric.of, metric.help);
@@ -532,8 +532,8 @@ fn messages(text: &mut Text, totals: &Totals) {
     for (bound, within) in SIZE_TEXTS.iter().zip(totals.sizes.counts) {
         count += within;
         let labels = labels([("protocol", "amqp091"), ("le", bound)]);
-        text.series_of("_bucket", &labels, Number::Whole(count));
+        text.series_of("_bucket", &labels, Number::Integer(count));
     }
-    text.series_of("_count", PROTOCOL, Number::Whole(count));
-    text.series_of("_sum", PROTOCOL, Number::Whole(totals.sizes.sum));
+    text.series_of("_count", PROTOCOL, Number::Integer(count));
+    text.series_of("_sum", PROTOCOL, Number::Integer(totals.sizes.sum));
 }

@@ -1,4 +1,4 @@
-//! Pieces that several answers have in common.
+//! JSON helpers shared by several handlers.
 
 use serde_json::{Map, Value, json};
 
@@ -27,12 +27,12 @@ fn plain_value(kind: &str, value: &Value) -> Value {
     }
 }
 
-/// Absent texts are null where RabbitMQ has null.
+/// Maps an empty string to null, for fields where RabbitMQ returns null.
 pub(super) fn or_null(text: &str) -> Value {
     if text.is_empty() { Value::Null } else { text.into() }
 }
 
-/// The fields of an object that was written as one.
+/// The fields of a JSON object. Empty for any other value.
 pub(super) fn fields(value: Value) -> Map<String, Value> {
     match value {
         Value::Object(fields) => fields,
@@ -40,10 +40,10 @@ pub(super) fn fields(value: Value) -> Map<String, Value> {
     }
 }
 
-/// A time in milliseconds since 1970 as text.
+/// Formats milliseconds since 1970 as an RFC 3339 timestamp.
 pub(super) fn utc(time_ms: u64) -> String {
     let (seconds, day) = (time_ms / 1_000 % 86_400, time_ms / 86_400_000);
-    // Years begin with March here, so that a leap day is the last of its year; an era has 400 of them.
+    // Years begin in March here, so that a leap day is the last day of its year. An era is 400 years.
     let day = day + 719_468;
     let (era, day) = (day / 146_097, day % 146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;

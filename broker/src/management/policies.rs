@@ -1,4 +1,4 @@
-//! Policies of users and operators, and parameters.
+//! Policies, operator policies and runtime parameters.
 
 use std::rc::Rc;
 
@@ -100,7 +100,7 @@ pub(super) async fn delete_operators(api: Rc<Api>, call: Call) -> Answered {
     delete_one(&api, &call, true).await
 }
 
-/// A parameter of a component in a virtual host. The limits of a virtual host are one, as in RabbitMQ.
+/// The vhost-scoped parameters that match the path. As in RabbitMQ, a virtual host's limits appear as a parameter.
 fn parameter_rows(picture: &Picture, call: &Call) -> Result<Vec<Value>, Answer> {
     let user = user_of(call)?;
     let row = |vhost: &str, component: &str, name: &str, value: Value| json!({"vhost": vhost, "component": component, "name": name, "value": value});
@@ -171,7 +171,7 @@ pub(super) async fn delete_parameter(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// The cluster's id is one that nobody can set.
+/// The global parameters, including the read-only cluster id.
 fn global_rows(picture: &Picture) -> Vec<Value> {
     let kept = picture
         .parameters()

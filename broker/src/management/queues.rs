@@ -1,4 +1,4 @@
-//! Queues: listed from the metadata and what their leaders say; declared, purged and deleted as by any client.
+//! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go through AMQP.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use super::access::may_see;
 use super::answer::{Answer, Answered};
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
-use super::figures::{Leaders, Led};
+use super::figures::{Leaders, LeaderStats};
 use super::list::{self, Key};
 use super::objects::fields;
 use super::request::Call;
@@ -50,7 +50,7 @@ pub(super) fn known(picture: &Picture, call: &Call) -> Result<Arc<Queue>, Answer
     queue.cloned().ok_or_else(Answer::not_found)
 }
 
-/// The virtual hosts that a list is about: the one in the path, or all that the user may see.
+/// The virtual hosts that a list covers: the one in the path, or all that the user may see.
 pub(super) fn vhosts(picture: &Picture, call: &Call) -> Result<Vec<String>, Answer> {
     let named = call.name("vhost");
     if !named.is_empty() {
@@ -82,7 +82,7 @@ async fn render_list(api: &Rc<Api>, call: &Call, picture: &Picture, vhosts: &[St
     let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| picture.queues(vhost)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
-    let has_active = |queue: &Queue, _: &Led| queue.settings.single_active_consumer;
+    let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
     let replicas = api.replicas_of(&queues, &leaders, has_active).await;
     let format = Format::for_list(api, call);
     list::answer_sorted(
@@ -105,21 +105,21 @@ fn all_of<'a>(replicas: &'a Replicas, queue: &Queue) -> &'a [Replica] {
     replicas.get(&queue.group).map_or(&[], |replicas| replicas)
 }
 
-/// What is known of a queue that has a leader. Where its replicas were asked, they know best.
-pub(super) fn led<'a>(queue: &Queue, replicas: &Replicas, leaders: &'a Leaders) -> Option<Cow<'a, Led>> {
+/// A queue's leader and statistics, if it has a leader. Live replica status overrides reported statistics.
+pub(super) fn led<'a>(queue: &Queue, replicas: &Replicas, leaders: &'a Leaders) -> Option<Cow<'a, LeaderStats>> {
     let counted = leaders.get(&queue.group);
     match replicas.get(&queue.group) {
         None => counted.map(Cow::Borrowed),
         Some(found) => {
             let leader = connections::leader_of(found)?;
-            Some(Cow::Owned(Led::of_replica(leader, counted.map(|led| &led.row))))
+            Some(Cow::Owned(LeaderStats::of_replica(leader, counted.map(|led| &led.row))))
         }
     }
 }
 
-/// What lists are mostly sorted by; for the rest, whole rows are made.
-fn key(queue: &Queue, led: Option<&Led>, path: &[String]) -> Option<Key> {
-    let default = Led::default();
+/// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
+fn key(queue: &Queue, led: Option<&LeaderStats>, path: &[String]) -> Option<Key> {
+    let default = LeaderStats::default();
     let row = &led.unwrap_or(&default).row;
     let (first, rest) = path.split_first()?;
     let number = match (first.as_str(), rest) {
@@ -140,8 +140,8 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     let (replicas, figures) = join(replicas, api.queue_figures(vec![queue.group], spans)).await;
     let replicas = all_of(&replicas, &queue);
     let leader = connections::leader_of(replicas);
-    // It is asked right now, so what was counted before it was lost does not matter.
-    let led = leader.map(|leader| Led::of_replica(leader, figures.get(&queue.group)));
+    // The replicas were just queried: if none is the leader, ignore the statistics of the former leader.
+    let led = leader.map(|leader| LeaderStats::of_replica(leader, figures.get(&queue.group)));
     let mut row = fields(json!(Row {
         format: &Format::for_one(&api, &call),
         columns: list::Columns::of(&call),
@@ -214,7 +214,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
             queue: name.to_owned(),
             node: node.to_owned(),
         };
-        // The queue is there, wherever it is led from.
+        // The queue exists even if the leader transfer fails, so the request still succeeds.
         if let Err(failure) = api.admin.perform(request).await {
             tracing::info!(
                 vhost,
@@ -225,7 +225,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
             );
         }
     }
-    api.look_again().await;
+    api.invalidate_caches().await;
     Ok(Answer::put(is_new))
 }
 

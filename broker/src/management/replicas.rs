@@ -1,4 +1,4 @@
-//! Where the replicas of durable queues are.
+//! Replica status and membership changes for durable queues.
 
 use std::rc::Rc;
 
@@ -7,7 +7,7 @@ use super::request::{Call, Fields};
 use super::{Api, queues};
 use crate::admin::protocol::{Growth, Request};
 
-/// What does not answer has an empty text for each number.
+/// Lists a queue's replicas. One that does not respond has an empty string in place of each number.
 pub(super) async fn status(api: Rc<Api>, call: Call) -> Answered {
     let queue = queues::known(&api.admin.picture(), &call)?;
     let (vhost, queue) = (queue.vhost.to_string(), queue.name.to_string());
@@ -20,7 +20,7 @@ pub(super) async fn status(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&rows.into()))
 }
 
-/// The node in the body, which must be one of the cluster.
+/// The node named in the body, which must be a cluster member.
 fn node(api: &Api, fields: &Fields) -> Result<String, Answer> {
     fields.need(&["node"])?;
     let node = fields.text("node")?;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use super::answer::Answer;
-use super::body::Outlet;
+use super::body::ChunkSink;
 use crate::config::Secret;
 use crate::metadata::User;
 
@@ -19,17 +19,17 @@ use crate::metadata::User;
 pub(super) struct Call {
     pub(super) peer: IpAddr,
     pub(super) headers: hyper::HeaderMap,
-    /// The names in the path, by what the route calls them.
+    /// The path parameters, keyed by their names in the route.
     pub(super) names: Vec<(&'static str, String)>,
     pub(super) query: Vec<(String, String)>,
     pub(super) body: Bytes,
     /// `None` only where no credentials are needed.
     pub(super) login: Option<Login>,
-    /// For answers that are too long to be kept as a whole.
-    pub(super) outlet: Outlet,
+    /// The sink for streaming a response that is too large to buffer.
+    pub(super) outlet: ChunkSink,
 }
 
-/// Who asks.
+/// The authenticated user of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) user: Arc<User>,
@@ -37,13 +37,13 @@ pub(super) struct Login {
 }
 
 impl Call {
-    /// The name in the path that the route calls so; empty if it has none.
+    /// The path parameter `key`, or empty if the route has no such parameter.
     pub(super) fn name(&self, key: &str) -> &str {
         let found = self.names.iter().find(|(name, _)| *name == key);
         found.map_or("", |(_, value)| value)
     }
 
-    /// The same for an exchange, whose default one has two names.
+    /// Like [`Self::name`], but maps `amq.default` to the empty name of the default exchange.
     pub(super) fn exchange(&self, key: &str) -> &str {
         match self.name(key) {
             "amq.default" => "",
@@ -88,14 +88,14 @@ impl Fields {
         self.0.get(key).filter(|value| !value.is_null())
     }
 
-    /// Fails if one of these is missing; the text names all that are.
+    /// Fails if any of the keys is missing. The error lists all missing keys.
     pub(super) fn need(&self, keys: &[&str]) -> Result<(), Answer> {
         let missing = keys.iter().filter(|key| !self.0.contains_key(**key));
         let missing: Vec<String> = missing.map(|key| format!("{{key_missing,{key}}}")).collect();
         if missing.is_empty() {
             return Ok(());
         }
-        // RabbitMQ begins a new line for each of them if they are too long for one.
+        // RabbitMQ puts each key on its own line if they do not fit on one.
         let in_line = missing.join(",");
         let joined = if in_line.len() < 77 {
             in_line
@@ -105,7 +105,7 @@ impl Fields {
         Err(Answer::bad_request(format!("[{joined}]")))
     }
 
-    /// Empty if it is not there.
+    /// A string field, or empty if it is absent.
     pub(super) fn text(&self, key: &str) -> Result<&str, Answer> {
         match self.get(key) {
             None => Ok(""),
@@ -145,7 +145,7 @@ impl Fields {
         }
     }
 
-    /// A list of texts, or one text with commas.
+    /// A list of strings, given as an array or as one comma-separated string.
     pub(super) fn list(&self, key: &str) -> Result<Vec<String>, Answer> {
         let wrong = |value: &Value| Answer::bad_request(format!("{key} must be a list of strings, not {value}"));
         let trimmed = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
@@ -162,7 +162,7 @@ impl Fields {
     }
 }
 
-/// The decoded segments of a path. `None`: one is no UTF-8 or has a `%` without two digits.
+/// The decoded segments of a path, or `None` if one has invalid UTF-8 or a malformed `%` escape.
 pub(super) fn segments(path: &str) -> Option<Vec<String>> {
     let mut parts: Vec<&str> = path.strip_prefix('/').unwrap_or(path).split('/').collect();
     if parts.last() == Some(&"") {
@@ -180,7 +180,7 @@ pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Undoes `%XX`, and `+` for a space if it is a form's value.
+/// Percent-decodes `text`. With `is_form`, also decodes `+` as a space.
 pub(super) fn decode(text: &str, is_form: bool) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -241,7 +241,7 @@ mod tests {
             query: Vec::new(),
             body: Bytes::from_static(body.as_bytes()),
             login: None,
-            outlet: Outlet::default(),
+            outlet: ChunkSink::default(),
         };
         for body in ["", " ", "null", "{}"] {
             assert!(call(body).fields().expect("no fields").0.is_empty(), "{body}");

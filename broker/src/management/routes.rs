@@ -1,6 +1,6 @@
-//! Every endpoint, once: its method and path, who may use it, what answers it.
+//! The route table: the method, path, access level and handler of every endpoint.
 //!
-//! The description of the API and the answers to `OPTIONS` are made from this table as well.
+//! The OpenAPI description and the responses to `OPTIONS` are also generated from this table.
 
 use std::rc::Rc;
 
@@ -20,11 +20,11 @@ pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>
 
 pub(super) struct Route {
     pub(super) method: Method,
-    /// Below `/api`. `{name}` is any segment.
+    /// Relative to `/api`. `{name}` matches any segment.
     pub(super) path: &'static str,
     pub(super) access: Access,
     pub(super) summary: &'static str,
-    /// Whether bodies of more than a mebibyte make sense.
+    /// Whether the route accepts request bodies over 1 MiB.
     pub(super) takes_large_bodies: bool,
     pub(super) handler: Handler,
 }
@@ -247,17 +247,17 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
 };
 
-/// What a path has at the places of `{names}`.
+/// Path parameters: the name and value of each `{name}` placeholder.
 type Names = Vec<(&'static str, String)>;
 
 pub(super) enum Found {
     Route(&'static Route, Names),
-    /// The path has other methods, these.
+    /// The path exists, but allows only these methods.
     Methods(String),
     Nothing,
 }
 
-/// The names in a path that fits, and for each segment whether it is literal.
+/// Matches `segments` against a route's path. Returns which segments are literal, and the path parameters.
 fn fit(path: &'static str, segments: &[String]) -> Option<(Vec<bool>, Names)> {
     let parts = path.strip_prefix('/').filter(|path| !path.is_empty());
     let parts: Vec<&'static str> = parts.map(|path| path.split('/').collect()).unwrap_or_default();
@@ -277,7 +277,8 @@ fn fit(path: &'static str, segments: &[String]) -> Option<(Vec<bool>, Names)> {
     Some((literal, names))
 }
 
-/// Of several routes that fit, the one with the earliest literal segment: a virtual host called `detailed` loses.
+/// Finds the route for a request. If several match, the one with the earliest literal segment wins: `/queues/detailed`
+/// shadows a virtual host called `detailed`.
 pub(super) fn find(method: &Method, segments: &[String]) -> Found {
     let fitting = ROUTES
         .iter()
@@ -295,7 +296,7 @@ pub(super) fn find(method: &Method, segments: &[String]) -> Found {
         methods.push("OPTIONS");
         return Found::Methods(methods.join(", "));
     }
-    // A proxy has made `/` of `%2F`, the name of the default virtual host.
+    // A proxy may have decoded `%2F`, the default virtual host, to `/`, which leaves two empty segments.
     match segments.windows(2).position(|pair| pair.iter().all(String::is_empty)) {
         Some(at) => {
             let mut named = segments.to_vec();
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn no_route_stands_twice() {
+    fn routes_are_unique() {
         for (at, route) in ROUTES.iter().enumerate() {
             let twice = ROUTES[..at]
                 .iter()

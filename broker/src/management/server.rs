@@ -1,7 +1,7 @@
-//! Accepts callers, reads their requests and writes the answers.
+//! The HTTP server: accepts connections, reads requests and writes responses.
 //!
-//! Who asks is checked before a body is read, so nobody without a password can make the node hold anything but a request's
-//! headers. Connections, the size of bodies, and the time for each step are bounded.
+//! A request is authenticated before its body is read, so an unauthenticated client can make the node buffer only
+//! headers. The number of connections, the size of bodies and the time for each step are bounded.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -30,7 +30,7 @@ use warren_cluster::tls::Credentials;
 
 use super::access::Access;
 use super::answer::{Answer, Answered};
-use super::body::{self, Body, Outlet};
+use super::body::{self, Body, ChunkSink};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
 use super::stream::Stream;
@@ -41,25 +41,25 @@ use crate::contain::contain_future;
 use crate::files::Sockets;
 use crate::listener::Inside;
 
-/// For the request line and all headers together. A larger request gets 431.
+/// The size limit for the request line and all headers together. A larger request gets 431.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// For the headers of a request, and for an idle connection.
-const HEADERS_WITHIN: Duration = Duration::from_secs(60);
-/// Between two pieces of a body.
-const PIECE_WITHIN: Duration = Duration::from_secs(20);
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// For a whole body, including the wait for memory.
-const BODY_WITHIN: Duration = Duration::from_secs(120);
-/// Bodies up to this size are read at any time. Larger ones share [`LARGE_BODIES_BYTES`].
+/// The timeout for reading a request's headers. It also closes idle connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout between two chunks of a request body.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a whole request body, including the wait for memory.
+const BODY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`].
 const UNCOUNTED_BODY: usize = 64 << 10;
 const LARGE_BODIES_BYTES: usize = 64 << 20;
 /// The limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-/// As RabbitMQ's `management.http.max_body_size`.
+/// Matches RabbitMQ's `management.http.max_body_size`.
 const BODY_MAX: usize = 20_000_000;
 const BACK_OFF: Duration = Duration::from_millis(100);
 
-/// What is served at an address.
+/// The service that a listener provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Site {
     Api,
@@ -67,8 +67,8 @@ enum Site {
     Metrics,
 }
 
-/// Where callers come in.
-struct Door {
+/// A listening socket.
+struct Listener {
     site: Site,
     socket: StdListener,
     tls: Option<Credentials>,
@@ -92,7 +92,7 @@ pub fn start(
     let addresses = sites
         .into_iter()
         .flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for (site, address, tls) in addresses {
         let (protocol, purpose) = match (site, tls) {
             (Site::Api, None) => ("http", "HTTP API"),
@@ -106,7 +106,7 @@ pub fn start(
         let bound = socket.local_addr()?;
         admin.serves(protocol, bound, purpose);
         tracing::info!(address = %bound, tls = tls.is_some(), "serving the {purpose}");
-        doors.push(Door {
+        listeners.push(Listener {
             site,
             socket,
             tls: tls.cloned(),
@@ -123,15 +123,15 @@ pub fn start(
             large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
-        for door in doors {
-            actix_rt::spawn(server.clone().accept(door));
+        for listener in listeners {
+            actix_rt::spawn(server.clone().accept(listener));
         }
     });
     Ok(())
 }
 
-/// Browsers send credentials that they remember with requests of any site. Only this node's own pages may change anything
-/// with them; whoever is no browser does not send the header.
+/// CSRF protection. Browsers attach cached credentials to requests from any site, so only this node's own pages may
+/// make changes. Other clients do not send `Sec-Fetch-Site` and are not affected.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
     let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
     let is_foreign = matches!(site, Some(b"cross-site" | b"same-site"));
@@ -142,7 +142,7 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
     Ok(())
 }
 
-fn too_late() -> Answer {
+fn body_timed_out() -> Answer {
     Answer::error(408, "timeout", "the body did not come in time")
 }
 
@@ -185,8 +185,8 @@ struct Server {
 }
 
 impl Server {
-    async fn accept(self: Rc<Self>, door: Door) {
-        let socket = match TcpListener::from_std(door.socket) {
+    async fn accept(self: Rc<Self>, listener: Listener) {
+        let socket = match TcpListener::from_std(listener.socket) {
             Ok(socket) => socket,
             Err(error) => return tracing::error!(%error, "the HTTP API is not served"),
         };
@@ -196,11 +196,11 @@ impl Server {
                     let peer = peer.ip().to_canonical();
                     let (ticket, eviction) = self.anonymous.admit(peer).await;
                     let counted = RefCell::new(Counted::Anonymous { _ticket: ticket });
-                    let (server, tls) = (self.clone(), door.tls.clone());
+                    let (server, tls) = (self.clone(), listener.tls.clone());
                     actix_rt::spawn(async move {
                         let caller = Caller { peer, counted };
                         let served = tokio::select! {
-                            served = contain_future(server.greet(door.site, stream, &caller, tls)) => served,
+                            served = contain_future(server.greet(listener.site, stream, &caller, tls)) => served,
                             Ok(()) = eviction => return,
                         };
                         match served {
@@ -210,7 +210,7 @@ impl Server {
                         }
                     });
                 }
-                // Mostly a lack of descriptors.
+                // Usually the process has run out of file descriptors.
                 Err(error) => {
                     tracing::warn!(%error, "a caller of the HTTP API could not be accepted");
                     sleep(BACK_OFF).await;
@@ -231,7 +231,7 @@ impl Server {
             None => self.serve(site, stream, caller).await,
             Some(tls) => {
                 let accepting = TlsAcceptor::from(tls.server()).accept(stream);
-                let stream = timeout(HANDSHAKE_WITHIN, accepting).await;
+                let stream = timeout(HANDSHAKE_TIMEOUT, accepting).await;
                 let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
                 self.serve(site, stream, caller).await
             }
@@ -249,7 +249,7 @@ impl Server {
             async move { Ok::<_, Infallible>(server.respond(site, caller, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEADERS_WITHIN);
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         http.max_buf_size(HEADER_BYTES_MAX);
         Ok(http
             .serve_connection(TokioIo::new(Stream::new(stream)), service)
@@ -277,7 +277,7 @@ impl Server {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, origin"));
         for (name, value) in answer.headers {
-            // What names hold that no header may is left out with it.
+            // Omit a header if a name in its value contains characters that headers do not allow.
             if let Ok(value) = HeaderValue::from_str(&value) {
                 headers.insert(name, value);
             }
@@ -290,8 +290,8 @@ impl Server {
             return Err(Answer::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
         }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
-        let wanted = metrics::Wanted::read(request.uri().path(), &parameters, self.metrics_per_object)?;
-        let outlet = Outlet::default();
+        let wanted = metrics::Selection::read(request.uri().path(), &parameters, self.metrics_per_object)?;
+        let outlet = ChunkSink::default();
         let written = metrics::write(self.api.clone(), wanted, outlet.clone());
         let answer = body::begin(Box::pin(written), outlet).await?;
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
@@ -303,12 +303,13 @@ impl Server {
         let path = path.ok_or_else(Answer::not_found)?;
         if matches!(*request.method(), Method::GET | Method::HEAD) {
             if path.is_empty() {
-                // The page's addresses are relative, and need the slash. So is this one, for proxies that add a prefix.
+                // The page's relative URLs need the trailing slash. The redirect is relative too, for proxies that add
+                // a prefix.
                 let last = self.api.path_prefix.rsplit('/').next().unwrap_or_default();
                 let answer = Answer::text(Bytes::new()).with_status(301);
                 return Ok(answer.with("location", format!("{last}/")));
             }
-            // Load balancers ask for `/` without credentials, and want 200.
+            // Load balancers request `/` without credentials and expect 200.
             if let Some(file) = console::get(path, request.headers()) {
                 return Ok(file);
             }
@@ -340,7 +341,7 @@ impl Server {
             headers: request.headers().clone(),
             body: Bytes::new(),
             login: None,
-            outlet: Outlet::default(),
+            outlet: ChunkSink::default(),
         };
         self.name_default_vhost(&mut call);
         // Held while the request is handled.
@@ -350,15 +351,15 @@ impl Server {
             route.access.check(&login.user, &call, &self.api.admin.picture())?;
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);
-            let read = timeout(BODY_WITHIN, self.body(request.into_body(), route)).await;
-            (call.body, _large_body) = read.map_err(|_| too_late())??;
+            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route)).await;
+            (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
         }
         let run = |call: Call| {
             let outlet = call.outlet.clone();
             body::begin((route.handler)(self.api.clone(), call), outlet)
         };
         let answer = run(call.clone()).await;
-        // Some clients write names in a path as they are written in forms.
+        // Some clients form-encode names in the path, so retry with `+` decoded as a space.
         if matches!(&answer, Err(answer) if answer.status == 404)
             && call.names.iter().any(|(_, name)| name.contains('+'))
         {
@@ -373,7 +374,7 @@ impl Server {
         answer
     }
 
-    /// Proxies turn `%2F` into `/`, which leaves no name of a virtual host.
+    /// Treats an empty virtual host name as `/`. The name ends up empty when a proxy decodes `%2F`.
     fn name_default_vhost(&self, call: &mut Call) {
         let vhost = call
             .names
@@ -393,11 +394,11 @@ impl Server {
         let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
         let mut place = None;
         loop {
-            let frame = match timeout(PIECE_WITHIN, body.frame()).await {
+            let frame = match timeout(CHUNK_TIMEOUT, body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
                 Ok(Some(Err(error))) => return Err(Answer::bad_request(format!("the body is broken: {error}"))),
                 Ok(None) => return Ok((read.freeze(), place)),
-                Err(_) => return Err(too_late()),
+                Err(_) => return Err(body_timed_out()),
             };
             let Ok(piece) = frame.into_data() else { continue };
             if read.len() + piece.len() > max {
@@ -416,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_of_other_sites_change_nothing() {
+    fn cross_site_writes_are_refused() {
         for (site, method, is_allowed) in [
             (None, Method::POST, true),
             (Some("same-origin"), Method::DELETE, true),

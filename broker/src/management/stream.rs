@@ -1,8 +1,8 @@
-//! Around a caller's socket: ends the connection of one who does not take his answer, and lets through request lines that
-//! are not quite right.
+//! A socket wrapper that disconnects clients that do not read their response, and repairs slightly malformed request
+//! lines.
 //!
-//! Some clients send names in a path as they are, such as the `>` in a connection's name. The HTTP library refuses such a
-//! request before we see it, so these bytes are escaped while they are read.
+//! Some clients do not escape names in a path, such as the `>` in a connection's name. The HTTP library would reject
+//! such a request before we see it, so these bytes are escaped as they are read.
 
 use std::io;
 use std::pin::Pin;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long a caller may take nothing of its answer.
-const TAKES_WITHIN: Duration = Duration::from_secs(30);
+/// How long a write may stay blocked because the client does not read.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const METHODS: [&[u8]; 7] = [
     b"GET /",
     b"HEAD /",
@@ -24,10 +24,10 @@ const METHODS: [&[u8]; 7] = [
     b"PATCH /",
 ];
 
-/// What the next byte that is read belongs to.
+/// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum At {
-    /// A new request, if it is one: it may also be a body that was waited for.
+    /// The start of a new request, or of a body that the client held back until `100 Continue`.
     Start,
     Line,
     Rest,
@@ -49,7 +49,7 @@ impl<S> Stream<S> {
             socket,
             at: At::Start,
             escaped: Vec::new(),
-            stuck: Box::pin(sleep(TAKES_WITHIN)),
+            stuck: Box::pin(sleep(WRITE_TIMEOUT)),
             is_stuck: false,
         }
     }
@@ -60,7 +60,7 @@ impl<S> Stream<S> {
         self.escaped.drain(..len);
     }
 
-    /// Looks after a write that made progress, or did not.
+    /// Applies the write timeout to the result of a write. After a write, the next read may start a new request.
     fn written<T>(&mut self, written: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         self.at = At::Start;
         if written.is_ready() {
@@ -69,7 +69,7 @@ impl<S> Stream<S> {
         }
         if !self.is_stuck {
             self.is_stuck = true;
-            self.stuck.as_mut().reset(Instant::now() + TAKES_WITHIN);
+            self.stuck.as_mut().reset(Instant::now() + WRITE_TIMEOUT);
         }
         match self.stuck.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
@@ -78,7 +78,8 @@ impl<S> Stream<S> {
     }
 }
 
-/// Escapes what does not belong into a request line; `None` if there is nothing to escape. Says where the line ends.
+/// Percent-encodes bytes that are illegal in a request line. Returns the escaped input, or `None` if it is unchanged,
+/// and the state for the next read.
 fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
     let is_line = at == At::Line || METHODS.iter().any(|method| bytes.starts_with(method));
     if at == At::Rest || !is_line {

@@ -88,7 +88,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
             default_queue_type,
         };
         api.admin.perform(request).await?;
-        // Whoever creates one may use it.
+        // The creator of a virtual host gets full permissions in it.
         let everything = || ".*".to_owned();
         let request = Request::SetPermissions {
             vhost: vhost.clone(),
@@ -173,7 +173,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
     list::answer(&call, limited, |vhost| vhost.name.as_str(), row).await
 }
 
-/// Changes one limit; without a value it is lifted.
+/// Sets one limit, or clears it if `value` is `None`.
 async fn change_limit(api: &Api, call: &Call, value: Option<i64>) -> Answered {
     let vhost = known(&api.admin.picture(), call)?;
     let mut limits: BTreeMap<String, i64> = vhost.limits.0.clone();
@@ -190,7 +190,7 @@ async fn change_limit(api: &Api, call: &Call, value: Option<i64>) -> Answered {
     Ok(Answer::done())
 }
 
-/// The value in the body of a limit that is among `known`.
+/// Checks that the limit in the path is among `known`, and reads its value from the body.
 pub(super) fn limit_value(call: &Call, known: &[&str]) -> Result<i64, Answer> {
     let limit = call.name("limit");
     if !known.contains(&limit) {

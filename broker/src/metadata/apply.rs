@@ -1,4 +1,4 @@
-//! Applying a log entry: each command is checked as a whole, then done as a whole, then answered.
+//! Applies a log entry: each command is checked completely, then performed, then answered.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::policy::{Dialect, Policy};
 use super::{Effect, Kind, Outcome, Picture, Refusal, checks, moves, nodes};
 use crate::exchange;
 
-/// Bits of an id below the entry's index.
+/// An id is the entry's index followed by a counter of this many bits.
 const ID_BITS: u32 = 16;
 
 /// The most ids, and so commands, that one entry can hold. Further commands are refused.
@@ -26,7 +26,7 @@ pub const IDS_MAX: u64 = 1 << ID_BITS;
 pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out: &mut Vec<Effect>) {
     let mut used = 0;
     while payload.has_remaining() {
-        // What does not decode was not written by us, and nothing after it can be trusted either.
+        // A command that does not decode was not written by this broker, so the rest cannot be trusted either.
         let Ok(command) = proto::Command::decode_length_delimited(&mut payload) else {
             return;
         };
@@ -37,11 +37,11 @@ pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out:
                 agreed: meta.version,
             }),
             Ok(mut change) => {
-                if meta.version >= nodes::LEFT_OUT_SINCE {
-                    nodes::leave_out_gone(picture, &mut change);
+                if meta.version >= nodes::OMIT_FORGOTTEN_SINCE {
+                    nodes::omit_forgotten(picture, &mut change);
                 }
                 if let Change::ForceQueueRecovery { obeyed, .. } = &mut change
-                    && meta.version < nodes::OBEYED_SINCE
+                    && meta.version < nodes::EPOCH_CHECK_SINCE
                 {
                     *obeyed = None;
                 }
@@ -73,12 +73,12 @@ pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out:
 }
 
 impl Picture {
-    /// What the metadata would be after these changes, if nobody else changes them meanwhile; or the first change that would
-    /// be refused, by its place, and why.
+    /// A dry run: returns the metadata as it would be after these changes, or the position of the first change that
+    /// would be refused, with the reason.
     pub fn rehearse<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<Self, Box<(usize, Refusal)>> {
         let mut picture = self.clone();
         let mut told = Vec::new();
-        // Any ids that are not taken: nobody gets to see them.
+        // Any unused ids will do: they never become visible.
         let first = picture
             .routing_version
             .max(picture.groups.keys().next_back().copied().unwrap_or(0))
@@ -100,8 +100,8 @@ impl Picture {
     }
 }
 
-/// What a requester is told who asks for the same once more, having missed the answer. It was done before, and
-/// doing it now might undo what others have done since.
+/// The reply to a duplicate request, sent because the requester missed the first reply. The change is not performed
+/// again, because that could undo later changes by others.
 fn repeated(picture: &Picture, change: &Change) -> Result<Outcome, Refusal> {
     if let Change::DeclareQueue(declare) = change {
         let queue = picture.check_queue_declare(declare)?;
@@ -253,7 +253,8 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             );
         }
         Change::RaiseVersion { version, nodes } => {
-            // What an older build had snapshots of lacks the versions, so replicas need not agree on these. On runs they do.
+            // Compare incarnations, not the nodes' versions: snapshots of older builds lack the versions, so replicas
+            // may disagree on them.
             let known = edit.picture.nodes.values().map(|node| node.run);
             if !known.eq(nodes) {
                 return Err(Refusal::NodesChanged);
@@ -261,8 +262,8 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             let before = edit.picture.version();
             if version > before {
                 edit.picture.version = version;
-                edit.read_patterns_again(before);
-                edit.configure_again();
+                edit.recompile_policies(before);
+                edit.reconfigure_queues();
             }
         }
         Change::NodeDown { run } => node_down(edit, run),
@@ -292,7 +293,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     Ok(Outcome::Done)
 }
 
-/// What does not make or end anything, and holds for what there is.
+/// Performs changes of policies, limits, topic permissions and parameters.
 fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
     match change {
         Change::SetPolicy(set) => {
@@ -403,8 +404,8 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
     if let Some(existing) = edit.picture.check_queue_declare(&declare)? {
         return Ok(Outcome::Queue(existing));
     }
-    // The proposer has validated the arguments by its own build's rules; whatever they hold, they are only read.
-    checks::check_shape(Kind::of(&declare.arguments), &declare)?;
+    // The proposer has validated the arguments by its own build's rules. The machine only reads them.
+    checks::check_queue_flags(Kind::of(&declare.arguments), &declare)?;
     match &declare.placement {
         Placement::Transient { home } if declare.is_transient() => check_alive(edit.picture, *home)?,
         Placement::Replicated { replicas, .. } if !declare.is_transient() && !replicas.is_empty() => {}
@@ -434,7 +435,7 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         .ok_or(Refusal::Malformed("queue without vhost"))
 }
 
-/// Refuses what a run asked for that has ended since: nothing would ever delete it.
+/// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
 fn check_alive(picture: &Picture, run: Run) -> Result<(), Refusal> {
     match picture.nodes.get(&run.node) {
         Some(node) if node.run.incarnation > run.incarnation => Err(Refusal::NodeDown),
@@ -453,14 +454,14 @@ struct Announcement {
     sessions_from: u64,
 }
 
-/// # When non-durable exchanges end
+/// # When non-durable exchanges are deleted
 ///
-/// They must not outlive the cluster: when all of its nodes have stopped at some time, they are gone. The log cannot
-/// see that moment, but each run of a node that is alive proves since when it did not occur: since that run's start
-/// (`since`), or longer, if its node was known to be down when it started while others were alive, for then it joined
-/// a cluster that they had seen all along. A run that starts where an older run of its node still counts as alive
-/// proves nothing of the time before, since it may be the first to return after all had stopped.
-/// An exchange ends when no live run proves that the cluster was alive ever since its declaration.
+/// They must not survive a full cluster restart. The log does not record the moment when all nodes were down, but each
+/// live incarnation proves that the cluster has been up continuously from some log position on (`since`). If its node
+/// was marked down while others were alive, it has joined a running cluster and inherits their `since`. If the node's
+/// previous incarnation still counts as alive, `since` is the new one's start, because it may be the first node to
+/// return after a full stop. An exchange is deleted when no live incarnation proves that the cluster has been up ever
+/// since the declaration.
 fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     let Announcement {
         run,
@@ -470,7 +471,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         version,
         sessions_from,
     } = announcement;
-    // One that was forgotten has to join, whatever it says on its way.
+    // A forgotten node has to join again. Until then its announcements are ignored.
     if edit.picture.is_forgotten(run.node, directory) || edit.picture.is_gone(run.node) {
         return;
     }
@@ -483,7 +484,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             edit.out.push(Effect::NodeDown(known.run));
             edit.id
         }
-        // The youngest proof: an older one may be that of a run that ended unnoticed.
+        // Take the latest `since`: an earlier one may belong to an incarnation that has ended unnoticed.
         _ => {
             let others = edit.picture.nodes.values().filter(|node| node.live);
             others.map(|node| node.since).max().unwrap_or(edit.id)
@@ -495,7 +496,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         _ => edit.id,
     };
     let joined = known.as_ref().map_or(0, |known| known.joined);
-    // What was announced earlier may arrive again.
+    // An earlier announcement may arrive again, so `sessions_from` must not decrease.
     let earlier = known.as_ref().filter(|known| known.run == run);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
     let is_known = known
@@ -504,7 +505,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     if !is_known {
         edit.out.push(Effect::NodesChanged);
     }
-    // Also when it says only now which of its sessions have ended.
+    // A live node also counts as returned if it announces a new `sessions_from`.
     let is_as_known = |known: Arc<Node>| known.run == run && known.live && known.sessions_from == sessions_from;
     let returned = !known.is_some_and(is_as_known);
     edit.picture.nodes.insert(

@@ -1,7 +1,7 @@
-//! Arguments of declarations: what clients may put there, what it means, and when two declarations agree.
+//! Arguments of declarations: their validation, their meaning, and when two declarations are equivalent.
 //!
-//! [`validate`] is asked by whoever proposes a declaration. The machine itself only reads: an argument that does not
-//! hold what it should is as good as absent, so every build applies every log alike.
+//! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an invalid one as
+//! absent, so that all builds apply a log in the same way.
 
 use warren_cluster::version;
 
@@ -13,8 +13,8 @@ use crate::amqp::{Table, Value};
 use crate::exchange::term;
 use crate::name::{ExchangeName, RoutingKey};
 
-/// The declared type of a queue. All are replicated where they are durable and shared; of classic and quorum the type
-/// selects defaults and refusals.
+/// The declared type of a queue. Durable, non-exclusive queues of every type are replicated. Between classic and quorum
+/// queues, the type selects the defaults and what is refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     #[default]
@@ -42,7 +42,7 @@ impl Kind {
         }
     }
 
-    /// The version of entries from which on there are such queues.
+    /// The entry version that introduced this queue type.
     pub fn since(self) -> u16 {
         match self {
             Self::Classic | Self::Quorum => version::FIRST,
@@ -50,14 +50,14 @@ impl Kind {
         }
     }
 
-    /// The type that `name` spells.
+    /// The type with this name.
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Classic, Self::Quorum, Self::Stream]
             .into_iter()
             .find(|kind| kind.name() == name)
     }
 
-    /// The type that a queue of these arguments has; classic where they do not say.
+    /// The type that these arguments declare; classic by default.
     pub fn of(arguments: &Table) -> Self {
         match arguments.get("x-queue-type") {
             Some(Value::LongStr(name)) if name == "quorum" => Self::Quorum,
@@ -77,7 +77,7 @@ pub enum Overflow {
     RejectPublishDlx,
 }
 
-/// How dead letters travel.
+/// The delivery guarantee for dead letters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterStrategy {
     #[default]
@@ -85,25 +85,25 @@ pub enum DeadLetterStrategy {
     AtLeastOnce,
 }
 
-/// How long messages of a quorum queue rest that come back.
+/// How long a quorum queue delays the redelivery of requeued messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayedRetry {
-    /// Those whose delivery failed do.
+    /// Whether messages are delayed after a failed delivery.
     pub failed: bool,
-    /// Those that were given back do.
+    /// Whether messages are delayed that a consumer returned without failing them.
     pub returned: bool,
-    /// For each failed delivery so far, but at least once.
+    /// The minimum delay. It is multiplied by the number of failed deliveries.
     pub min_ms: u64,
     pub max_ms: u64,
 }
 
 impl DelayedRetry {
-    /// Without a type and a time nothing rests; without a longest time it is always the shortest.
+    /// `None` unless both the type and the minimum delay are set. The maximum defaults to the minimum.
     fn read(table: &Table) -> Option<Self> {
         Self::merged(table, None, |_| None)
     }
 
-    /// The same with a policy's type and times, by their keys, for what the arguments do not say.
+    /// Like `read`, but missing arguments fall back to a policy's type (`kind`) and delays (`of_policy`).
     pub(super) fn merged(table: &Table, kind: Option<&str>, of_policy: impl Fn(&str) -> Option<u64>) -> Option<Self> {
         let (failed, returned) = match text(table, "x-delayed-retry-type").or(kind)? {
             "all" => (true, true),
@@ -136,7 +136,7 @@ pub enum LeaderLocator {
 }
 
 impl Overflow {
-    /// What `name` means for a queue of that type; the default if it means nothing.
+    /// Parses `name` for this queue type. An unknown or unsupported name gives the default.
     pub(super) fn from_name(name: &str, kind: Kind) -> Self {
         match (name, kind) {
             ("reject-publish", _) => Self::RejectPublish,
@@ -155,18 +155,18 @@ impl LeaderLocator {
     }
 }
 
-/// The limit of deliveries as a declaration has it; below 0: none.
+/// The `x-delivery-limit` argument. A negative value means no limit.
 pub(super) fn declared_delivery_limit(table: &Table) -> Option<i64> {
     let limit = table.get("x-delivery-limit").and_then(integer)?;
     Some(i64::try_from(limit).unwrap_or(i64::MAX))
 }
 
-/// The limit that a number below 0 does not set.
+/// Converts a delivery limit; `None` (no limit) if it is negative.
 pub(super) fn delivery_limit(limit: i64) -> Option<u32> {
     (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX))
 }
 
-/// What a queue's arguments mean, alone or together with its policies. Absent ones are `None` or the default.
+/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Arguments {
     pub message_ttl_ms: Option<u64>,
@@ -175,48 +175,48 @@ pub struct Arguments {
     pub dead_letter_exchange: Option<ExchangeName>,
     pub dead_letter_routing_key: Option<RoutingKey>,
     pub dead_letter_strategy: DeadLetterStrategy,
-    /// Ready messages.
+    /// The limit for the number of ready messages.
     pub len_max: Option<u64>,
-    /// Bytes of bodies and properties of ready messages.
+    /// The limit for the bodies and properties of ready messages, in bytes.
     pub bytes_max: Option<u64>,
     pub overflow: Overflow,
     pub priority_max: Option<u8>,
     pub single_active_consumer: bool,
     /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
     pub delivery_limit: Option<u32>,
-    /// Replicas to start with.
+    /// The initial number of replicas.
     pub group_size: Option<u32>,
     pub leader_locator: LeaderLocator,
     pub consumer_timeout_ms: Option<u64>,
-    /// How long what a node's sessions hold waits for the node when it is silent.
+    /// How long the sessions of an unreachable node keep their unacked messages.
     pub disconnected_timeout_ms: Option<u64>,
     pub delayed_retry: Option<DelayedRetry>,
-    /// A message whose header `x-deduplication-header` is that of one in the queue is dropped.
+    /// Whether a message is dropped if one with the same `x-deduplication-header` is already in the queue.
     pub deduplicates: bool,
     /// How long a stream keeps a message at least.
     pub age_max_ms: Option<u64>,
-    /// Bytes of a stream's segments.
+    /// A stream's segment size.
     pub segment_bytes: Option<u64>,
 }
 
-/// The version of entries that brought streams.
+/// The entry version that introduced streams.
 const STREAMS_SINCE: u16 = 2;
 
-/// What a quorum queue has that does not say.
+/// The default delivery limit of quorum queues.
 pub const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
 const DISCONNECTED_TIMEOUT: &str = "x-consumer-disconnected-timeout";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
-/// The size of what RabbitMQ keeps of a chunk's filter values. Filtering here is exact, and keeps nothing.
+/// The size of RabbitMQ's Bloom filter for a chunk. It has no effect here, where filtering is exact.
 const FILTER_SIZE: &str = "x-stream-filter-size-bytes";
 const FILTER_BYTES: std::ops::RangeInclusive<i128> = 16..=255;
 
-/// The longest time that can be asked for: ten years in milliseconds.
+/// The maximum TTL or expiry: ten years in milliseconds.
 const EXPIRY_MS_MAX: i128 = 315_360_000_000;
 
 impl Arguments {
-    /// Reads what is there and well-formed.
+    /// Parses the arguments, ignoring malformed ones.
     pub fn read(kind: Kind, table: &Table) -> Self {
         let natural = |name| u64::try_from(integer(table.get(name)?)?).ok();
         let delivery_limit = match (kind, declared_delivery_limit(table)) {
@@ -257,11 +257,11 @@ impl Arguments {
 
 /// Checks the arguments of a queue that is to be created, and reads them.
 ///
-/// Arguments that no type of queue knows are accepted and ignored. Faults of arguments that the type knows are
-/// reported first, then arguments that only other types know.
+/// Unknown arguments are accepted and ignored. Invalid values of arguments that this queue type supports are reported
+/// first, then arguments that only other types support.
 pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Arguments, Refusal> {
     let resource = || Resource::queue(vhost, name);
-    // Checked before all others, and with a sentence of its own.
+    // This argument is checked first and has its own error text.
     check_longstr("x-dead-letter-exchange", table, resource)?;
     for rule in RULES.iter().filter(|rule| rule.known_to(kind)) {
         let Some(value) = table.get(rule.key) else { continue };
@@ -285,7 +285,7 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
     Ok(Arguments::read(kind, table))
 }
 
-/// The bounds of a stream's sizes, which have sentences of their own.
+/// Checks a stream's segment and filter sizes, which have their own error texts.
 fn check_sizes(kind: Kind, table: &Table) -> Result<(), Refusal> {
     if kind != Kind::Stream {
         return Ok(());
@@ -308,7 +308,7 @@ struct Rule {
     kinds: Kinds,
 }
 
-/// Some types of queues, by the letters of classic, quorum and stream, or all.
+/// A set of queue types: C is classic, Q quorum, S stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kinds {
     C,
@@ -429,8 +429,8 @@ fn max_age(value: &Value, table: &Table) -> Result<(), String> {
     }
 }
 
-/// Milliseconds of a time as streams spell it: digits and one of `Y`, `M` (30 days), `D`, `h`, `m` and `s`. `None` if it
-/// is not one, or no time at all; more than can be counted is as long as can be counted.
+/// Parses a stream's duration into milliseconds: digits and one of `Y`, `M` (30 days), `D`, `h`, `m` and `s`. `None` if
+/// it is malformed or zero. Saturates on overflow.
 pub fn age_ms(text: &str) -> Option<u64> {
     const DAY_S: u64 = 24 * 60 * 60;
     let unit_s = match text.bytes().last()? {
@@ -492,8 +492,8 @@ fn one_of(value: &Value, table: &Table, known: &[&str], term: &str) -> Result<()
     }
 }
 
-/// The routing key that an argument or a policy names; `None` for one that no message can bear. Only builds that did not
-/// look let such a one in: messages of these queues die with their own keys.
+/// The dead-letter routing key of an argument or a policy; `None` if it is too long for a message. Only older builds
+/// accepted such keys. Messages of those queues are dead-lettered with their original keys.
 pub(super) fn routing_key(text: &str) -> Option<RoutingKey> {
     (text.len() <= LEN_MAX).then(|| text.into())
 }
@@ -534,7 +534,7 @@ fn queue_type(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
     let Value::LongStr(name) = value else { return Ok(()) };
     let name = String::from_utf8_lossy(name);
-    // An empty one is as good as none.
+    // An empty type counts as absent.
     if name.is_empty() || Kind::from_name(&name).is_some() {
         Ok(())
     } else {
@@ -581,7 +581,7 @@ pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
     })
 }
 
-/// Whether the arguments that matter to a queue of that type are those it was declared with.
+/// Checks a redeclaration: the arguments that the queue type supports must be equivalent.
 pub(super) fn check_queue_arguments(
     kind: Kind,
     current: &Table,
@@ -594,7 +594,7 @@ pub(super) fn check_queue_arguments(
     Ok(())
 }
 
-/// Whether the arguments that matter to an exchange are those it was declared with.
+/// Checks a redeclaration of an exchange: the alternate exchange must be the same.
 pub(super) fn check_exchange_arguments(
     current: &Table,
     received: &Table,
@@ -613,7 +613,7 @@ fn check_argument(
     let or_default = |value: Option<&Value>| match value {
         None if key == "x-queue-type" => Some(classic.clone()),
         Some(Value::LongStr(text)) if key == "x-queue-type" && text.is_empty() => Some(classic.clone()),
-        // However it is spelled: compared, and printed, in milliseconds.
+        // Ages are compared and printed in milliseconds, whatever their unit.
         Some(Value::LongStr(text)) if key == "x-max-age" => {
             let age_ms = std::str::from_utf8(text).ok().and_then(age_ms);
             Some(Value::LongStr(
@@ -640,7 +640,7 @@ fn check_argument(
     })
 }
 
-/// Whether two values of an argument mean the same: integers of any width do, and floats of any width.
+/// Whether two argument values are equal, ignoring the width of integers and floats.
 fn equivalent(one: &Value, other: &Value) -> bool {
     match (integer(one), integer(other), float(one), float(other)) {
         (Some(one), Some(other), _, _) => one == other,

@@ -1,4 +1,4 @@
-//! What may be asked of the metadata machine, and its form in the log.
+//! The commands of the metadata machine, and their encoding in the log.
 
 use warren_cluster::{GroupId, NodeId, version};
 use warren_proto::record::SessionId;
@@ -15,11 +15,11 @@ use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 pub(super) mod codec;
 
-/// The version of entries from which on a vhost can be protected from deletion.
+/// The entry version that introduced deletion protection for vhosts.
 const PROTECTED_SINCE: u16 = 3;
-/// The version of entries from which on replicas can be told to skip an entry.
+/// The entry version that introduced [`Change::SkipEntry`].
 const SKIPPED_SINCE: u16 = 6;
-/// The version of entries from which on password hashes can be of [`Algorithm::Argon2id`].
+/// The entry version that introduced [`Algorithm::Argon2id`] password hashes.
 pub const ARGON2ID_SINCE: u16 = 8;
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
@@ -28,7 +28,7 @@ pub enum Change {
     /// Has no effect on a cluster that has been bootstrapped.
     Bootstrap(Bootstrap),
     AddVhost(DescribeVhost),
-    /// Replaces what a vhost says about itself.
+    /// Replaces a vhost's description, tags, default queue type and deletion protection.
     SetVhost(DescribeVhost),
     /// Deletes everything in it as well.
     DeleteVhost {
@@ -54,18 +54,18 @@ pub enum Change {
     DeclareExchange(DeclareExchange),
     DeleteExchange(DeleteExchange),
     DeclareQueue(DeclareQueue),
-    /// The queue has ended or shall end; done as well if it is not there.
+    /// Deletes the queue. Also succeeds if it does not exist.
     DeleteQueue {
         group: GroupId,
     },
-    /// Says which replicas a replicated queue shall have, and which of them should lead (0: any). Its leader brings its
-    /// group there.
+    /// Sets a replicated queue's target replicas and its preferred leader (0: any). The queue's leader then
+    /// reconfigures its group.
     PlaceQueue {
         group: GroupId,
         replicas: Vec<NodeId>,
         leader: NodeId,
     },
-    /// The queue's group consists of the replicas that were wanted with this decision, and of no others.
+    /// Reports that the queue's group now consists of exactly the target replicas of this placement epoch.
     QueueMoved {
         group: GroupId,
         placement_epoch: u64,
@@ -75,7 +75,7 @@ pub enum Change {
         group: GroupId,
         entry: u64,
     },
-    /// Whether queues should be led, and clients be served, elsewhere, until the node's next run.
+    /// Starts or stops moving leaders and clients off the node. Draining ends when the node restarts.
     DrainNode {
         node: NodeId,
         draining: bool,
@@ -86,44 +86,45 @@ pub enum Change {
         run: Run,
         name: String,
         address: String,
-        /// The first run that had the data directory; 0: not known.
+        /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
         directory: u64,
-        /// The newest version of entries that the node applies.
+        /// The highest entry version that the node supports.
         version: u16,
-        /// Sessions of this run with lower numbers have ended: it was counted as down while they were open.
+        /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
         sessions_from: u64,
     },
-    /// Each of these runs applies entries of that version, and leaders may stamp it, if there are no others.
+    /// Raises the entry version that leaders may use. `nodes` lists the incarnations known to support it. Refused
+    /// unless they are exactly the cluster's current ones.
     RaiseVersion {
         version: u16,
         nodes: Vec<Run>,
     },
-    /// Every run of `run.node` up to `run.incarnation` has ended.
+    /// All incarnations of `run.node` up to `run.incarnation` have ended.
     NodeDown {
         run: Run,
     },
-    /// The node is to be part of the cluster from now on. Asked for twice, it is done once.
+    /// Adds the node to the cluster. Idempotent.
     JoinNode {
         node: NodeId,
         name: String,
         address: String,
-        /// The first run that had its data directory.
+        /// The id of its data directory, which is the first incarnation that used it.
         directory: u64,
     },
-    /// The cluster goes on with what these nodes hold, and without the others.
+    /// Forced recovery after quorum loss: the cluster continues with the survivors' data and forgets all other nodes.
     ForceRecovery {
         survivors: Vec<NodeId>,
-        /// Of the others, data directories are meant whose first run is not greater.
+        /// The other nodes' data directories are forgotten up to this id, inclusive.
         until: u64,
-        /// A new one.
+        /// The new cluster id.
         cluster_id: String,
     },
-    /// The queue goes on with what these of its replicas hold, at most two.
+    /// Forced recovery of one queue: it continues with the data of these replicas, at most two.
     ForceQueueRecovery {
         group: GroupId,
         survivors: Vec<NodeId>,
-        /// The decision of this kind that their replicas obey, if the build says so: where the queue has obeyed another one
-        /// since, these replicas were given up by it.
+        /// The recovery epoch of the survivors' replicas; older builds do not send it. If the queue is in another
+        /// epoch, a later forced recovery has abandoned these replicas, and the change is refused.
         obeyed: Option<u64>,
     },
     /// The node is no longer part of the cluster, for good. Refused while queues have replicas there.
@@ -134,25 +135,25 @@ pub enum Change {
     SessionEnded {
         session: SessionId,
     },
-    /// Replaces the one of that name, if there is any.
+    /// Adds a policy, or replaces the one with the same name.
     SetPolicy(SetPolicy),
     ClearPolicy {
         vhost: VhostName,
         name: String,
         operator: bool,
     },
-    /// Replaces all that the vhost has.
+    /// Replaces all limits of the vhost.
     SetVhostLimits {
         vhost: VhostName,
         limits: Limits,
     },
-    /// Replaces all that the user has.
+    /// Replaces all limits of the user.
     SetUserLimits {
         user: UserName,
         limits: Limits,
     },
     SetTopicPermission(SetTopicPermission),
-    /// Of all exchanges if none is named.
+    /// Without `exchange`, clears the permissions for all exchanges.
     ClearTopicPermission {
         user: UserName,
         vhost: VhostName,
@@ -167,8 +168,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// The version of entries from which on it is known. Before it was agreed on, the change is refused: some node
-    /// would not know what to make of it.
+    /// The entry version that introduced this change. The change is refused until the cluster has agreed on that
+    /// version, because some node might not understand it.
     pub fn since(&self) -> u16 {
         match self {
             Self::DeclareQueue(declare) => Kind::of(&declare.arguments).since(),
@@ -185,8 +186,8 @@ impl Change {
                 ARGON2ID_SINCE
             }
             Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
-            // Nobody can wait for nodes that are lost: see `Picture::check_forget` for what is known before, and as to
-            // `ForceRecovery`, only its survivors are left.
+            // Removing lost nodes cannot wait for them to be upgraded. `NodeForgotten` is gated by
+            // `Picture::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
             _ => version::FIRST,
         }
     }
@@ -207,7 +208,7 @@ pub struct DescribeVhost {
     pub tags: Vec<String>,
     /// Empty: classic.
     pub default_queue_type: String,
-    /// It cannot be deleted.
+    /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
 }
 
@@ -228,7 +229,7 @@ pub struct SetPermissions {
     pub read: String,
 }
 
-/// Which routing keys a user may publish with to a topic exchange, and bind to it with.
+/// The routing keys that a user may use when publishing or binding to a topic exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetTopicPermission {
     pub user: UserName,
@@ -238,7 +239,7 @@ pub struct SetTopicPermission {
     pub read: String,
 }
 
-/// A value that is kept for others. Without a vhost and a component it is one of the whole cluster.
+/// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameter {
     pub vhost: VhostName,
@@ -258,7 +259,7 @@ pub struct DeclareExchange {
     pub auto_delete: bool,
     pub internal: bool,
     pub arguments: Table,
-    /// Where an exchange that keeps messages has them; others have none. Only looked at if the exchange is new.
+    /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the exchange is new.
     pub delays: Option<Placement>,
 }
 
@@ -272,12 +273,12 @@ pub struct DeleteExchange {
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeclareQueue {
     pub vhost: VhostName,
-    /// Server-chosen names are chosen before.
+    /// For a server-named queue, the proposer has already generated the name.
     pub name: QueueName,
     /// As asked for; an exclusive queue is stored as not durable.
     pub durable: bool,
     pub auto_delete: bool,
-    /// The asking session if it asked for an exclusive queue.
+    /// The declaring session, if the queue is exclusive.
     pub exclusive_owner: Option<SessionId>,
     /// With `x-queue-type` filled in where the vhost has a default; absent means classic.
     pub arguments: Table,
@@ -286,7 +287,7 @@ pub struct DeclareQueue {
 }
 
 impl DeclareQueue {
-    /// Whether the queue lives and dies with one run of one node instead of being replicated.
+    /// Whether the queue exists only in one incarnation of one node instead of being replicated.
     pub fn is_transient(&self) -> bool {
         !self.durable || self.exclusive_owner.is_some()
     }
@@ -299,11 +300,11 @@ pub struct Bind {
     pub destination: Destination,
     pub routing_key: RoutingKey,
     pub arguments: Table,
-    /// Who asks, for the check of exclusive queues; [`SessionId::SYSTEM`] passes it only for shared ones.
+    /// The requesting session, for the access check of exclusive queues. [`SessionId::SYSTEM`] has no access to them.
     pub session: SessionId,
 }
 
-/// Names the waiting requester of a command: every node applies it, only that run of that node has the waiter.
+/// Identifies a request. Every node applies the command, but only this incarnation of this node waits for the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Request {
     pub node: NodeId,

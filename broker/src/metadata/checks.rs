@@ -1,8 +1,7 @@
-//! Whether a change would be refused, and why: one place, asked both by connections, against the view, and by the
-//! machine.
+//! Validation of changes. Connections run these checks against the view, and the machine runs the same ones.
 //!
-//! The order of the checks within one function is the order in which clients expect the faults.
-//! A check that finds its result already there says so, and then nothing needs to be written.
+//! Each function checks in the order in which clients expect the errors. A check also reports if the change is already
+//! in effect, so that nothing needs to be proposed.
 
 use std::sync::Arc;
 
@@ -19,16 +18,16 @@ use crate::exchange;
 /// Names are short strings.
 const NAME_LEN_MAX: usize = 255;
 
-/// Whether a client may declare a queue of that name, be it there or not.
+/// Whether a client may declare a queue with this name, existing or not.
 pub fn check_queue_name(name: &str) -> Result<(), Refusal> {
-    // Names that the server chose are declared again by clients that recover, and are refused alike.
+    // This also refuses recovering clients that redeclare a server-generated name.
     if name.starts_with("amq.") {
         return Err(Refusal::ReservedQueueName(name.into()));
     }
     check_len(name)
 }
 
-/// Whether an exchange other than the default one is meant.
+/// Refuses the default exchange and names that are too long.
 pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
     if name.is_empty() {
         Err(Refusal::DefaultExchange)
@@ -45,7 +44,8 @@ pub fn check_server_named(arguments: &crate::amqp::Table) -> Result<(), Refusal>
     }
 }
 
-/// Gives a durable, shared queue that names no type the one that its vhost has for such queues, or the node.
+/// Gives a queue without `x-queue-type` the vhost's default type, or else the node's. Transient and auto-delete queues
+/// are left alone.
 pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut DeclareQueue) {
     if declare.arguments.contains("x-queue-type") || declare.is_transient() || declare.auto_delete {
         return;
@@ -58,18 +58,18 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
     declare.arguments.insert("x-queue-type", Value::LongStr(kind));
 }
 
-/// Whether a queue that is not there yet may be created like this: arguments first, then what the type allows.
+/// Validates the declaration of a new queue: first its arguments, then its properties.
 ///
 /// For the proposer, after [`Picture::check_queue_declare`] has answered that the queue is new.
 pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
     let kind = Kind::of(&declare.arguments);
     let arguments = arguments::validate(kind, &declare.name, &declare.vhost, &declare.arguments)?;
-    check_shape(kind, declare)?;
+    check_queue_flags(kind, declare)?;
     Ok(arguments)
 }
 
-/// What a quorum queue or a stream cannot be.
-pub(super) fn check_shape(kind: Kind, declare: &DeclareQueue) -> Result<(), Refusal> {
+/// Refuses a quorum queue or stream that is auto-delete, exclusive or non-durable.
+pub(super) fn check_queue_flags(kind: Kind, declare: &DeclareQueue) -> Result<(), Refusal> {
     let refuse = |property| {
         let resource = Resource::queue(&declare.vhost, &declare.name);
         Err(Refusal::InvalidProperty { property, resource })
@@ -83,7 +83,7 @@ pub(super) fn check_shape(kind: Kind, declare: &DeclareQueue) -> Result<(), Refu
     }
 }
 
-/// Whether `declare` describes the queue that is there.
+/// Checks that `declare` is equivalent to the existing queue.
 pub fn check_queue_declare(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refusal> {
     if existing.exclusive_owner != declare.exclusive_owner {
         return Err(Refusal::Locked(existing.resource()));
@@ -100,7 +100,7 @@ pub fn check_queue_declare(existing: &Queue, declare: &DeclareQueue) -> Result<(
     )
 }
 
-/// Whether `declare` describes the exchange that is there.
+/// Checks that `declare` is equivalent to the existing exchange.
 pub fn check_exchange_declare(existing: &Exchange, declare: &DeclareExchange) -> Result<(), Refusal> {
     let resource = || existing.resource();
     arguments::check_field("type", declare.kind.as_str(), existing.kind.name(), resource)?;
@@ -123,7 +123,7 @@ impl Picture {
         self.vhosts.get(vhost).ok_or_else(|| Refusal::NoVhost(vhost.into()))
     }
 
-    /// The queue if it is there and as described; `None` if it would be new.
+    /// Returns the queue if it exists and is equivalent; `None` if it would be new.
     ///
     /// The name is not checked, since the server may choose reserved ones; see [`check_queue_name`].
     pub fn check_queue_declare(&self, declare: &DeclareQueue) -> Result<Option<Arc<Queue>>, Refusal> {
@@ -136,7 +136,7 @@ impl Picture {
         Ok(Some(existing.clone()))
     }
 
-    /// Whether there is room for one more queue in the cluster, where at most `max` may be; 0: any number.
+    /// Checks that one more queue fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_queues_max(&self, declare: &DeclareQueue, max: u64) -> Result<(), Refusal> {
         let count = || self.vhosts.values().map(|space| space.queues.len() as u64).sum::<u64>();
         if max > 0 && count() >= max {
@@ -170,7 +170,7 @@ impl Picture {
         Ok(())
     }
 
-    /// The exchange if it is there and as described; `None` if it would be new and may be created like this.
+    /// Returns the exchange if it exists and is equivalent; `None` if it would be new and the declaration is valid.
     pub fn check_exchange_declare(&self, declare: &DeclareExchange) -> Result<Option<Arc<Exchange>>, Refusal> {
         let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
             return Err(Refusal::UnknownExchangeType(declare.kind.clone()));
@@ -206,7 +206,7 @@ impl Picture {
         Ok(Some(existing.clone()))
     }
 
-    /// The binding if it is there; `None` if it would be new and may be made.
+    /// Returns the binding if it exists; `None` if it would be new and is valid.
     pub fn check_bind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
         let space = self.space(&bind.vhost)?;
         check_ends(bind)?;
@@ -237,7 +237,7 @@ impl Picture {
         Ok(space.bindings.get(&bind_key(bind)).cloned())
     }
 
-    /// The binding that would be removed; `None` if there is none, be it for want of an end.
+    /// The binding that would be removed; `None` if it, its source or its destination does not exist.
     pub fn check_unbind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
         let space = self.space(&bind.vhost)?;
         check_ends(bind)?;

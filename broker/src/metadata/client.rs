@@ -16,15 +16,15 @@ use crate::mailbox::{Mailbox, Post};
 #[error("the metadata group did not answer in time")]
 pub struct Unavailable;
 
-/// What the metadata actor is asked by its own node.
+/// A request from this node to its metadata actor.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Submit {
-    /// Names the waiter.
+    /// Identifies the request.
     pub request: Request,
     /// The command as it goes into the log.
     pub command: Bytes,
-    /// Told once the change is applied here and on every reachable node; dropped when that took too long.
+    /// Gets the outcome once the change is applied here and on every reachable node. Dropped on timeout.
     pub answer: Option<oneshot::Sender<Outcome>>,
 }
 
@@ -38,7 +38,7 @@ pub struct MetadataClient {
 }
 
 impl MetadataClient {
-    /// A handle for this run of the node on that actor.
+    /// Creates a handle on `actor` for this incarnation of the node.
     pub fn new(view: View, run: Run, actor: impl Mailbox<Submit> + 'static) -> Self {
         Self {
             view,
@@ -48,7 +48,7 @@ impl MetadataClient {
         }
     }
 
-    /// What is known now.
+    /// This node's view of the metadata.
     pub fn view(&self) -> &View {
         &self.view
     }
@@ -61,14 +61,14 @@ impl MetadataClient {
         }
     }
 
-    /// Makes a change; resolves when it is applied on this node and on every reachable one, so that whoever is told
-    /// of it finds it wherever they ask.
+    /// Makes a change. Resolves when it is applied on this node and on every reachable one, so that a client that gets
+    /// the reply sees the change on any of them.
     pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
         self.ask(change).await.map_err(|_| Unavailable)
     }
 
-    /// The same for whoever does not wait in place: the outcome comes through the receiver, which ends without one
-    /// where [`MetadataClient::submit`] would fail.
+    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the outcome, or is closed
+    /// where `submit` would fail.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
         let request = self.request();
@@ -82,7 +82,7 @@ impl MetadataClient {
         outcome
     }
 
-    /// Makes a change that nobody waits for and that is asked for again if it is lost.
+    /// Submits a change without waiting for its outcome. For changes that are submitted again if they get lost.
     pub fn submit_later(&self, change: Change) {
         let request = self.request();
         let command = change.encode(request);

@@ -1,4 +1,4 @@
-//! Changing the picture: every edit keeps the indexes together, tells what happened, and follows up what it entails.
+//! Mutations of the [`Picture`]. Each keeps the indexes consistent, emits effects and cascades to dependent objects.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::amqp::table::PackedTable;
 use crate::exchange::{self, Target};
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 
-/// What every vhost starts with: name, type, internal.
+/// The predeclared exchanges of every vhost: name, type, internal.
 const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
     ("", exchange::Kind::Direct, false),
     ("amq.direct", exchange::Kind::Direct, false),
@@ -37,12 +37,12 @@ pub fn predeclared(name: &str) -> Option<exchange::Kind> {
 pub(super) struct Edit<'a> {
     pub(super) picture: &'a mut Picture,
     pub(super) out: &'a mut Vec<Effect>,
-    /// What the command creates gets this id, and the next ones if it creates several things. Those of a later
-    /// command are greater.
+    /// The id for the object that the command creates. Several objects get consecutive ids. Later commands get greater
+    /// ones.
     pub(super) id: u64,
 }
 
-/// How many ids a command may use that creates a vhost; any other one uses a single id.
+/// The number of ids reserved for a command that creates a vhost. Every other command uses one.
 pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
 
 impl Edit<'_> {
@@ -83,7 +83,7 @@ impl Edit<'_> {
                 .transient_exchanges
                 .remove(&(name.clone(), exchange.name.clone()));
             self.out.push(Effect::ExchangeDeleted(exchange.clone()));
-            self.forget_delays(exchange);
+            self.remove_hidden_queue(exchange);
         }
         remove_where(&mut self.picture.permissions, |(_, vhost)| vhost == name);
         remove_where(&mut self.picture.topics, |(_, vhost)| vhost == name);
@@ -105,7 +105,7 @@ impl Edit<'_> {
         self.apply_policies(vhost);
     }
 
-    /// Has every queue and exchange of a vhost obey the policies that there are.
+    /// Reapplies a vhost's policies to all its queues and exchanges.
     fn apply_policies(&mut self, vhost: &str) {
         let Some(space) = self.picture.vhosts.get_mut(vhost) else {
             return;
@@ -136,12 +136,12 @@ impl Edit<'_> {
                 self.out.push(Effect::QueueConfigured(queue));
             }
         }
-        // Cached routes hold what queues and exchanges were.
+        // Cached routes still refer to the old queues and exchanges.
         self.routes_changed();
     }
 
-    /// Has every policy's pattern read as the version means that the cluster has agreed on now, instead of `before`.
-    pub(super) fn read_patterns_again(&mut self, before: u16) {
+    /// Recompiles and reapplies all policies if raising the entry version from `before` changed the pattern dialect.
+    pub(super) fn recompile_policies(&mut self, before: u16) {
         let dialect = Dialect::of(self.picture.version());
         if dialect == Dialect::of(before) {
             return;
@@ -160,9 +160,9 @@ impl Edit<'_> {
         }
     }
 
-    /// Has every queue that was told other settings than its first ones, or should have been, told them anew: entries of a
-    /// new version say more, and builds differ in what policies mean.
-    pub(super) fn configure_again(&mut self) {
+    /// Sends the settings again to every queue that was reconfigured or whose settings differ from its arguments. A new
+    /// entry version can carry more settings, and builds differ in how they interpret policies.
+    pub(super) fn reconfigure_queues(&mut self) {
         let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
         let queues = self.picture.groups.values();
         let is_told = |queue: &Queue| queue.configured == self.id;
@@ -177,7 +177,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Puts a queue in the place of what it was.
+    /// Replaces a queue with its updated version.
     fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
         let queue = Arc::new(queue);
         if let Some(space) = self
@@ -234,7 +234,7 @@ impl Edit<'_> {
         self.picture.permissions.insert((user, vhost), Arc::new(permission));
     }
 
-    /// One that keeps messages needs a placement: the checks have seen to it.
+    /// The caller has checked that an exchange with a hidden queue has a placement.
     pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
         let DeclareExchange {
             vhost,
@@ -274,13 +274,13 @@ impl Edit<'_> {
         if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
             let queue = Arc::new(Queue::of_exchange(&exchange, placement));
             self.picture.groups.insert(group, queue.clone());
-            self.picture.count_in(&queue.placement);
+            self.picture.add_load(&queue.placement);
             self.out.push(Effect::QueueDeclared(queue));
         }
         self.routes_changed();
     }
 
-    /// Adds a queue; `configured` is as in [`Queue`] for one that was there before.
+    /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
         let policies = self.picture.policies_of_queue(&declare.vhost, kind, &declare.name);
@@ -316,7 +316,7 @@ impl Edit<'_> {
         space.memory += memory::of_queue(&queue);
         space.queues.insert(queue.name.clone(), queue.clone());
         self.picture.groups.insert(queue.group, queue.clone());
-        self.picture.count_in(&queue.placement);
+        self.picture.add_load(&queue.placement);
         if let Some(owner) = queue.exclusive_owner {
             self.picture.exclusive.insert((owner, queue.group));
         }
@@ -345,8 +345,8 @@ impl Edit<'_> {
             placement,
             ..Queue::clone(&known)
         });
-        self.picture.count_out(&known);
-        self.picture.count_in(&queue.placement);
+        self.picture.remove_load(&known);
+        self.picture.add_load(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
         // Cached routes hold the old placement.
         self.routes_changed();
@@ -356,7 +356,7 @@ impl Edit<'_> {
         let Some(queue) = self.picture.groups.get(&group).cloned() else {
             return;
         };
-        // What belongs to an exchange ends with the exchange only.
+        // A hidden queue is only deleted with its exchange.
         if queue.is_hidden() {
             return;
         }
@@ -375,7 +375,7 @@ impl Edit<'_> {
     /// Removes a queue from every index but its vhost's.
     fn forget_queue(&mut self, queue: &Arc<Queue>) {
         self.picture.groups.remove(&queue.group);
-        self.picture.count_out(queue);
+        self.picture.remove_load(queue);
         if let Some(owner) = queue.exclusive_owner {
             self.picture.exclusive.remove(&(owner, queue.group));
         }
@@ -385,8 +385,8 @@ impl Edit<'_> {
         self.out.push(Effect::QueueDeleted(queue.clone()));
     }
 
-    /// What an exchange that is deleted still holds goes with it.
-    fn forget_delays(&mut self, exchange: &Exchange) {
+    /// Removes the hidden queue of a deleted exchange.
+    fn remove_hidden_queue(&mut self, exchange: &Exchange) {
         let group = exchange.own_group();
         if let Some(queue) = group.and_then(|group| self.picture.groups.get(&group).cloned()) {
             self.forget_queue(&queue);
@@ -441,7 +441,7 @@ impl Edit<'_> {
         self.remove_unused(unused);
     }
 
-    /// Removes a binding; if it was its source's last and the source is to go with it, adds the source to `unused`.
+    /// Removes a binding. If it was the last one of an auto-delete exchange, adds the exchange to `unused`.
     fn remove_one_binding(&mut self, binding: &Arc<Binding>, unused: &mut Vec<Arc<Exchange>>) {
         let Some(space) = self.picture.vhosts.get_mut(&*binding.vhost) else {
             return;
@@ -483,7 +483,7 @@ impl Edit<'_> {
         }
         space.exchanges.remove(&*exchange.name);
         space.memory -= memory::of_exchange(exchange);
-        // Its own bindings go with it and are not told of one by one.
+        // Its outgoing bindings are removed without an `Unbound` effect for each.
         let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
         for binding in outgoing {
             space.remove_binding(&binding);
@@ -492,13 +492,13 @@ impl Edit<'_> {
             .transient_exchanges
             .remove(&(exchange.vhost.clone(), exchange.name.clone()));
         self.out.push(Effect::ExchangeDeleted(exchange.clone()));
-        self.forget_delays(exchange);
+        self.remove_hidden_queue(exchange);
         self.routes_changed();
         self.remove_incoming(&exchange.vhost, &Destination::Exchange(exchange.name.clone()), unused);
     }
 
-    /// Removes auto-delete exchanges that lost their last binding, and those that lose theirs by that. A loop, not a
-    /// recursion: clients decide how long such a chain is.
+    /// Removes auto-delete exchanges that lost their last binding, which may cascade. It loops instead of recursing,
+    /// because clients control the length of the chain.
     fn remove_unused(&mut self, mut unused: Vec<Arc<Exchange>>) {
         while let Some(exchange) = unused.pop() {
             self.remove_one_exchange(&exchange, &mut unused);
@@ -516,7 +516,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the transient queues of `node`'s runs up to `incarnation`, inclusive.
+    /// Removes the transient queues of `node`'s incarnations up to `incarnation`, inclusive.
     pub(super) fn remove_transient(&mut self, node: NodeId, incarnation: u64) {
         let first = (Run { node, incarnation: 0 }, GroupId::MIN);
         let last = (Run { node, incarnation }, GroupId::MAX);
@@ -531,7 +531,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the transient exchanges that no live run has seen declared.
+    /// Removes the transient exchanges that are older than every live node's `since`.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
         let alive_since = self
             .picture
@@ -558,7 +558,7 @@ fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone:
 }
 
 impl Picture {
-    pub(super) fn count_in(&mut self, placement: &Placement) {
+    pub(super) fn add_load(&mut self, placement: &Placement) {
         if let Placement::Replicated { replicas, leader, .. } = placement {
             for node in replicas {
                 self.load.entry(*node).or_default().replicas += 1;
@@ -567,7 +567,7 @@ impl Picture {
         }
     }
 
-    fn count_out(&mut self, queue: &Queue) {
+    fn remove_load(&mut self, queue: &Queue) {
         if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
             for node in replicas {
                 self.load.entry(*node).or_default().replicas -= 1;

@@ -1,4 +1,4 @@
-//! What the metadata machine knows: plain facts, shared by reference and never changed in place.
+//! The objects of the metadata: plain data, shared by reference and never changed in place.
 
 use std::{fmt, sync::Arc};
 
@@ -16,10 +16,10 @@ use crate::auth::PasswordHash;
 use crate::exchange::{self, Matcher, Target};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
-/// Bytes of messages that an exchange with a history keeps: whoever is bound to it gets them all at once.
+/// The size limit for a recent-history exchange's messages. A newly bound destination gets them all at once.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
-/// One run of one node: incarnations of a node grow and are never reused.
+/// One incarnation of one node. A node's incarnation numbers increase and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Run {
     pub node: NodeId,
@@ -31,25 +31,25 @@ pub struct Run {
 pub enum Placement {
     /// A Raft group.
     Replicated {
-        /// Where there may be a replica; not empty.
+        /// The nodes that may hold a replica; not empty.
         replicas: Vec<NodeId>,
         /// The replica that should lead when it can, 0 for any.
         leader: NodeId,
-        /// Where the group is on its way to; empty: it is to have all `replicas`.
+        /// The target replicas of a move in progress. If it is empty, the target is `replicas`.
         wanted: Vec<NodeId>,
-        /// Which decision on the set of replicas this is; 0: the declaration.
+        /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
         placement_epoch: u64,
-        /// The replicas that the group began with, if `placement_epoch` is not 0.
+        /// The group's initial replicas, if `placement_epoch` is not 0.
         founders: Vec<NodeId>,
-        /// The decision by which survivors, the `founders` since, went on without a majority; 0: there was none.
+        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
         recovery_epoch: u64,
     },
-    /// In the memory of one run of one node, which it does not survive.
+    /// In the memory of one node. The queue ends with that incarnation.
     Transient { home: Run },
 }
 
 impl Placement {
-    /// Of a new replicated queue.
+    /// The placement of a new replicated queue.
     pub fn on(replicas: Vec<NodeId>, leader: NodeId) -> Self {
         Self::Replicated {
             replicas,
@@ -62,21 +62,21 @@ impl Placement {
     }
 }
 
-/// Whom a queue is for. No name leads to one that belongs to an exchange, and no client can use it.
+/// What a queue is used for. An exchange's hidden queue cannot be looked up by name or used by clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
     #[default]
     Clients,
-    /// It holds what the delayed exchange of its name has taken and not routed yet.
+    /// Holds the messages that the delayed exchange of the same name has not routed yet.
     Delays,
-    /// It holds the last messages that the exchange of its name has taken.
+    /// Holds the latest messages of the recent-history exchange of the same name.
     History,
 }
 
 /// A queue as declared. Its messages and consumers are the queue machine's.
 #[derive(Clone, Debug)]
 pub struct Queue {
-    /// Also names the queue where it is not replicated. Never reused: a redeclared queue is a new one.
+    /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
     pub group: GroupId,
     pub vhost: VhostName,
     pub name: QueueName,
@@ -89,9 +89,9 @@ pub struct Queue {
     /// As the client sent them.
     pub arguments: PackedTable,
     pub policies: Applied,
-    /// What `arguments` and `policies` mean together: what the queue obeys, or will.
+    /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
     pub settings: Arguments,
-    /// The id of the command that changed `settings` last; 0: they are what `arguments` alone mean.
+    /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
     pub configured: u64,
     pub placement: Placement,
     pub purpose: Purpose,
@@ -100,10 +100,10 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// What holds the messages of an exchange that keeps some.
+    /// The hidden queue of an exchange.
     ///
-    /// From that of a delayed exchange they go to the exchange's own routes when their time is over, each until all its
-    /// targets have it. That of an exchange with a history holds so many of them and drops the oldest.
+    /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
+    /// recent-history exchange's queue has a length limit and drops its oldest messages.
     pub(super) fn of_exchange(exchange: &Exchange, placement: Placement) -> Self {
         let (purpose, kind, settings) = match exchange.kind {
             exchange::Kind::RecentHistory => (
@@ -144,12 +144,12 @@ impl Queue {
         }
     }
 
-    /// Whether it holds what a delayed exchange has not routed yet.
+    /// Whether this is the hidden queue of a delayed exchange.
     pub fn is_delay(&self) -> bool {
         self.purpose == Purpose::Delays
     }
 
-    /// Whether it holds the last messages of an exchange.
+    /// Whether this is the hidden queue of a recent-history exchange.
     pub fn is_history(&self) -> bool {
         self.purpose == Purpose::History
     }
@@ -159,7 +159,7 @@ impl Queue {
         self.purpose != Purpose::Clients
     }
 
-    /// Whether a client that is connected to `node` counts as being where the queue is.
+    /// Whether the queue counts as local for a client that is connected to `node`.
     pub fn is_local(&self, node: NodeId) -> bool {
         match &self.placement {
             Placement::Transient { home } => home.node == node,
@@ -169,7 +169,7 @@ impl Queue {
         }
     }
 
-    /// The nodes that shall hold a replica; empty for a transient queue.
+    /// The target replicas; empty for a transient queue.
     pub fn wanted(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated { wanted, .. } if !wanted.is_empty() => wanted,
@@ -178,7 +178,7 @@ impl Queue {
         }
     }
 
-    /// Which decision on the set of replicas its placement is; 0: the declaration.
+    /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
     pub fn placement_epoch(&self) -> u64 {
         match &self.placement {
             Placement::Replicated { placement_epoch, .. } => *placement_epoch,
@@ -186,7 +186,7 @@ impl Queue {
         }
     }
 
-    /// The decision on the set of replicas that is to be carried out still, if one is.
+    /// The placement epoch of the move in progress, if any.
     pub fn moves(&self) -> Option<u64> {
         match &self.placement {
             Placement::Replicated {
@@ -198,7 +198,7 @@ impl Queue {
         }
     }
 
-    /// The replicas that its group began with; empty for a transient queue.
+    /// The group's initial replicas; empty for a transient queue.
     pub fn founders(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated {
@@ -211,7 +211,7 @@ impl Queue {
         }
     }
 
-    /// The decision by which survivors went on without a majority; 0: there was none.
+    /// The epoch of the latest forced recovery; 0: there was none.
     pub fn recovery_epoch(&self) -> u64 {
         match &self.placement {
             Placement::Replicated { recovery_epoch, .. } => *recovery_epoch,
@@ -240,7 +240,7 @@ impl Queue {
         }
     }
 
-    /// The run that a transient queue lives in.
+    /// The incarnation that hosts a transient queue.
     pub fn home(&self) -> Option<Run> {
         match self.placement {
             Placement::Replicated { .. } => None,
@@ -278,7 +278,7 @@ pub struct Exchange {
     pub internal: bool,
     pub arguments: PackedTable,
     pub policies: Applied,
-    /// Where messages go that no binding of this exchange wants, by arguments or policy.
+    /// The alternate exchange for unroutable messages, set by an argument or a policy.
     pub alternate: Option<ExchangeName>,
     /// Shared by all versions of the exchange.
     routes: Arc<ArcSwap<Matcher>>,
@@ -331,7 +331,7 @@ impl Exchange {
         }
     }
 
-    /// The routes as they are now. A reader that keeps them holds an older picture, never a torn one.
+    /// The current routes. They may become stale while the caller holds them, but stay consistent.
     pub fn routes(&self) -> Arc<Matcher> {
         self.routes.load_full()
     }
@@ -340,7 +340,7 @@ impl Exchange {
         read(&self.routes.load())
     }
 
-    /// Replaces the routes. For the one owner of this exchange's bindings on this node.
+    /// Replaces the routes. Only the owner of the exchange's bindings on this node may call it.
     pub(crate) fn publish_routes(&self, matcher: Arc<Matcher>) {
         self.routes.store(matcher);
     }
@@ -350,12 +350,12 @@ impl Exchange {
         self.kind.keeps_messages().then_some(self.id)
     }
 
-    /// The group that holds what a delayed exchange delays.
+    /// The group of a delayed exchange's hidden queue.
     pub fn delay_group(&self) -> Option<GroupId> {
         self.own_group().filter(|_| self.kind == exchange::Kind::Delayed)
     }
 
-    /// The group that holds the last messages of an exchange with a history.
+    /// The group of a recent-history exchange's hidden queue.
     pub fn history_group(&self) -> Option<GroupId> {
         self.own_group().filter(|_| self.kind == exchange::Kind::RecentHistory)
     }
@@ -404,7 +404,7 @@ impl Destination {
     }
 }
 
-/// A rule of an exchange. Two bindings are one if their ends, routing keys and arguments are equal.
+/// A binding. It is identified by its source, destination, routing key and arguments.
 #[derive(Clone, Debug)]
 pub struct Binding {
     pub vhost: VhostName,
@@ -418,20 +418,20 @@ pub struct Binding {
     pub(super) memory: usize,
 }
 
-/// A vhost's own facts; what it holds is listed by the view.
+/// A vhost's own attributes. The view lists its contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vhost {
     pub name: VhostName,
     pub description: String,
     pub tags: Vec<String>,
-    /// What a durable, shared queue becomes that names no type; empty: classic.
+    /// The type of durable, non-exclusive queues that are declared without one; empty: classic.
     pub default_queue_type: String,
-    /// It cannot be deleted.
+    /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
     pub limits: Limits,
 }
 
-/// Somebody who may connect.
+/// A user account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub name: UserName,
@@ -443,7 +443,7 @@ pub struct User {
 }
 
 impl User {
-    /// The hash to compare `password` with. `None`: it cannot be right. A blank password never is.
+    /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
     pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
         self.password.as_ref().filter(|_| !password.is_empty())
     }
@@ -462,25 +462,26 @@ impl User {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its latest run.
+    /// Its latest incarnation.
     pub run: Run,
-    /// Whether that run is thought to be alive.
+    /// Whether that incarnation is considered alive.
     pub live: bool,
-    /// The log position since which the cluster is known to have been continuously alive, as this run witnessed it.
+    /// The log position since which this incarnation knows the cluster to have been up continuously.
     pub since: u64,
     pub name: String,
     pub address: String,
-    /// Queues should be led, and clients be served, elsewhere.
+    /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
-    /// The first run that had its data directory; 0: not known.
+    /// The id of its data directory, which is the first incarnation that used it; 0: unknown.
     pub directory: u64,
-    /// Groups before this one are older than its data directory: if it holds nothing of them, it may have lost it.
+    /// Groups with lower ids predate the node's data directory. If the node has no data for one, it may have lost its
+    /// log.
     pub first_group: GroupId,
-    /// The command by which it joined; 0: the cluster began with it.
+    /// The id of the command that added the node; 0 for a founder of the cluster.
     pub joined: u64,
-    /// The newest version of entries that it applies.
+    /// The highest entry version that it supports.
     pub version: u16,
-    /// Sessions of its run with lower numbers have ended.
+    /// This incarnation's sessions with lower numbers have ended.
     pub sessions_from: u64,
 }
 
@@ -488,7 +489,7 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forgotten {
     pub name: String,
-    /// The last run whose data directory is meant: with a later one it may join again.
+    /// Data directories with ids up to this one are forgotten. The node may rejoin with a newer one.
     pub until: u64,
     /// The command that removed it.
     pub at: u64,

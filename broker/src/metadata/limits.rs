@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use super::refusal::Refusal;
 
-/// What a vhost can be limited in.
+/// The names of a vhost's limits.
 pub const VHOST_LIMITS: &[&str] = &[MAX_CONNECTIONS, MAX_QUEUES];
-/// What a user can be limited in.
+/// The names of a user's limits.
 pub const USER_LIMITS: &[&str] = &[MAX_CHANNELS, MAX_CONNECTIONS];
 
 const MAX_CONNECTIONS: &str = "max-connections";
 const MAX_CHANNELS: &str = "max-channels";
 const MAX_QUEUES: &str = "max-queues";
 
-/// Limits by name. One below 0 is none; 0 refuses all.
+/// Limits by name. A negative value means no limit; 0 allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits(pub BTreeMap<String, i64>);
 
@@ -37,7 +37,7 @@ impl Limits {
         self.0.get(name).and_then(|limit| u64::try_from(*limit).ok())
     }
 
-    /// Whether all of them are among `known`. Asked before a change is proposed.
+    /// Checks that every limit's name is in `known`. Called before a change is proposed.
     pub fn check(&self, known: &[&str]) -> Result<(), Refusal> {
         match self.0.keys().find(|name| !known.contains(&name.as_str())) {
             Some(name) => {

@@ -8,11 +8,11 @@ use super::{Exchange, Picture, Queue};
 use crate::amqp::Table;
 use crate::exchange::Kind;
 
-/// With the actor, Raft state and statistics.
+/// Includes the actor, Raft state and statistics.
 const QUEUE_BYTES: usize = 16 << 10;
-/// With the actor.
+/// Includes the actor.
 const EXCHANGE_BYTES: usize = 3 << 10;
-/// With its entries in two indexes and in a matcher.
+/// Includes its entries in two indexes and in a matcher.
 const BINDING_BYTES: usize = 1 << 10;
 /// Arguments are also in index keys, in matchers, in the log's cache and in snapshots that are being written.
 const COPIES: usize = 8;

@@ -1,4 +1,4 @@
-//! Where queues shall be, and how the nodes' part in that changes.
+//! Moving queues' replicas, and draining nodes.
 //!
 //! ```text
 //! PlaceQueue ─▶ replicas: old and new nodes, wanted: the new ones ─▶ the queue's leader changes its group's members
@@ -6,8 +6,8 @@
 //!                └─▶ replicas: the new nodes; the others delete what they have
 //! ```
 //!
-//! Each decision on the set of replicas has an epoch, so that the end of an earlier move is not taken for that of
-//! a later one.
+//! Each change of the target replicas has a placement epoch, so that the completion of an earlier move is not mistaken
+//! for that of a later one.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use super::edit::Edit;
 use super::facts::{Node, Placement};
 use super::refusal::Refusal;
 
-/// More replicas than any queue needs; a group's size is bounded for good.
+/// The hard limit for a group's size. It is more than any queue needs.
 const REPLICAS_MAX: usize = 32;
 
-/// See [`super::Change::PlaceQueue`]. Of a queue that is not there, or is not replicated, nothing is asked.
+/// See [`super::Change::PlaceQueue`]. Does nothing if the queue does not exist or is transient.
 pub(super) fn place_queue(
     mut edit: Edit<'_>,
     group: GroupId,
@@ -60,7 +60,7 @@ pub(super) fn place_queue(
         known.founders().to_vec()
     };
     let placement = if all.len() == wanted.len() {
-        // Nobody is left.
+        // No replica has to be removed.
         Placement::Replicated {
             replicas: std::mem::take(&mut wanted),
             leader,
@@ -85,7 +85,7 @@ pub(super) fn place_queue(
     Ok(())
 }
 
-/// See [`super::Change::QueueMoved`]. What is said of an earlier decision changes nothing.
+/// See [`super::Change::QueueMoved`]. A report for an earlier placement epoch is ignored.
 pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
     let Some(known) = edit.picture.queue_by_group(group).cloned() else {
         return;

@@ -1,4 +1,4 @@
-//! Which nodes there are: how they join the cluster, are forgotten, and how survivors go on without the others.
+//! Cluster membership: joining, forgetting nodes, and forced recovery.
 //!
 //! ```text
 //!              JoinNode                NodeUp                        NodeForgotten
@@ -7,8 +7,8 @@
 //!       └────────────── JoinNode with another data directory ──────────────────────────┘
 //! ```
 //!
-//! A node is told from an earlier one of its name by the first run that had its data directory. What is forgotten is the
-//! directory: whoever comes with it is turned away for good, also after another node has joined under that name.
+//! Nodes of the same name are told apart by the id of their data directory, which is the first incarnation that used
+//! it. Forgetting a node bans that directory permanently, even after another node has joined under the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,43 +23,43 @@ use super::refusal::Refusal;
 use super::view::Picture;
 use super::{Effect, moves};
 
-/// The version of entries from which on nodes join and are forgotten.
+/// The entry version that introduced joining and forgetting nodes.
 pub(super) const VERSION: u16 = 2;
 
-/// The version of entries from which on no queue is put where a node was forgotten since that was proposed: nothing would
-/// ever begin there.
-pub(super) const LEFT_OUT_SINCE: u16 = 4;
+/// From this entry version on, a placement omits nodes that were forgotten after it was proposed. A replica would never
+/// start there.
+pub(super) const OMIT_FORGOTTEN_SINCE: u16 = 4;
 
-/// The version of entries from which on a queue does not go on with replicas that an earlier decision has given up.
-pub(super) const OBEYED_SINCE: u16 = 4;
+/// From this entry version on, a queue cannot be recovered from replicas that an earlier forced recovery abandoned.
+pub(super) const EPOCH_CHECK_SINCE: u16 = 4;
 
-/// The most survivors that can go on without a majority: whichever of them leads then holds what either held.
+/// The maximum number of survivors in a forced recovery. With two, the one with the more recent log wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
-/// Decisions to go on without a majority are counted above this bit, other decisions on members below it.
+/// Forced recoveries are counted from this bit of an epoch upwards. Ordinary membership changes use the lower bits.
 const COUNT_BIT: u32 = 56;
 
-/// The number of the metadata's so manyth decision to go on without a majority.
+/// The epoch of the metadata group's forced recovery number `count`.
 pub fn nth_recovery_epoch(count: u64) -> u64 {
     count << COUNT_BIT
 }
 
-/// How often a cluster that is called so has gone on without its majority: `ID`, then `ID.COUNT.SURVIVORS`.
-fn count_of(cluster_id: &str) -> u64 {
+/// The number of forced recoveries in the cluster id's history. An id is `ID` at first, then `ID.COUNT.SURVIVORS`.
+fn recovery_count(cluster_id: &str) -> u64 {
     let count = cluster_id.split('.').nth(1).and_then(|count| count.parse().ok());
     count.unwrap_or(0)
 }
 
-/// The number of the latest decision to go on without a majority, of a cluster that is called so; 0: there was none.
+/// The epoch of the latest forced recovery in the cluster id's history; 0: there was none.
 pub fn recovery_epoch_of(cluster_id: &str) -> u64 {
-    nth_recovery_epoch(count_of(cluster_id))
+    nth_recovery_epoch(recovery_count(cluster_id))
 }
 
-/// What the cluster is called after it has gone on with these survivors: the same wherever it is decided, and another
-/// for others.
+/// The cluster id and the epoch after a forced recovery. Every survivor computes the same id, and a different set of
+/// survivors gets a different one.
 pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
     let first = cluster_id.split('.').next().unwrap_or_default();
-    let count = count_of(cluster_id) + 1;
+    let count = recovery_count(cluster_id) + 1;
     (format!("{first}.{count}.{survivors:016x}"), nth_recovery_epoch(count))
 }
 
@@ -82,7 +82,7 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         if known.name != name {
             return Err(Refusal::NodeExists(name));
         }
-        // It comes back, with its own directory or without it, and is brought up again.
+        // A known node rejoins, with or without its old data directory, and will catch up.
         if edit.picture.comes_back(node, &name, directory) {
             if known.address != address {
                 let moved = Node {
@@ -105,7 +105,7 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         directory,
         first_group: edit.id,
         joined: edit.id,
-        // It does not say before it runs; it must know what was agreed on.
+        // The node announces its version only once it runs, but it must support the agreed one.
         version: edit.picture.version(),
         sessions_from: 0,
     };
@@ -114,8 +114,8 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
     Ok(())
 }
 
-/// Leaves out of what is proposed the nodes that were forgotten meanwhile. Without any other node it is refused.
-pub(super) fn leave_out_gone(picture: &Picture, change: &mut Change) {
+/// Removes nodes that were forgotten meanwhile from a proposed placement. If none remains, the change will be refused.
+pub(super) fn omit_forgotten(picture: &Picture, change: &mut Change) {
     let (replicas, leader) = match change {
         Change::DeclareQueue(DeclareQueue {
             placement: Placement::Replicated { replicas, leader, .. },
@@ -149,7 +149,7 @@ pub(super) fn check_forget(picture: &Picture, node: NodeId) -> Result<(), Refusa
     })
 }
 
-/// Removes a node, with every data directory that it had up to that run or to its last one.
+/// Removes a node and bans its data directories up to `until` or its last incarnation, whichever is greater.
 pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     let Some(known) = edit.picture.nodes.get(&node).cloned() else {
         return;
@@ -234,7 +234,7 @@ pub(super) fn force_recovery(
     Ok(())
 }
 
-/// Nothing is left of a queue: no node begins a replica of it, also if one comes back under its old name.
+/// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old name.
 fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
     let placement = Placement::Replicated {
         replicas: queue.replicas().to_vec(),
@@ -247,7 +247,7 @@ fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
     edit.place_queue(queue.group, placement);
 }
 
-/// See [`super::Change::ForceQueueRecovery`]. Of a queue that is not there nothing is asked.
+/// See [`super::Change::ForceQueueRecovery`]. Does nothing if the queue does not exist.
 pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,

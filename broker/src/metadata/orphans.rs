@@ -1,9 +1,8 @@
 //! Exclusive queues that outlived their connections.
 //!
-//! A connection has its exclusive queues deleted when it ends, once. Where that is lost, because no majority was there
-//! or because a declaration took effect after it, the queues would be locked for as long as their node runs. So the
-//! node looks now and then for exclusive queues of its own run whose session is no more, and has them deleted until
-//! they are.
+//! A closing connection requests the deletion of its exclusive queues only once. If that fails for lack of a quorum, or
+//! a declaration is applied after it, the queues would stay locked until their node stops. So the node periodically
+//! looks for exclusive queues of its current incarnation whose session has ended, and retries until they are deleted.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +11,8 @@ use warren_proto::record::SessionId;
 
 use super::{Outcome, Picture, Run};
 
-/// Sessions whose queues may be on their way out at the same time; the others' turn comes with a later sweep.
-const ASKED_MAX: usize = 256;
+/// The limit for sessions with a deletion in flight. The others wait for a later sweep.
+const IN_FLIGHT_MAX: usize = 256;
 
 /// See the module.
 pub(crate) struct Orphans {
@@ -23,7 +22,7 @@ pub(crate) struct Orphans {
 }
 
 impl Orphans {
-    /// Of the sessions of `run`.
+    /// Watches the sessions of the incarnation `run`.
     pub(crate) fn new(run: Run) -> Self {
         Self {
             run,
@@ -31,8 +30,8 @@ impl Orphans {
         }
     }
 
-    /// Has the queues of sessions that do not live ended, which `end` submits. What it submitted in an earlier sweep is
-    /// submitted again when it has an outcome, or can have none, and the queues are still there.
+    /// Calls `end` to delete the exclusive queues of every session that has ended. It retries for a session if the
+    /// previous request has completed or timed out and the queues still exist.
     pub(crate) fn sweep(
         &mut self,
         picture: &Picture,
@@ -42,7 +41,7 @@ impl Orphans {
         self.asked
             .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
         for owner in picture.exclusive_owners(self.run) {
-            if self.asked.len() >= ASKED_MAX {
+            if self.asked.len() >= IN_FLIGHT_MAX {
                 return;
             }
             if !lives(owner) && !self.asked.contains_key(&owner) {

@@ -37,11 +37,11 @@ pub struct Permission {
     read: Expression,
 }
 
-/// An expression that is looked for anywhere in a name. The empty one matches only the empty name.
+/// An unanchored regular expression. The empty one matches only the empty name.
 #[derive(Clone, Debug)]
 struct Expression {
     text: String,
-    /// `None` if the text is no regular expression: then it matches nothing.
+    /// `None` if the text is not a valid regular expression. It then matches nothing.
     pattern: Option<Pattern>,
 }
 
@@ -69,7 +69,7 @@ impl Permission {
         }
     }
 
-    /// Whether every text is a regular expression. Asked before a change is proposed.
+    /// Whether every text is a regular expression. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
         for expression in [&self.configure, &self.write, &self.read] {
             if expression.pattern.is_none() {
@@ -79,7 +79,7 @@ impl Permission {
         Ok(())
     }
 
-    /// Whether `access` to the queue or exchange `name` is granted. The default exchange is asked for by the name
+    /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked under the name
     /// `amq.default`.
     pub fn allows(&self, access: Access, name: &str) -> bool {
         self.expression(access).matches(name)
@@ -99,7 +99,7 @@ impl Permission {
     }
 }
 
-/// The routing keys that a user may publish with to one topic exchange, and bind to it with.
+/// The routing keys that a user may use when publishing or binding to one topic exchange.
 #[derive(Clone, Debug)]
 pub struct TopicPermission {
     write: Topic,
@@ -115,7 +115,7 @@ struct Topic {
 
 impl Topic {
     fn new(text: &str, user: &str, vhost: &str) -> Self {
-        // Clients of this protocol have no `client_id`: it stands for itself.
+        // AMQP clients have no `client_id`, so that variable is not expanded.
         let filled = text
             .replace("{username}", &pattern::escape(user))
             .replace("{vhost}", &pattern::escape(vhost));
@@ -135,7 +135,7 @@ impl TopicPermission {
         }
     }
 
-    /// Whether both texts are regular expressions. Asked before a change is proposed.
+    /// Whether both texts are regular expressions. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
         for topic in [&self.write, &self.read] {
             if topic.filled.pattern.is_none() {
@@ -162,7 +162,7 @@ impl TopicPermission {
     }
 }
 
-/// What a user may do with topic exchanges of a vhost. One that is not named may be used with any routing key.
+/// A user's topic permissions in a vhost. An exchange without an entry allows any routing key.
 #[derive(Clone, Debug, Default)]
 pub struct TopicPermissions(pub(super) BTreeMap<ExchangeName, TopicPermission>);
 

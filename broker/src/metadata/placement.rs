@@ -9,14 +9,13 @@ use super::change::DeclareQueue;
 use super::facts::Placement;
 use super::view::Picture;
 
-/// The replicas that a new queue should have, the one that should lead first: the local node, then those nodes that
-/// hold the fewest replicas, live ones before others, lower ids before higher.
+/// Chooses a new queue's replicas, preferred leader first. The local node comes first, then live nodes before others,
+/// then those with the fewest replicas, then lower ids.
 ///
-/// At least one, at most `group_size`, and no more than there are nodes: a queue declared while a node is away, or before
-/// one of the cluster's `members` began for the first time, still gets its full set of replicas, which the absent one
-/// fills when it comes.
+/// Returns at least one node and at most `group_size`. A queue that is declared while a node is down, or before one of
+/// the `members` has first started, still gets its full set of replicas. The absent node catches up later.
 pub fn place(picture: &Picture, local: NodeId, live: &[NodeId], members: &[NodeId], group_size: usize) -> Vec<NodeId> {
-    // One that has joined and never ran may never come.
+    // Skip nodes that have joined but never started: they may never come up.
     let known = picture
         .nodes()
         .filter(|(_, node)| node.run.incarnation > 0)
@@ -57,8 +56,9 @@ pub fn place_replicas(
     )
 }
 
-/// Places the queues of an import. They are all planned before the first one exists, so this keeps count of the load that
-/// they will add. No client is local to an imported queue, so leaders are balanced unless a queue asks for `client-local`.
+/// Places the queues of an import. They are all planned before the first one exists, so this keeps count of the load
+/// that they will add. No client is local to an imported queue, so leaders are balanced unless a queue asks for
+/// `client-local`.
 pub struct BulkPlacer {
     /// The metadata, with the load of the queues placed so far.
     picture: Picture,
@@ -90,7 +90,7 @@ impl BulkPlacer {
             size,
             LeaderLocator::ClientLocal,
         );
-        self.picture.count_in(&placement);
+        self.picture.add_load(&placement);
         placement
     }
 }
@@ -112,7 +112,7 @@ fn requested(picture: &Picture, declare: &DeclareQueue) -> (Option<usize>, Optio
     )
 }
 
-/// Where goes what an exchange delays that `local`'s client declares. The local node leads.
+/// Places the hidden queue of an exchange that a client of `local` declares. The local node leads.
 pub fn place_delays(picture: &Picture, local: NodeId, members: &[NodeId], group_size: usize) -> Placement {
     placed(picture, local, members, group_size, LeaderLocator::ClientLocal)
 }

@@ -1,14 +1,13 @@
-//! Policies: settings for all queues and exchanges of a vhost whose names match, set and changed while they live.
+//! Policies: settings for all queues and exchanges of a vhost whose names match, changeable at runtime.
 //!
 //! ```text
 //!   arguments of the queue ──┐
-//!   its policy ──────────────┼─ merge ─▶ the settings that it obeys
+//!   its policy ──────────────┼─ merge ─▶ its effective settings
 //!   its operator policy ─────┘
 //! ```
 //!
-//! Exactly one policy of users and at most one of operators applies: of those that match the one of the highest
-//! priority, and of several such the one whose name comes first. One that holds a key which a queue's type does not
-//! support is passed over for that queue as a whole.
+//! At most one user policy and one operator policy apply: the matching one with the highest priority, with ties going
+//! to the first name. A policy with a key that a queue's type does not support is ignored entirely for that queue.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ pub use self::keys::{check_definition, is_operators, is_without_effect};
 /// The keys and values of a policy, as JSON has them.
 pub type Definition = Map<String, Value>;
 
-/// What a policy is for.
+/// The kinds of objects that a policy applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApplyTo {
     #[default]
@@ -68,7 +67,7 @@ impl ApplyTo {
         Self::ALL.into_iter().find(|apply_to| apply_to.name() == name)
     }
 
-    /// What is said of another name; the two blanks are RabbitMQ's.
+    /// The error text for an unknown name. RabbitMQ's has the double space too.
     pub fn unrecognised(name: &str) -> String {
         format!(
             "apply-to '{name}' unrecognised; should be one of: 'queues', 'classic_queues',  'quorum_queues', 'streams', \
@@ -91,14 +90,14 @@ impl ApplyTo {
     }
 }
 
-/// As it was set.
+/// A policy as it was submitted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetPolicy {
     pub vhost: VhostName,
     pub name: String,
-    /// Of an operator; such ones have names of their own.
+    /// Whether it is an operator policy. Those have their own namespace.
     pub operator: bool,
-    /// Looked for anywhere in a name.
+    /// An unanchored regular expression for names.
     pub pattern: String,
     pub apply_to: ApplyTo,
     pub priority: i64,
@@ -106,7 +105,7 @@ pub struct SetPolicy {
 }
 
 impl SetPolicy {
-    /// Whether it can be set. Asked before a change is proposed.
+    /// Validates the policy. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
         let invalid = |reason: String| Err(Refusal::InvalidPolicy(reason));
         if self.name.is_empty() {
@@ -119,7 +118,7 @@ impl SetPolicy {
     }
 }
 
-/// A policy that can be matched.
+/// A policy with its compiled pattern.
 #[derive(Clone)]
 pub struct Policy {
     pub set: SetPolicy,
@@ -158,7 +157,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Those of `policies`, which are a vhost's in the order of their names, that apply to a queue.
+    /// Selects the policies that apply to a queue. `policies` are the vhost's, sorted by name.
     pub(super) fn to_queue<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, kind: Kind, name: &str) -> Self {
         Self::of(policies, |policy| policy.matches_queue(kind, name))
     }
@@ -176,7 +175,7 @@ impl Applied {
             } else {
                 &mut applied.user
             };
-            // Of several alike the first. Matching costs most, and comes last.
+            // At equal priority the first one wins. Matching is the most expensive test, so it comes last.
             if best.as_ref().is_none_or(|best| best.set.priority < policy.set.priority) && matches(policy) {
                 *best = Some(Arc::clone(policy));
             }
@@ -188,7 +187,7 @@ impl Applied {
         self.user.is_none() && self.operator.is_none()
     }
 
-    /// What both say together.
+    /// The merged definition of the user policy and the operator policy.
     pub fn definition(&self) -> Definition {
         let of = |policy: &Option<Arc<Policy>>| policy.as_ref().map(|policy| policy.set.definition.clone());
         merge::definitions(
@@ -197,7 +196,7 @@ impl Applied {
         )
     }
 
-    /// What a queue of these arguments obeys.
+    /// The effective settings of a queue with these arguments.
     pub fn settings(&self, kind: Kind, arguments: &Table) -> Arguments {
         let settings = Arguments::read(kind, arguments);
         if self.is_none() {
@@ -206,13 +205,13 @@ impl Applied {
         merge::settings(settings, kind, arguments, &self.definition())
     }
 
-    /// Where messages go that an exchange has no binding for, unless its arguments say so.
+    /// The alternate exchange that the policies set. An exchange's own argument takes precedence.
     pub(super) fn alternate_exchange(&self) -> Option<ExchangeName> {
         let definition = self.definition();
         definition.get("alternate-exchange")?.as_str().map(ExchangeName::from)
     }
 
-    /// Whether they are the very same ones.
+    /// Compares the policies by pointer.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let same = |one: &Option<Arc<Policy>>, other: &Option<Arc<Policy>>| match (one, other) {
             (Some(one), Some(other)) => Arc::ptr_eq(one, other),

@@ -45,7 +45,7 @@ pub enum Refusal {
     NoUser(UserName),
     #[error("user '{0}' already exists")]
     UserExists(UserName),
-    /// Declared before with another value of `field`; the values come ready for the text.
+    /// A redeclaration with a different value of `field`. The values are already formatted.
     #[error("inequivalent arg '{field}' for {resource}: received {received} but current is {current}")]
     Inequivalent {
         field: String,
@@ -125,24 +125,24 @@ pub enum Refusal {
     VhostLimit { vhost: VhostName, max: u64 },
     #[error("a name of {0} bytes is longer than 255 bytes")]
     NameTooLong(usize),
-    /// An older node would not know what to make of it.
+    /// The change needs a newer entry version than the cluster has agreed on.
     #[error(
         "not before every node of the cluster runs a build that knows of it: it needs version {since} of the log's \
          entries, and the nodes have agreed on version {agreed}"
     )]
     NotYet { since: u16, agreed: u16 },
-    /// The node is older than what the others have agreed on.
+    /// The node does not support the cluster's entry version.
     #[error("node '{node}' supports version {supported} of the log's entries, not version {agreed}")]
     TooOld { node: String, supported: u16, agreed: u16 },
     #[error("node '{0}' counts as running")]
     NodeRuns(String),
-    /// A node has come, gone or begun another run since it was asked for.
+    /// A node has joined, left or restarted since the change was proposed.
     #[error("the nodes have changed meanwhile")]
     NodesChanged,
     /// The session's node was declared down before the command was applied.
     #[error("the node of the connection is not part of the cluster at present")]
     NodeDown,
-    /// These replicas were not told of a decision on who goes on.
+    /// These replicas missed a forced recovery, which abandoned them.
     #[error("{0} has gone on without the majority already, and not with what this node holds of it")]
     GivenUp(Resource),
     #[error("node '{0}' is part of the cluster already")]

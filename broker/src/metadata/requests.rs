@@ -1,18 +1,18 @@
-//! Which requests have been applied: a request that is asked for again is not done again.
+//! Deduplication of requests.
 //!
-//! Requesters repeat what they got no answer to, so a command may come out of the log twice, the second time long
-//! after the first was answered and others have built on it. Each run of a node numbers its requests from 1, so what
-//! has to be remembered is the highest number below which all have been applied, and those above it.
+//! Requesters retry unanswered requests, so a command may be in the log twice, the second time long after other changes
+//! have built on the first. Each incarnation numbers its requests from 1, so it is enough to remember a watermark up to
+//! which all were applied, and the applied numbers above it.
 
 use imbl::{OrdMap, OrdSet};
 use warren_cluster::NodeId;
 
 use super::change::Request;
 
-/// How many numbers above a missing one are remembered. Whoever is that far behind counts as applied.
+/// How many numbers above a gap are remembered. Beyond that, the missing requests count as applied.
 const AHEAD_MAX: usize = 1 << 16;
 
-/// By node; only the latest run that asked for something. What an older one asks for comes too late.
+/// The applied requests of each node's latest incarnation that made any. Requests of older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Requests {
     pub(super) nodes: OrdMap<NodeId, Applied>,
@@ -23,12 +23,12 @@ pub(super) struct Applied {
     pub(super) incarnation: u64,
     /// Every number up to this one has been applied.
     pub(super) floor: u64,
-    /// All above `floor + 1`.
+    /// The other applied numbers, all greater than `floor + 1`.
     pub(super) ahead: OrdSet<u64>,
 }
 
 impl Requests {
-    /// Whether the request has not been seen yet; from now on it has. Those of node 0 are never remembered.
+    /// Records the request and returns whether it is new. Requests of node 0 are never recorded.
     pub(super) fn first_time(&mut self, request: Request) -> bool {
         if request.node == 0 {
             return true;

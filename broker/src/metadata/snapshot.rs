@@ -1,4 +1,4 @@
-//! The picture as bytes: rows, each preceded by its length, in chunks that end between rows.
+//! The snapshot format of the metadata: length-prefixed rows, in chunks that end at row boundaries.
 //!
 //! Rows are written in the order of the maps, so equal pictures give equal bytes.
 
@@ -22,10 +22,10 @@ use super::view::{Picture, Space};
 
 /// Raised when rows change their meaning; adding fields needs no new one.
 const FORMAT: u32 = 2;
-/// While entries are of the first version: a build that knows no other reads it as well.
+/// The format that is written while the cluster is at the first entry version, so that the oldest builds can read it.
 const FORMAT_FIRST: u32 = 1;
 
-/// Chunks are closed before they get larger. A single row is always smaller: its largest part is one field table.
+/// The size limit for a chunk. A single row is always smaller: its largest part is one field table.
 const CHUNK_LEN_MAX: usize = 1 << 20;
 
 /// What is wrong with a snapshot.
@@ -174,7 +174,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
     out.chunks
 }
 
-/// Policies come before what they apply to.
+/// Policies must be written before the queues and exchanges that they apply to.
 fn write_settings(picture: &Picture, out: &mut Writer) {
     for (user, vhost, permissions) in picture.all_topic_permissions() {
         for (exchange, permission) in permissions.iter() {
@@ -257,7 +257,7 @@ fn bound(binding: &Binding) -> Bind {
 
 pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
     let mut picture = Picture::default();
-    // What the edits below tell is known to whoever restores.
+    // The edits' effects are discarded. The caller gets the changes from `Picture::changes_since`.
     let mut told = Vec::new();
     let mut rows = 0;
     let mut header = None;
@@ -276,7 +276,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
                     return Err(Error::Format(row.format));
                 }
                 row::Row::Header(row) => {
-                    // How policies in the rows below are read depends on it.
+                    // The version selects the pattern dialect for the policy rows that follow.
                     picture.version = codec::version(row.version);
                     header = Some(row);
                 }

@@ -21,7 +21,7 @@ mod placements;
 mod properties;
 mod versions;
 
-/// A machine with what its shell does: exchange actors that publish their routes.
+/// A machine, with a stand-in for the exchange actors that publish routes.
 #[derive(Clone, Default)]
 struct Node {
     machine: MetadataMachine,
@@ -381,7 +381,7 @@ fn users_and_vhosts() {
     );
 }
 
-/// What is asked for again after the answer got lost is not done again.
+/// A request that is retried after a lost reply is not performed again.
 #[test]
 fn repeated_requests_are_answered_and_not_repeated() {
     let mut node = Node::bootstrapped();
@@ -428,7 +428,7 @@ fn repeated_requests_are_answered_and_not_repeated() {
         };
         assert_eq!(again.group, queue.group);
     }
-    // An older run's requests come too late.
+    // Requests of an older incarnation are ignored.
     let old = Change::DeleteQueue { group: queue.group };
     node.apply_payload(&old.encode(Request {
         node: 2,
@@ -445,7 +445,7 @@ fn repeated_requests_are_answered_and_not_repeated() {
 }
 
 #[test]
-fn what_is_remembered_of_requests_is_bounded() {
+fn request_deduplication_state_is_bounded() {
     let mut requests = requests::Requests::default();
     let mut first = |id| {
         requests.first_time(Request {
@@ -462,7 +462,7 @@ fn what_is_remembered_of_requests_is_bounded() {
 }
 
 #[test]
-fn bytes_of_others_are_ignored() {
+fn undecodable_commands_are_ignored() {
     let mut node = Node::bootstrapped();
     let before = node.machine.snapshot();
     for payload in [
@@ -523,7 +523,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     assert!(MetadataMachine::new().restore(&[]).is_err());
 }
 
-/// A client decides how long a chain of exchanges is that go one with the other.
+/// Clients control the length of a chain of auto-delete exchanges.
 #[test]
 fn long_chains_end_without_recursion() {
     let mut node = Node::bootstrapped();

@@ -1,8 +1,7 @@
-//! The read-only local picture of the metadata: what every node answers from without asking anybody.
+//! The local, read-only copy of the metadata, which lets a node answer reads without asking other nodes.
 //!
-//! A [`Picture`] is the machine's whole state at one log position. Copying it is cheap, for it is made of maps that
-//! share what they have in common, so the machine publishes one after each apply through a [`View`], the handle
-//! that everybody else holds. Nothing here changes anything.
+//! A [`Picture`] is the machine's whole state at one log position. It consists of persistent maps and is cheap to
+//! clone, so one is published after each apply. Readers get it through a [`View`].
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -26,7 +25,7 @@ use crate::auth::LoginAttempt;
 use crate::exchange::{Arrival, Matcher, Target};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
-/// Why nobody can say where a message goes.
+/// Why a message cannot be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unroutable {
     /// There is no exchange of that name.
@@ -37,7 +36,7 @@ pub enum Unroutable {
     TooMuchWork,
 }
 
-/// Among so many exchanges one is found by looking through them.
+/// Routing searches its visited exchanges linearly while there are fewer than this, then uses a hash set.
 const FEW_EXCHANGES: usize = 16;
 
 /// The latest published [`Picture`]. Clones are handles on the same one; any thread may read at any time.
@@ -52,12 +51,12 @@ impl View {
         Self::default()
     }
 
-    /// One unchanging picture, for several questions that must fit together.
+    /// The current picture, for several reads that must be consistent.
     pub fn picture(&self) -> Arc<Picture> {
         self.picture.load_full()
     }
 
-    /// For the owner of the machine.
+    /// Replaces the picture. Only the owner of the machine calls this.
     pub fn publish(&self, picture: Picture) {
         self.picture.store(Arc::new(picture));
     }
@@ -74,7 +73,7 @@ impl View {
         self.picture.load().user(name).cloned()
     }
 
-    /// What `user` may do in `vhost`; nothing if `None`, not even open a connection to it.
+    /// The permissions of `user` in `vhost`. With `None` the user may not even connect to it.
     pub fn permission(&self, user: &str, vhost: &str) -> Option<Arc<Permission>> {
         self.picture.load().permission(user, vhost).cloned()
     }
@@ -91,7 +90,7 @@ impl View {
         self.picture.load().queue_by_group(group).cloned()
     }
 
-    /// Grows whenever any route may have changed: a route found under one version holds while that version does.
+    /// Increases whenever a route may have changed. A cached route is valid as long as this version stays the same.
     pub fn routing_version(&self) -> u64 {
         self.picture.load().routing_version()
     }
@@ -103,7 +102,7 @@ pub struct Picture {
     /// Empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
     pub(super) routing_version: u64,
-    /// The version of entries that was agreed on; 0 in a picture of nothing.
+    /// The agreed entry version; 0 in an empty picture.
     pub(super) version: u16,
     pub(super) requests: Requests,
     pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
@@ -111,9 +110,9 @@ pub struct Picture {
     pub(super) forgotten: OrdMap<NodeId, Arc<Forgotten>>,
     pub(super) users: OrdMap<UserName, Arc<User>>,
     pub(super) permissions: OrdMap<(UserName, VhostName), Arc<Permission>>,
-    /// None is empty.
+    /// Topic permissions. No entry is empty.
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
-    /// By vhost, component and name; those of the whole cluster have neither vhost nor component.
+    /// By vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<str>>,
     pub(super) vhosts: OrdMap<VhostName, Space>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
@@ -121,17 +120,17 @@ pub struct Picture {
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by home.
     pub(super) transient: OrdSet<(Run, GroupId)>,
-    /// What replicated queues ask of each node. A node that none asks anything of is not there.
+    /// The load of each node. Nodes without load have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
-    /// Exchanges that do not outlive the cluster: vhost, name.
+    /// The non-durable exchanges, by vhost and name.
     pub(super) transient_exchanges: OrdSet<(VhostName, ExchangeName)>,
 }
 
-/// What a node has of the replicated queues.
+/// A node's share of the replicated queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub replicas: usize,
-    /// Queues that should be led from there.
+    /// The number of queues that prefer this node as their leader.
     pub leaders: usize,
 }
 
@@ -139,7 +138,7 @@ pub struct Load {
 #[derive(Clone)]
 pub(super) struct Space {
     pub(super) vhost: Arc<Vhost>,
-    /// By whether they are operators', then by name.
+    /// Keyed by whether it is an operator policy, and by name.
     pub(super) policies: OrdMap<(bool, String), Arc<Policy>>,
     pub(super) exchanges: OrdMap<ExchangeName, Arc<Exchange>>,
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
@@ -150,7 +149,7 @@ pub(super) struct Space {
     pub(super) memory: usize,
 }
 
-/// What makes a binding the one it is; ordered by source.
+/// The identity of a binding. Sorts by source first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindingKey {
     source: ExchangeName,
@@ -231,7 +230,7 @@ impl Space {
         Applied::to_exchange(self.policies.values(), name)
     }
 
-    /// The bindings of one exchange as their source.
+    /// The bindings with this source.
     pub(super) fn outgoing<'a>(&'a self, source: &ExchangeName) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
         let first = BindingKey::first(source.clone());
         let source = source.clone();
@@ -241,7 +240,7 @@ impl Space {
             .take_while(move |binding| binding.source == source)
     }
 
-    /// The bindings of one queue or exchange as their destination.
+    /// The bindings with this destination.
     pub(super) fn incoming<'a>(
         &'a self,
         destination: &Destination,
@@ -256,10 +255,10 @@ impl Space {
 }
 
 impl Picture {
-    /// Appends what has to be told to somebody who knows `old` so that he knows this picture: for a replica that was
-    /// restored instead of applying every entry and, with an empty `old`, for one that starts.
+    /// Appends the effects that lead from `old` to this picture. Used after a snapshot install and, with an empty
+    /// `old`, at startup.
     ///
-    /// Every exchange is deleted, declared and bound anew: its routes are this picture's own, and empty at first.
+    /// Every exchange is deleted, declared and bound again, because a restored picture's exchanges have no routes yet.
     pub fn changes_since(&self, old: &Self, out: &mut Vec<Effect>) {
         super::snapshot::difference(old, self, out);
     }
@@ -282,8 +281,8 @@ impl Picture {
         self.version.max(version::FIRST)
     }
 
-    /// The newest version that all nodes apply, `members` and all others that are known. A node that does not run may
-    /// return as an older build.
+    /// The highest entry version that `members` and all other known nodes support. A node that is down counts as
+    /// supporting only the first, because it may return with an older build.
     pub(crate) fn supported(&self, members: &[NodeId]) -> u16 {
         let says = |node: &Arc<Node>| if node.live { node.version } else { version::FIRST };
         let member = |member| self.nodes.get(member).map_or(version::FIRST, says);
@@ -295,7 +294,7 @@ impl Picture {
         self.vhosts.get(name).map(|space| &space.vhost)
     }
 
-    /// What has to be checked before somebody at `peer` is this user.
+    /// Prepares the password check for a client at `peer` that logs in as `user`.
     pub fn login_attempt(&self, peer: IpAddr, user: &str, password: &[u8]) -> LoginAttempt {
         let known = self.user(user);
         LoginAttempt {
@@ -348,11 +347,11 @@ impl Picture {
 
     /// The distinct queues that a message gets to, by all its routing keys (the publish's own, CC and BCC).
     ///
-    /// Where a delayed exchange is to hold it back, what holds it ([`Queue::is_delay`]) stands for all that the
-    /// exchange leads to. What holds the history of an exchange ([`Queue::is_history`]) gets it beside them.
+    /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay`]) replaces all its targets. A
+    /// recent-history exchange's hidden queue ([`Queue::is_history`]) gets the message in addition to the targets.
     ///
-    /// Bindings to exchanges are followed, each exchange once. Where an exchange has nothing for the message, its
-    /// alternate exchange is followed instead; one that is missing takes nothing. Queues come by ascending group.
+    /// Exchange-to-exchange bindings are followed, visiting each exchange once. If none of an exchange's bindings
+    /// matches, its alternate exchange is used, provided that it exists. The queues are sorted by group.
     pub fn route<'a>(
         &'a self,
         vhost: &str,
@@ -433,7 +432,7 @@ impl Picture {
             .collect())
     }
 
-    /// Leaves one of the queues that are where the message is routed, or none.
+    /// Keeps one random queue among those that are local to the routing node, if there are any.
     fn choose_local(&self, arrival: &Arrival<'_>, targets: &mut Vec<Target>) {
         let is_local = |target: &Target| match target {
             Target::Queue(group) => self.groups.get(group).is_some_and(|queue| queue.is_local(arrival.node)),
@@ -474,20 +473,20 @@ impl Picture {
         serde_json::from_str(self.parameters.get(&key)?).ok()
     }
 
-    /// What operators call the cluster, if they do.
+    /// The cluster name, if an operator has set one.
     pub fn cluster_name(&self) -> Option<String> {
         let name = self.global_parameter("cluster_name")?;
         name.as_str().map(str::to_owned)
     }
 
-    /// By vhost, component and name; vhost and component are empty where it is the whole cluster's.
+    /// By vhost, component and name; vhost and component are empty for global parameters.
     pub fn parameters(&self) -> impl Iterator<Item = (&VhostName, &str, &str, &str)> {
         self.parameters
             .iter()
             .map(|((vhost, component, name), value)| (vhost, component.as_str(), name.as_str(), &**value))
     }
 
-    /// A vhost's policies of users, or of operators, by name.
+    /// A vhost's user policies or operator policies, sorted by name.
     pub fn policies(&self, vhost: &str, operator: bool) -> impl Iterator<Item = &Arc<Policy>> {
         let space = self.vhosts.get(vhost).into_iter();
         space
@@ -512,12 +511,12 @@ impl Picture {
         forgotten.is_some_and(|forgotten| directory <= forgotten.until)
     }
 
-    /// Whether there was such a node, and is none any more.
+    /// Whether the node was forgotten and has not rejoined.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.forgotten.contains_key(&node) && !self.nodes.contains_key(&node)
     }
 
-    /// Whether a node that wants to join was part of the cluster before and is still: perhaps it lost its disk.
+    /// Whether a joining node is already a member, for example one that lost its disk.
     pub fn comes_back(&self, node: NodeId, name: &str, directory: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.name == name);
         let was_here = |known: &Arc<Node>| known.directory == directory || known.run.incarnation > 0;
@@ -528,7 +527,7 @@ impl Picture {
         self.nodes.get(&node)
     }
 
-    /// Whether nodes can join already.
+    /// Checks that the cluster's entry version supports joining.
     pub fn check_join(&self) -> Result<(), Refusal> {
         let (since, agreed) = (super::nodes::VERSION, self.version());
         if agreed < since {
@@ -537,7 +536,8 @@ impl Picture {
         Ok(())
     }
 
-    /// Whether all nodes that run know how that one is forgotten. It may be what keeps them from agreeing on a version.
+    /// Checks that all other live nodes support forgetting a node. The agreed version alone does not decide, because
+    /// `gone` may be the node that holds it back.
     pub fn check_forget(&self, gone: NodeId) -> Result<(), Refusal> {
         let others = self.nodes.iter().filter(|(node, known)| **node != gone && known.live);
         let least = others.map(|(_, known)| known.version).min().unwrap_or(version::FIRST);
@@ -548,7 +548,7 @@ impl Picture {
         Ok(())
     }
 
-    /// The latest decision on which nodes there are; 0: there was none.
+    /// The id of the latest command that added or removed a node; 0: there was none.
     pub fn membership_epoch(&self) -> u64 {
         let joined = self.nodes.values().map(|node| node.joined);
         let forgotten = self.forgotten.values().map(|forgotten| forgotten.at);
@@ -620,7 +620,7 @@ impl Picture {
             .flat_map(move |space| space.incoming(destination))
     }
 
-    /// The sessions of this run that own exclusive queues, each once, in order.
+    /// The sessions of this incarnation that own exclusive queues, each once, in order.
     pub fn exclusive_owners(&self, run: Run) -> impl Iterator<Item = SessionId> {
         let first = SessionId {
             node: run.node,

@@ -41,7 +41,7 @@ fn patterns_mean_what_they_mean_in_rabbitmq() {
         ("^oak{1$", &["oak{1"], &["oak"]),
         ("[[]x[]]", &["[x]"], &["x"]),
         ("^(?(?=oa)oak|ash)", &["oak", "ash"], &["oat", "elm"]),
-        // Bytes: of UTF-8 only the ASCII ones are letters.
+        // Matching is by bytes, so only ASCII characters count as letters.
         ("^h..hle$", &["höhle"], &["hohle"]),
         ("^h.hle$", &["hohle"], &["höhle"]),
         (r"^\w+$", &["hohle"], &["höhle"]),
@@ -57,7 +57,7 @@ fn patterns_mean_what_they_mean_in_rabbitmq() {
 }
 
 #[test]
-fn what_is_no_pattern_is_refused_with_the_place() {
+fn invalid_patterns_are_refused_with_the_offset() {
     for (pattern, expected) in [
         ("(a", r#"{"missing closing parenthesis", 2}"#),
         ("(*UTF)a{2,1}", r#"{"numbers out of order in {} quantifier", 11}"#),
@@ -77,7 +77,7 @@ fn a_hostile_name_costs_bounded_time_and_is_refused() {
         let compiled = Pattern::new(pattern).expect("legal");
         let began = Instant::now();
         assert!(!compiled.matches(&hostile), "{pattern}");
-        // Unbounded it takes longer than the universe has been there; much less than this is usual.
+        // Without the limits, the match would practically never end. It usually takes far less than this.
         assert!(began.elapsed() < Duration::from_secs(2), "{pattern}");
     }
 }

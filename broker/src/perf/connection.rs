@@ -1,4 +1,4 @@
-//! One connection with one channel: handshake, calls, and turns of reading and writing.
+//! One connection with one channel: the handshake, synchronous calls and socket IO.
 
 use std::{
     future::{Future, poll_fn},
@@ -27,29 +27,29 @@ use crate::amqp::{
     put_method,
 };
 
-/// The frame size asked for if the server leaves it open.
+/// The frame size to request if the server sets no limit.
 const FRAME_MAX: u32 = 128 * 1024;
 
-/// The largest one taken, whatever the server offers.
+/// The largest frame size to accept, whatever the server offers.
 const FRAME_MAX_MAX: u32 = 1 << 20;
 
-/// Bytes read at once, if frames are not larger.
+/// The minimum size of the read buffer. Large frames get a larger one.
 const READ_LEN: usize = 256 * 1024;
 
-const CONNECT_MAX: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Connection {
     stream: TcpStream,
     pub(super) input: Input,
     pub(super) output: Output,
-    /// `product version` as the server names itself.
+    /// `product version`, from the server properties.
     pub(super) server: String,
     pub(super) frame_max: u32,
     address: String,
-    call_max: Duration,
+    call_timeout: Duration,
 }
 
-/// What was read and not yet looked at.
+/// The read buffer: bytes received and not yet parsed.
 pub(super) struct Input {
     buffer: Box<[u8]>,
     start: usize,
@@ -77,7 +77,7 @@ impl Input {
         Ok(frame)
     }
 
-    /// Reads once. There is room for a whole frame, since what is left over is less than one.
+    /// Reads once. There is always room for a whole frame, because the unparsed remainder is less than one frame.
     fn poll_read(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -98,7 +98,7 @@ impl Input {
     }
 }
 
-/// What waits to be written.
+/// The write buffer.
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) bytes: Vec<u8>,
@@ -133,7 +133,7 @@ impl Output {
     }
 }
 
-/// Tells a task to come to an end; so does dropping the other end of it.
+/// A task's stop signal. Dropping the sender also triggers it.
 pub(super) struct Stop {
     receiver: Option<oneshot::Receiver<()>>,
 }
@@ -145,11 +145,11 @@ impl Stop {
         }
     }
 
-    pub(super) fn is_asked(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.receiver.is_none()
     }
 
-    /// Ready once, when it is asked.
+    /// Returns `Ready` only once, when the signal arrives.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(receiver) = &mut self.receiver
             && Pin::new(receiver).poll(cx).is_ready()
@@ -164,15 +164,15 @@ impl Stop {
 impl Connection {
     /// Connects, logs in with PLAIN and opens the channel.
     ///
-    /// What the server proposes is taken, except for heartbeats: they are declined, so that nothing but messages moves.
-    /// A call that is not answered within `call_max` fails.
-    pub(super) async fn open(uri: &Uri, call_max: Duration) -> Result<Self, Error> {
+    /// Accepts the server's tuning parameters, but disables heartbeats so that messages are the only traffic.
+    /// A call that is not answered within `call_timeout` fails.
+    pub(super) async fn open(uri: &Uri, call_timeout: Duration) -> Result<Self, Error> {
         let address = uri.address();
         let connect = |source| Error::Connect {
             address: address.clone(),
             source,
         };
-        let stream = timeout(CONNECT_MAX, TcpStream::connect((uri.host.as_str(), uri.port)))
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((uri.host.as_str(), uri.port)))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(connect)?;
@@ -184,7 +184,7 @@ impl Connection {
             server: String::new(),
             frame_max: FRAME_MAX,
             address,
-            call_max,
+            call_timeout,
         };
         connection.handshake(uri).await?;
         match connection.call(&Method::ChannelOpen {}).await? {
@@ -235,7 +235,7 @@ impl Connection {
             Method::ConnectionOpenOk {} => {}
             other => return Err(Error::Unexpected(other.name())),
         }
-        // Nothing is under way: the server waits for the next method.
+        // Replacing the buffer loses nothing: the server is waiting for the next method.
         self.input = Input::new(self.frame_max);
         Ok(())
     }
@@ -246,13 +246,13 @@ impl Connection {
         self.answer().await
     }
 
-    /// Sends all that waits, and returns the next method that is not about a message.
+    /// Writes pending output and returns the next method that is not a delivery or a confirm.
     pub(super) async fn answer(&mut self) -> Result<Method, Error> {
         let silent = Error::Silent {
             address: self.address.clone(),
-            seconds: self.call_max.as_secs(),
+            seconds: self.call_timeout.as_secs(),
         };
-        let call_max = self.call_max;
+        let call_timeout = self.call_timeout;
         let answer = async {
             loop {
                 let Self { input, output, .. } = self;
@@ -267,17 +267,17 @@ impl Connection {
                 self.turn(None).await?;
             }
         };
-        timeout(call_max, answer).await.unwrap_or(Err(silent))
+        timeout(call_timeout, answer).await.unwrap_or(Err(silent))
     }
 
-    /// Writes what waits and reads what is there: returns when something of it was possible, or `stop` was asked.
+    /// Writes pending output and reads available input. Returns when either makes progress or `stop` fires.
     pub(super) async fn turn(&mut self, mut stop: Option<&mut Stop>) -> Result<(), Error> {
         poll_fn(|cx| {
             let mut moved = false;
             if !self.output.is_empty()
                 && let Poll::Ready(result) = self.output.poll_write(&mut self.stream, cx)
             {
-                // A server that closes says why before; that is read first.
+                // A server sends its reason before it closes, so read that before reporting the write error.
                 if let Err(error) = result {
                     return match self.input.poll_read(&mut self.stream, cx) {
                         Poll::Ready(Ok(len)) if len > 0 => {
@@ -306,7 +306,8 @@ impl Connection {
         .await
     }
 
-    /// Why the stream ended. A server that does not speak this version says which it speaks.
+    /// The error for an unexpected EOF. A server that does not support this protocol version sends its own header
+    /// first.
     fn end(&self) -> Error {
         let left = &self.input.buffer[self.input.start..self.input.end];
         if left.starts_with(b"AMQP") && left.len() == PROTOCOL_HEADER.len() {
@@ -316,7 +317,7 @@ impl Connection {
         }
     }
 
-    /// Closes in order: when this returns the server has seen everything that was sent before.
+    /// Closes gracefully: when this returns, the server has seen everything that was sent before.
     pub(super) async fn close(mut self) -> Result<(), Error> {
         self.output.put(
             0,
@@ -330,14 +331,14 @@ impl Connection {
         loop {
             match self.answer().await? {
                 Method::ConnectionCloseOk {} => return Ok(()),
-                // Answers to what was sent before.
+                // Skip replies to earlier methods.
                 _ => continue,
             }
         }
     }
 }
 
-/// Decodes a method that is not about a message, and deals with those that any server may send at any time.
+/// The slow path: decodes a method other than a delivery or a confirm, and handles those that may arrive at any time.
 pub(super) fn rare(payload: &[u8], output: &mut Output) -> Result<Option<Method>, Error> {
     match Method::decode(&Bytes::copy_from_slice(payload))? {
         Method::ConnectionClose {

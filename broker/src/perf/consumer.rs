@@ -14,34 +14,34 @@ use crate::amqp::{Method, frame::Kind};
 
 pub(super) struct Consumer {
     pub(super) connection: Connection,
-    /// How many consumers of queues it has asked for.
-    pub(super) asked: usize,
-    /// Acknowledges every so many messages; `None`: never.
+    /// The number of `basic.consume` requests that still await their reply.
+    pub(super) pending_consumes: usize,
+    /// How many messages each ack covers. `None` disables acks.
     pub(super) ack_every: Option<u32>,
     pub(super) is_stamped: bool,
     pub(super) meter: Arc<Meter>,
-    /// Told when the server has accepted all of `asked`.
+    /// Signalled when the server has accepted every `basic.consume`.
     pub(super) ready: Option<oneshot::Sender<()>>,
     pub(super) stop: Stop,
 }
 
-/// Where in the sequence of a delivery's frames the stream is.
+/// The next expected frame of a delivery.
 enum Expect {
     Method,
     Header,
-    /// So many bytes of the body are missing, and whether none has come.
+    /// The number of body bytes remaining, and whether the next body frame is the first.
     Body(u64, bool),
 }
 
 impl Consumer {
-    /// Consumes until told to stop, and acknowledges what it has.
+    /// Consumes until told to stop, then acks the remaining deliveries.
     pub(super) async fn run(mut self) -> Result<(), Error> {
         let mut progress = Progress {
             expect: Expect::Method,
             tag: 0,
             unacked: 0,
         };
-        while !self.stop.is_asked() {
+        while !self.stop.is_requested() {
             self.connection.turn(Some(&mut self.stop)).await?;
             self.read(&mut progress)?;
         }
@@ -70,11 +70,11 @@ impl Consumer {
                     Some(_) => return Err(Error::Unexpected("a confirm")),
                     None => match rare(frame.payload, output)? {
                         Some(Method::BasicConsumeOk { .. }) => {
-                            self.asked = self.asked.saturating_sub(1);
-                            if self.asked == 0
+                            self.pending_consumes = self.pending_consumes.saturating_sub(1);
+                            if self.pending_consumes == 0
                                 && let Some(ready) = self.ready.take()
                             {
-                                // If nobody waits for it, it was not needed.
+                                // A dropped receiver no longer needs the signal.
                                 let _unheard = ready.send(());
                             }
                         }
@@ -100,7 +100,7 @@ impl Consumer {
                 }
                 (_, Kind::Heartbeat) => {}
                 (_, Kind::Method) => {
-                    // A connection may be closed in the midst of a delivery; nothing else may happen there.
+                    // The only method allowed in the middle of a delivery is `connection.close`.
                     rare(frame.payload, output)?;
                     return Err(Error::Unexpected("a method instead of a body"));
                 }
@@ -128,8 +128,8 @@ impl Consumer {
 
 struct Progress {
     expect: Expect,
-    /// Of the last delivery.
+    /// The latest delivery tag.
     tag: u64,
-    /// Consumed and to be acknowledged.
+    /// The number of deliveries since the last ack.
     unacked: u32,
 }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Longer ones count as this long.
+/// Longer latencies are clamped to this.
 const MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Microseconds, to three digits. It grows with the longest latency, so many connections need little memory.
+/// A histogram of microseconds with three significant digits. It grows on demand, so many connections need little
+/// memory.
 pub(super) struct Latencies(Histogram<u32>);
 
 impl Latencies {
@@ -43,7 +44,7 @@ impl Latencies {
     }
 }
 
-/// Microseconds.
+/// Latency statistics in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Summary {
     pub count: u64,

@@ -1,4 +1,4 @@
-//! What one connection has done so far, written by its task once per batch and read by the one that reports.
+//! Per-connection counters. The connection's task updates them once per batch, and the reporting task reads them.
 
 use std::{
     sync::{
@@ -10,14 +10,14 @@ use std::{
 
 use super::latency::Latencies;
 
-/// Nanoseconds since 1970: stamps are compared between processes, so they are not of a monotonic clock.
+/// Nanoseconds since 1970. Uses the wall clock, because timestamps are compared between processes.
 pub(super) fn now_ns() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |passed| u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// A counter, and when it last grew.
+/// A counter with the time of its last increment.
 #[derive(Default)]
 pub(super) struct Count {
     count: AtomicU64,
@@ -50,7 +50,7 @@ pub(super) struct Meter {
 /// Latencies of messages that were published while measuring.
 pub(super) struct Record {
     latencies: Mutex<Latencies>,
-    /// Stamps before it do not count.
+    /// Messages published before this time are ignored.
     from_ns: AtomicU64,
 }
 
@@ -68,7 +68,7 @@ impl Record {
         self.from_ns.store(from_ns, Relaxed);
     }
 
-    /// For one batch.
+    /// Locks the histogram to record one batch.
     pub(super) fn open(&self, now: u64) -> Recorder<'_> {
         Recorder {
             latencies: self.lock(),
@@ -93,7 +93,7 @@ pub(super) struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
-    /// Passes over stamps from before this run, or of something else than this program.
+    /// Records a latency. Ignores timestamps from before the measurement or from the future, as in foreign messages.
     pub(super) fn record(&mut self, stamp: u64) {
         if stamp >= self.from_ns && stamp <= self.now {
             self.latencies.record_ns(self.now - stamp);
@@ -115,7 +115,7 @@ pub(super) struct Totals {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Total {
     pub(super) count: u64,
-    /// When the last of them was counted; 0: none was.
+    /// The time of the last increment, or 0 if there was none.
     pub(super) last_ns: u64,
 }
 

@@ -6,7 +6,7 @@ use clap::{Parser, ValueEnum};
 
 use super::{Error, uri::Uri};
 
-/// Bodies shorter than this carry no stamp, so there is no latency from publish to delivery.
+/// Shorter bodies carry no timestamp, so their publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
 /// Puts load on an AMQP 0-9-1 broker and tells what it did with it.
@@ -121,11 +121,11 @@ impl QueueType {
     }
 }
 
-/// The longest run that is asked for in seconds; what is meant to be longer counts messages.
+/// The limit for `--seconds` and `--warmup`. Longer runs use `--messages`.
 const SECONDS_MAX: f64 = 7.0 * 24.0 * 3600.0;
 
 impl Options {
-    /// Checks what the command line's grammar does not say, and makes modes and counts agree.
+    /// Validates the constraints that clap does not check, and adjusts the counts to the chosen mode.
     pub fn checked(mut self) -> Result<Self, Error> {
         let usage = |text: &str| Err(Error::Usage(text.to_owned()));
         if self.drain {
@@ -155,7 +155,7 @@ impl Options {
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
         }
-        // A name must fit a short string with its number.
+        // The prefix and the queue's number together must fit in a short string.
         if self.queue_prefix.len() > 200 {
             return usage("--queue-prefix has at most 200 bytes");
         }
@@ -174,7 +174,7 @@ impl Options {
         format!("{}-{}", self.queue_prefix, index + 1)
     }
 
-    /// The exchange that publishers use: the default one unless there is something to route.
+    /// The exchange that publishers use: the default exchange, unless `--fanout` or `--topic-bindings` is given.
     pub fn exchange_name(&self) -> String {
         if self.fanout {
             format!("{}-fanout", self.queue_prefix)
@@ -190,7 +190,8 @@ impl Options {
         if self.fanout { self.queues.into() } else { 1 }
     }
 
-    /// Which of `of` connections use which queues, so that all queues are used and none more than need be.
+    /// The queues for connection number `connection` out of `of`. All queues are used, with as little sharing as
+    /// possible.
     pub fn queues_of(&self, connection: u32, of: u32) -> Vec<u32> {
         if of >= self.queues {
             vec![connection % self.queues]

@@ -1,9 +1,9 @@
-//! Spreading messages evenly over time.
+//! Rate limiting: spreads messages evenly over time.
 
-/// How far a publisher that was held up may run ahead of its rate to catch up.
+/// The longest delay that a publisher makes up for by exceeding its rate.
 const CATCH_UP_NS: u64 = 1_000_000_000;
 
-/// Times are nanoseconds on any clock that does not go back.
+/// A rate limiter. Times are nanoseconds on any monotonic clock.
 #[derive(Debug)]
 pub(super) struct Pace {
     ns_per_message: f64,

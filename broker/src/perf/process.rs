@@ -1,4 +1,4 @@
-//! What processes cost: the load generator itself, and those it was told to watch.
+//! CPU time of the load generator and of the processes given with `--watch`.
 
 /// Linux counts a process's time in ticks of 10 ms, whatever the machine.
 const TICKS_PER_S: f64 = 100.0;
@@ -34,7 +34,8 @@ fn cpu_s(process: &str) -> Option<f64> {
     parse_stat(&std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?)
 }
 
-/// Fields 14 and 15 of a line of `/proc/PID/stat`. The second is a name in parentheses that may hold anything.
+/// Sums `utime` and `stime`, fields 14 and 15 of `/proc/PID/stat`. Field 2 is a name in parentheses that may contain
+/// any character.
 pub(super) fn parse_stat(line: &str) -> Option<f64> {
     let after = &line[line.rfind(')')? + 1..];
     let mut fields = after.split_ascii_whitespace().skip(11);

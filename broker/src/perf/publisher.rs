@@ -17,7 +17,7 @@ use super::{
 };
 use crate::amqp::{Method, frame::Kind};
 
-/// Bytes written at once. Less costs more calls, more delays the stamps' messages behind each other.
+/// The size of a write batch. Smaller batches cost more system calls; larger ones add queueing delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
 
 pub(super) struct Publisher {
@@ -35,7 +35,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes until told to stop or all is sent, then waits for the confirms that are missing.
+    /// Publishes until told to stop or all messages are sent, then waits for the outstanding confirms.
     pub(super) async fn run(mut self) -> Result<(), Error> {
         let mut next = 0;
         let mut number = 0;
@@ -43,7 +43,7 @@ impl Publisher {
         let mut pace = self.rate.map(|rate| Pace::new(rate, now_ns()));
         loop {
             let now = now_ns();
-            let mut room = if self.stop.is_asked() {
+            let mut room = if self.stop.is_requested() {
                 0
             } else {
                 self.left.unwrap_or(u64::MAX)
@@ -97,13 +97,13 @@ impl Publisher {
 
             let turn = self.connection.turn(Some(&mut self.stop));
             match wait {
-                // It is time for the next message if nothing happened before.
+                // The timeout is not an error: the next message is due.
                 Some(wait) => timeout(wait, turn).await.unwrap_or(Ok(()))?,
                 None => turn.await?,
             }
             self.read(&mut flowing)?;
             if room > batch {
-                // The consumers have their turn, even if this could go on.
+                // Let the consumers run, even though this publisher could send more.
                 yield_now().await;
             }
         }

@@ -1,4 +1,4 @@
-//! What came out, for people and for programs.
+//! The result of a run, as text and as JSON.
 
 use std::fmt::{self, Write};
 
@@ -10,20 +10,20 @@ use super::{
     options::Options,
 };
 
-/// Latencies are microseconds.
+/// The result of a run. Latencies are in microseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Report {
-    /// As the server names itself.
+    /// The server's product name and version.
     pub server: String,
     pub setup: Setup,
-    /// How long was measured.
+    /// The duration of the measurement.
     pub seconds: f64,
     pub published: Rate,
     pub confirmed: Rate,
     pub consumed: Rate,
     /// Publishes that the server refused.
     pub nacked: u64,
-    /// Messages that were not confirmed in the end, although the run waited.
+    /// Messages still unconfirmed after the final wait.
     pub unconfirmed: u64,
     pub redelivered: u64,
     /// From publish to confirm.
@@ -32,15 +32,15 @@ pub struct Report {
     pub deliver_latency: Option<Summary>,
     /// User and system time of this program while it measured.
     pub cpu_s: Option<f64>,
-    /// The same for each message that it published or consumed.
+    /// `cpu_s` per message published or consumed, in microseconds.
     pub cpu_us_per_message: Option<f64>,
-    /// The time of the processes that it was told to watch.
+    /// The CPU time of the watched processes.
     pub watched_cpu_s: Option<f64>,
-    /// The same for each message published, or consumed if none was.
+    /// `watched_cpu_s` per message published (or consumed, if none was published), in microseconds.
     pub watched_cpu_us_per_message: Option<f64>,
 }
 
-/// What was asked for.
+/// The parameters of the run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Setup {
     pub publishers: u32,
@@ -96,13 +96,13 @@ impl Rate {
     }
 }
 
-/// When was measured, and what had been counted at both ends.
+/// The measurement interval, with the totals at its start and end.
 pub(super) struct Span {
     pub(super) from_ns: u64,
     pub(super) to_ns: u64,
     pub(super) from: Totals,
     pub(super) to: Totals,
-    /// Each count is over when its last message was counted, not when everything was.
+    /// If set, each rate is computed up to its counter's last increment instead of `to_ns`.
     pub(super) is_open_ended: bool,
 }
 

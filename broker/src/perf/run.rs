@@ -25,20 +25,20 @@ use super::{
 };
 use crate::amqp::{Method, ShortStr, Table, Value};
 
-/// How often a run looks whether it is over.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often a run checks whether it is finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A drain is over when nothing has come for so long and the queues say that they are empty.
+/// A drain ends when nothing has been delivered for this long and the queues report no ready messages.
 const DRAINED_AFTER_NS: u64 = 1_000_000_000;
 
-/// Routing keys that a publisher to a topic exchange uses in turn, at most: more than a broker is likely to remember
-/// the routes of.
+/// The maximum number of routing keys that a topic publisher cycles through: more than a broker's route cache is likely
+/// to hold.
 const TOPIC_KEYS_MAX: u32 = 10_000;
 
-/// Bindings asked for before their answers are awaited.
+/// How many `queue.bind` requests are pipelined.
 const BINDINGS_AT_ONCE: u32 = 100;
 
-/// Runs as [`Options::checked`] has it.
+/// Runs the load test. `options` must have passed [`Options::checked`].
 pub async fn run(options: &Options) -> Result<Report, Error> {
     let mut control = Connection::open(&options.uri[0], options.stall()).await?;
     let waiting = declare(&mut control, options).await?;
@@ -61,7 +61,7 @@ pub async fn run(options: &Options) -> Result<Report, Error> {
 
 struct Run<'a> {
     options: &'a Options,
-    /// Messages that were in the queues before.
+    /// The number of messages in the queues before the run.
     waiting: u64,
     meters: Vec<Arc<Meter>>,
     tasks: JoinSet<Result<(), Error>>,
@@ -69,8 +69,8 @@ struct Run<'a> {
     stop_consumers: Vec<oneshot::Sender<()>>,
 }
 
-/// A span being measured, and what its processor time was at the beginning.
-struct Begun {
+/// The time, totals and CPU time at the start of the measurement.
+struct Baseline {
     from_ns: u64,
     from: Totals,
     cpu: Cpu,
@@ -84,11 +84,11 @@ struct Measured {
 impl Run<'_> {
     async fn perform(&mut self, control: &mut Connection) -> Result<Measured, Error> {
         let options = self.options;
-        let mut begun = self.begin();
+        let mut baseline = self.begin();
         let publishers = self.connect_publishers().await?;
         self.start_consumers().await?;
         if !options.drain {
-            begun = self.begin();
+            baseline = self.begin();
         }
         for publisher in publishers {
             self.tasks.spawn(publisher.run());
@@ -104,13 +104,13 @@ impl Run<'_> {
             if options.warmup > 0.0 {
                 let end = start + Duration::from_secs_f64(options.warmup);
                 self.until(end, &mut progress).await?;
-                begun = self.begin();
+                baseline = self.begin();
             }
             let end = Instant::now() + Duration::from_secs_f64(options.seconds);
             self.until(end, &mut progress).await?;
             to = Some((now_ns(), self.totals(), self.cpu()));
         }
-        // Dropping them tells the tasks.
+        // Dropping the senders stops the tasks.
         self.stop_publishers.clear();
         self.join(self.stop_consumers.len(), &mut progress).await?;
         self.stop_consumers.clear();
@@ -119,23 +119,23 @@ impl Run<'_> {
         let (to_ns, to, cpu) = to.unwrap_or_else(|| (now_ns(), self.totals(), self.cpu()));
         Ok(Measured {
             span: Span {
-                from_ns: begun.from_ns,
+                from_ns: baseline.from_ns,
                 to_ns,
-                from: begun.from,
+                from: baseline.from,
                 to,
                 is_open_ended,
             },
-            cpu: cpu.since(begun.cpu),
+            cpu: cpu.since(baseline.cpu),
         })
     }
 
-    fn begin(&self) -> Begun {
+    fn begin(&self) -> Baseline {
         let from_ns = now_ns();
         for meter in &self.meters {
             meter.confirm_latencies.begin(from_ns);
             meter.deliver_latencies.begin(from_ns);
         }
-        Begun {
+        Baseline {
             from_ns,
             from: self.totals(),
             cpu: self.cpu(),
@@ -215,7 +215,7 @@ impl Run<'_> {
             }
             let queues = options.queues_of(index, options.consumers);
             for &queue in &queues {
-                // Their answers come among the first deliveries, so it is the consumer that awaits them.
+                // The replies are interleaved with the first deliveries, so the consumer task awaits them.
                 connection.output.put(
                     CHANNEL,
                     &Method::BasicConsume {
@@ -235,7 +235,7 @@ impl Run<'_> {
             ready.push(ready_rx);
             let consumer = Consumer {
                 connection,
-                asked: queues.len(),
+                pending_consumes: queues.len(),
                 ack_every: (!options.no_ack).then_some(options.ack_every),
                 is_stamped: options.is_stamped() && !options.drain,
                 meter: self.meter(),
@@ -252,7 +252,7 @@ impl Run<'_> {
                     return Err(self.stalled("the server has not answered basic.consume"));
                 }
             }
-            // One that failed has dropped its end, and says why.
+            // A failed consumer drops its sender, which also ends the wait. Return its error.
             while let Some(result) = self.tasks.try_join_next() {
                 result.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
             }
@@ -260,13 +260,13 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Lets the tasks run until then, or an interrupt from the terminal.
+    /// Lets the tasks run until `end` or Ctrl-C.
     async fn until(&mut self, end: Instant, progress: &mut Progress) -> Result<(), Error> {
         loop {
             tokio::select! {
                 () = sleep_until(end) => return Ok(()),
                 _ = ctrl_c() => return Ok(()),
-                _ = progress.ticks.tick() => self.look(progress, None)?,
+                _ = progress.ticks.tick() => self.tick(progress, None)?,
                 Some(ended) = self.tasks.join_next() => {
                     ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
                 }
@@ -274,7 +274,7 @@ impl Run<'_> {
         }
     }
 
-    /// Lets the tasks run until all that was asked for is published and consumed, or the queues are empty.
+    /// Lets the tasks run until all requested messages are published and consumed, or the queues are empty.
     async fn until_done(&mut self, control: &mut Connection, progress: &mut Progress) -> Result<(), Error> {
         let options = self.options;
         let consumers = self.stop_consumers.len();
@@ -293,13 +293,13 @@ impl Run<'_> {
                 && progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
                 && ready_count(control, options).await? == 0
             {
-                // Somebody else consumed the rest.
+                // Another client consumed the rest.
                 return Ok(());
             }
             tokio::select! {
-                () = sleep_until(Instant::now() + LOOK) => {}
+                () = sleep_until(Instant::now() + POLL_INTERVAL) => {}
                 _ = ctrl_c() => return Ok(()),
-                _ = progress.ticks.tick() => self.look(progress, Some("messages to be consumed or confirmed"))?,
+                _ = progress.ticks.tick() => self.tick(progress, Some("messages to be consumed or confirmed"))?,
                 Some(ended) = self.tasks.join_next() => {
                     ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
                 }
@@ -311,7 +311,7 @@ impl Run<'_> {
     async fn join(&mut self, left: usize, progress: &mut Progress) -> Result<(), Error> {
         while self.tasks.len() > left {
             tokio::select! {
-                _ = progress.ticks.tick() => self.look(progress, Some("the last confirms and the closing of connections"))?,
+                _ = progress.ticks.tick() => self.tick(progress, Some("the last confirms and the closing of connections"))?,
                 Some(ended) = self.tasks.join_next() => {
                     ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
                 }
@@ -320,8 +320,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Once a second: a line of progress, and whether there is any. `None` if it may stand still.
-    fn look(&self, progress: &mut Progress, waiting: Option<&str>) -> Result<(), Error> {
+    /// Called once a second: prints a progress line and fails if the run has stalled. `waiting` describes what the run
+    /// is waiting for; `None` disables stall detection.
+    fn tick(&self, progress: &mut Progress, waiting: Option<&str>) -> Result<(), Error> {
         let totals = self.totals();
         if totals != progress.totals || waiting.is_none() {
             progress.moved_ns = now_ns();
@@ -390,13 +391,13 @@ impl Run<'_> {
     }
 }
 
-/// The line that is written each second, and what it compares with.
+/// The state behind the progress line that is printed each second.
 struct Progress {
     ticks: tokio::time::Interval,
     begin: Instant,
     at: Instant,
     totals: Totals,
-    /// When something was last counted.
+    /// When the totals last changed.
     moved_ns: u64,
     is_quiet: bool,
 }
@@ -484,7 +485,7 @@ fn expect(answer: Method, wanted: &str) -> Result<(), Error> {
     }
 }
 
-/// Declares and binds what the run uses; returns how many messages wait there already.
+/// Declares the run's exchange, queues and bindings. Returns the number of ready messages already in the queues.
 async fn declare(control: &mut Connection, options: &Options) -> Result<u64, Error> {
     let durable = !options.transient;
     let exchange = options.exchange_name();
@@ -512,7 +513,7 @@ async fn declare(control: &mut Connection, options: &Options) -> Result<u64, Err
     for first in (0..bindings).step_by(BINDINGS_AT_ONCE as usize) {
         let batch = first..bindings.min(first.saturating_add(BINDINGS_AT_ONCE));
         for index in batch.clone() {
-            // Words, one wildcard and the other in turn.
+            // Alternate between a literal word and the two wildcards.
             let last = ["event", "*", "#"][index as usize % 3];
             let method = bind(options, index % options.queues, &format!("perf.{index}.{last}"))?;
             control.output.put(CHANNEL, &method);
@@ -534,7 +535,7 @@ fn bind(options: &Options, queue: u32, routing_key: &str) -> Result<Method, Erro
     })
 }
 
-/// Returns how many messages wait in them. `passive` only asks.
+/// Declares the queues and returns their total number of ready messages.
 async fn declare_queues(control: &mut Connection, options: &Options, passive: bool) -> Result<u64, Error> {
     let mut arguments = Table::new();
     if let Some(kind) = options.queue_type {

@@ -146,7 +146,7 @@ fn window_stops_at_a_message_that_is_never_confirmed() {
 }
 
 proptest! {
-    /// Against a set of tags.
+    /// The model is a set of unconfirmed tags.
     #[test]
     fn window_agrees_with_a_set(steps in prop::collection::vec((0..3u8, 0..40u64), 1..200)) {
         let mut window = Window::new(20);
@@ -174,7 +174,7 @@ proptest! {
         }
     }
 
-    /// What is looked at in place is what the codec takes out.
+    /// The in-place parser returns the same frames as the codec.
     #[test]
     fn frames_agree_with_the_codec(bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(1), Just(8), Just(206), any::<u8>()], 0..40)) {
         let mut buffer = bytes::BytesMut::from(&bytes[..]);
@@ -186,7 +186,7 @@ proptest! {
                 prop_assert_eq!(frame.len(), bytes.len() - buffer.len());
             }
             (Err(_), Err(_)) => {}
-            // The codec objects as soon as the kind is there.
+            // The codec rejects an unknown frame type without waiting for the whole header.
             (Ok(None), Err(frame::Error::UnknownKind(_))) => prop_assert!(bytes.len() < 7),
             (mine, its) => prop_assert!(false, "{mine:?} {its:?}"),
         }

@@ -1,5 +1,5 @@
-//! `amqp://user:password@host:port/vhost`, as RabbitMQ documents it: every part but the scheme and the host is optional,
-//! and a vhost's slashes are written `%2f`.
+//! `amqp://user:password@host:port/vhost`, as RabbitMQ documents it: every part but the scheme and the host is
+//! optional, and a vhost's slashes are written `%2f`.
 
 use std::str::FromStr;
 
@@ -13,7 +13,7 @@ pub struct Uri {
 }
 
 impl Uri {
-    /// `host:port`, a host with colons in brackets.
+    /// `host:port`, with an IPv6 address in brackets.
     pub fn address(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -23,7 +23,7 @@ impl Uri {
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl std::fmt::Debug for Uri {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "amqp://{}@{}/{}", self.user, self.address(), self.vhost)

@@ -1,18 +1,18 @@
-//! What a publisher has sent and not seen confirmed.
+//! A publisher's window of unconfirmed messages.
 
 use std::collections::VecDeque;
 
-/// Settled, but something before it is not.
+/// Replaces the timestamp of a message that was confirmed while an earlier one is still unconfirmed.
 const SETTLED: u64 = 0;
 
-/// A queue of the messages sent, from the oldest unconfirmed one on. Tags count from 1, as on a channel.
+/// The timestamps of sent messages, starting at the oldest unconfirmed one. Tags count from 1, as on a channel.
 #[derive(Debug)]
 pub(super) struct Window {
     max: usize,
     /// The tag of `stamps[0]`.
     first: u64,
     stamps: VecDeque<u64>,
-    /// Those in `stamps` that are not settled.
+    /// The number of entries in `stamps` that are not [`SETTLED`].
     unconfirmed: usize,
 }
 
@@ -30,8 +30,8 @@ impl Window {
         }
     }
 
-    /// How many messages may be sent now. One that is never confirmed stops the publisher in the end, however many
-    /// after it are.
+    /// How many messages may be sent now. A message that is never confirmed eventually blocks the publisher, even if
+    /// all later ones are confirmed.
     pub(super) fn room(&self) -> usize {
         let bound = self.max.saturating_mul(16).saturating_add(1024);
         (self.max - self.unconfirmed.min(self.max)).min(bound.saturating_sub(self.stamps.len()))
@@ -41,16 +41,17 @@ impl Window {
         self.unconfirmed
     }
 
-    /// `count` messages are sent, all at the same time `stamp`.
+    /// Records `count` messages sent at the time `stamp`.
     pub(super) fn sent(&mut self, count: usize, stamp: u64) {
         self.stamps.extend(std::iter::repeat_n(stamp.max(1), count));
         self.unconfirmed += count;
     }
 
-    /// A message, or it and all before it, are settled: calls `each` with their stamps.
+    /// Handles an ack or nack. Calls `each` with the timestamp of every message it newly covers, and returns their
+    /// count.
     pub(super) fn settle(&mut self, tag: u64, multiple: bool, mut each: impl FnMut(u64)) -> Result<u64, UnknownTag> {
         let end = self.first + self.stamps.len() as u64;
-        // A multiple 0 means all.
+        // Tag 0 with `multiple` covers all messages.
         let tag = if tag == 0 && multiple { end - 1 } else { tag };
         if tag == 0 || tag >= end {
             return Err(UnknownTag);

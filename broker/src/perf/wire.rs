@@ -1,4 +1,4 @@
-//! The hot part of the protocol, read in place: what comes per message is neither copied nor counted as shared.
+//! The protocol's hot path. Per-message frames are parsed in place, without copying or reference counting.
 
 use bytes::BytesMut;
 
@@ -15,7 +15,7 @@ pub(super) const CHANNEL: u16 = 1;
 
 const HEAD_LEN: usize = 7;
 
-/// A frame where it was read.
+/// A frame borrowed from the read buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Frame<'a> {
     pub(super) kind: Kind,
@@ -29,7 +29,7 @@ impl Frame<'_> {
     }
 }
 
-/// The frame that `bytes` begin with, if all of it is there.
+/// The first frame in `bytes`, if it is complete.
 pub(super) fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<Frame<'_>>, frame::Error> {
     let Some(&[octet, c0, c1, s0, s1, s2, s3]) = bytes.first_chunk::<HEAD_LEN>() else {
         return Ok(None);
@@ -57,7 +57,7 @@ pub(super) fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<Frame<'_>>, fr
     }
 }
 
-/// The methods that come per message.
+/// The per-message methods.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Hot {
     Deliver { tag: u64, redelivered: bool },
@@ -65,7 +65,7 @@ pub(super) enum Hot {
     Nack { tag: u64, multiple: bool },
 }
 
-/// One of them, if this method frame's payload is one.
+/// Parses a method frame's payload if it is a per-message method.
 pub(super) fn hot(payload: &[u8]) -> Option<Hot> {
     let (&[c0, c1, m0, m1], arguments) = payload.split_first_chunk()?;
     match (u16::from_be_bytes([c0, c1]), u16::from_be_bytes([m0, m1])) {
@@ -94,7 +94,7 @@ pub(super) fn body_size(payload: &[u8]) -> Option<u64> {
     u64_of(payload.get(4..)?).map(|(size, _)| size)
 }
 
-/// When a message was published, from the beginning of its body.
+/// The publish timestamp at the start of a message body.
 pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
     if body.len() < STAMP_LEN {
         return None;
@@ -107,7 +107,7 @@ fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*first), rest))
 }
 
-/// A publish with its content, encoded; only the stamp and the number in its body change.
+/// A pre-encoded publish with its content. Only the timestamp and the sequence number in its body change.
 pub(super) struct Template {
     bytes: Box<[u8]>,
     /// Where the body begins, if it has room for a stamp.
@@ -138,7 +138,7 @@ impl Template {
             ..Properties::default()
         }
         .to_bytes();
-        // Not all alike, lest something on the way compresses it.
+        // Vary the bytes, so that compression along the way does not shrink the body.
         let body: Vec<u8> = (0..size as u64)
             .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
             .collect();

@@ -1,5 +1,5 @@
-//! The actor around this node's replica of the metadata and the owner of its queues' replicas: their mailbox, their timer,
-//! the clock, and the threads that the actors of queues and exchanges run on.
+//! The actor around this node's replica of the metadata and the owner of its queues' replicas: their mailbox, their
+//! timer, the clock, and the threads that the actors of queues and exchanges run on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,16 +30,16 @@ const MAILBOX: usize = 4_096;
 const TICK: Duration = Duration::from_millis(100);
 /// A minute: see [`Setup::silent_ticks`].
 const SILENT_TICKS: u32 = 600;
-/// How often queues are looked for that outlived their connections.
+/// The interval between sweeps for exclusive queues that outlived their connections.
 const SWEEP: Duration = Duration::from_secs(1);
 
 /// What the actor needs of the node around it.
 pub struct Environment {
     /// The published picture.
     pub view: View,
-    /// Where everything is.
+    /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
-    /// For the group and for the queues' groups.
+    /// The store, the log writer and the links, for all groups.
     pub io: Io,
     /// See [`Setup::members`].
     pub members: Vec<NodeId>,
@@ -57,21 +57,21 @@ pub struct Environment {
     pub recovery: Option<Recovery>,
     /// Where queues and exchanges run.
     pub arbiters: Vec<ArbiterHandle>,
-    /// What the first leader ever makes of an empty cluster.
+    /// The initial metadata of a new cluster.
     pub bootstrap: Bootstrap,
-    /// This run, its name and its address.
+    /// This incarnation, and the node's name and address.
     pub announce: (Run, String, String),
     /// Options of the queues' groups.
     pub queue_options: Options,
     /// Where transient queues keep what does not fit into memory.
     pub paging_files: PagingFiles,
-    /// Becomes true once this run was taken into the metadata.
+    /// Becomes true once the metadata list this incarnation as alive.
     pub ready: watch::Sender<bool>,
-    /// Whether clients are to be served by other nodes.
+    /// Whether this node is draining.
     pub drains: watch::Sender<bool>,
 }
 
-/// Deals out actors to this node's threads.
+/// Assigns actors to this node's threads, round-robin.
 #[derive(Clone)]
 struct Threads {
     arbiters: Vec<ArbiterHandle>,
@@ -124,8 +124,8 @@ pub struct ReplicasActor {
 }
 
 impl ReplicasActor {
-    /// Opens the replica of the metadata and starts the actor on the caller's arbiter. Returns it with a handle for those
-    /// who change the metadata.
+    /// Opens the replica of the metadata and starts the actor on the caller's arbiter. Returns it with a handle for
+    /// those who change the metadata.
     pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient) {
         let mut client = None;
         let address = Self::create(|ctx| {
@@ -199,7 +199,7 @@ impl ReplicasActor {
         }
     }
 
-    /// Ends the node if it cannot be part of what others are part of.
+    /// Stops the node if it has a membership conflict with the existing cluster.
     fn check(&self) {
         if let Some(conflict) = self.metadata.conflict() {
             fatal::misplaced(conflict);

@@ -1,4 +1,4 @@
-//! The actor of one exchange on one node: it owns the matcher, changes it, and publishes what it has become.
+//! The actor of one exchange on one node: it owns the matcher, changes it, and publishes each new version.
 //!
 //! Messages do not come here; connections route with the published matcher.
 //!
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The metadata actor awaits the answer before it publishes the view that holds the new bindings, and with it a new
-//! routing version: who routes by that version finds these routes or later ones.
+//! routing version: a reader that sees that version also sees these routes or newer ones.
 
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ pub struct ExchangeActor {
 }
 
 impl ExchangeActor {
-    /// Starts the owner of an exchange that has no bindings yet: those it has are told to it like new ones.
-    /// There must be only one.
+    /// Starts the actor without bindings; existing ones are sent to it like new ones. An exchange must have only one
+    /// actor on a node.
     pub fn start(arbiter: &ArbiterHandle, exchange: Arc<Exchange>) -> Addr<Self> {
         Self::start_in_arbiter(arbiter, move |_| Self::new(exchange))
     }
@@ -81,9 +81,9 @@ impl Actor for ExchangeActor {
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
 pub enum Update {
-    /// Not there yet.
+    /// Adds a binding, which must not exist yet.
     Bound(Arc<Binding>),
-    /// There so far.
+    /// Removes a binding, which must exist.
     Unbound(Arc<Binding>),
 }
 

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A change is answered only when every reachable node has applied it, so what a client was told holds on all of them.
-//! A request is repeated until its answer comes out of the log, so it may be applied twice; changes allow that.
+//! A request is repeated until its answer comes out of the log, so it may be logged twice; the machine skips
+//! duplicates.
 //!
 //! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
 //! rounds.
@@ -43,7 +44,7 @@ const REPEAT_TICKS: u32 = 5;
 const WAIT_TICKS: u32 = 100;
 /// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
 const BARRIER_TICKS: u32 = 50;
-/// Ticks between two proposals that a node's run has ended, while the metadata still count it as alive.
+/// Ticks between two proposals that a node's incarnation has ended, while the metadata still count it as alive.
 const REPEAT_END_TICKS: u32 = 50;
 /// Ticks between two reminders to queues that have not confirmed the end of a session.
 const ENDS_TICKS: u32 = 10;
@@ -53,14 +54,14 @@ const LEAVING_TICKS: u32 = 50;
 const RAISE_ROUNDS: u32 = 3;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
-/// Requests of this node that may be waiting.
+/// The limit for this node's unanswered requests.
 const WAITING_MAX: usize = 65_536;
 
 /// What the replica needs of the node around it.
 pub struct Setup {
     /// The handle on this very replica.
     pub client: MetadataClient,
-    /// Where everything is.
+    /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
     /// The store, the log writer and the links.
     pub io: Io,
@@ -81,7 +82,7 @@ pub struct Setup {
     pub recovery: Option<Recovery>,
     /// What the first leader puts into the metadata of a new cluster.
     pub bootstrap: Bootstrap,
-    /// This run, and the node's name and address.
+    /// This incarnation, and the node's name and address.
     pub announce: (Run, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub silent_ticks: u32,
@@ -108,15 +109,15 @@ pub enum Decision {
     Configured(Arc<Queue>),
     /// It was deleted.
     Deleted(GroupId),
-    /// This run has joined its cluster: every decision that was made before is known here.
+    /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined,
 }
 
-/// What reaches the replica from other nodes, beside its group's messages.
+/// Events from other nodes, apart from Raft messages.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub enum News {
-    /// The state of a peer's run, from the links.
+    /// The links report a peer's state.
     Peer {
         /// The peer.
         node: NodeId,
@@ -142,8 +143,8 @@ pub enum ExchangeStep {
     End(u64),
 }
 
-/// What follows from applied entries: first the exchanges, in order; then their updates, each exchange's in order; once
-/// readers see those, [`MetadataReplica::publish`].
+/// The work that results from applied entries. The shell first starts and stops exchanges, then sends each its updates,
+/// both in order. Once readers see the updates, it calls [`MetadataReplica::publish`].
 #[must_use]
 pub struct Round {
     /// Exchanges that begin and end.
@@ -196,11 +197,11 @@ pub struct MetadataReplica {
     foreign_barriers: Vec<(NodeId, Barrier)>,
     /// The log position of the published view.
     published: u64,
-    /// What the applied entries decided about queues. Given out when the view shows it.
+    /// The applied entries' decisions about queues. They are handed out once the view shows them.
     decisions: Vec<Decision>,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
-    /// Answers for whoever asked for changes, with the log position that every node must have applied before.
+    /// Replies to requesters, and the log index that every reachable node must apply before they are sent.
     answers: Option<(u64, Answers)>,
     /// Nodes that have begun or stopped to drain according to the applied entries.
     drains: Vec<NodeId>,
@@ -209,7 +210,7 @@ pub struct MetadataReplica {
     peers: BTreeMap<NodeId, PeerState>,
     /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
     unreachable_ticks: BTreeMap<NodeId, u32>,
-    /// Whether the metadata list this run as alive.
+    /// Whether the metadata list this incarnation as alive.
     joined: bool,
     /// See [`Change::NodeUp`].
     sessions_from: u64,
@@ -231,7 +232,7 @@ impl MetadataReplica {
     pub fn open(setup: Setup) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
-            // Whether there was a cluster before, only the other members can tell.
+            // Only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
             bootstrap_after_ticks: match setup.members == [setup.io.node] {
                 true => setup.founds_alone_after_ticks,
@@ -272,7 +273,7 @@ impl MetadataReplica {
         })
     }
 
-    /// Announces this run to the cluster, and carries out the stored state as the first round.
+    /// Announces this incarnation to the cluster, and returns the stored state as the first round.
     pub fn begin(&mut self) -> Round {
         self.shell.detect_unreachable_members();
         if self.shell.core().members() == [self.setup.directory.node()] {
@@ -289,7 +290,7 @@ impl MetadataReplica {
         self.shell.core()
     }
 
-    /// Whether the metadata list this run as alive: only then does a majority stand behind it.
+    /// Whether the metadata list this incarnation as alive, which proves that it has reached a majority.
     pub fn has_joined(&self) -> bool {
         self.joined
     }
@@ -356,14 +357,14 @@ impl MetadataReplica {
         if applied {
             return Some(self.finish(round));
         }
-        // Entries without effects count as well for those who wait for their index.
+        // Entries without effects also advance the index that barriers wait for.
         self.published = self.published.max(self.shell.core().status().applied);
         self.answer_barriers();
         None
     }
 
-    /// Publishes what a round applied. Returns what was decided about queues, which the owner of this node's replicas must
-    /// obey before [`MetadataReplica::conclude`].
+    /// Publishes what a round applied. Returns what was decided about queues, which the owner of this node's replicas
+    /// must apply before [`MetadataReplica::conclude`].
     pub fn publish(&mut self, applied: Applied) -> Vec<Decision> {
         let Applied {
             picture,
@@ -387,9 +388,9 @@ impl MetadataReplica {
         std::mem::take(&mut self.decisions)
     }
 
-    /// Ends a round: the owner of this node's replicas has obeyed it. [`MetadataReplica::drive`] must follow.
+    /// Ends a round after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
     pub fn conclude(&mut self) {
-        // Not before every queue here knows its latest place: a leader that is behind would steer its group back.
+        // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
         if self.joined {
             self.setup.directory.caught_up();
         }
@@ -438,17 +439,17 @@ impl MetadataReplica {
             Effect::NodesChanged => self.nodes_changed = true,
             Effect::NodeUp(run) => {
                 if run == self.setup.announce.0 {
-                    self.has_been_taken_in();
+                    self.mark_joined();
                 }
                 let known = self.shell.core().machine().picture();
                 let known = known.nodes().find(|(_, node)| node.run == run);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.run_returned(run.node, run.incarnation, from);
+                self.setup.directory.marked_alive(run.node, run.incarnation, from);
                 self.run_ended(Run {
                     node: run.node,
                     incarnation: run.incarnation.saturating_sub(1),
                 });
-                // It may be the one that was waited for.
+                // This may be the last node that had to be upgraded.
                 self.raise_version();
             }
             Effect::NodeDown(run) => {
@@ -465,16 +466,17 @@ impl MetadataReplica {
     /// Tells every connection of this node; those that it concerns close.
     fn close_connections(&self, deleted: &Deleted) {
         for session in self.setup.directory.session_mailboxes().0 {
-            // Deleting is an operator's work, and most connections do nothing.
+            // Bounded: only operators delete users and vhosts, and most connections ignore the event.
             session.always(SessionEvent::Deleted(deleted.clone()));
         }
     }
 
-    /// The others have given this run up: what its clients held was given to others.
+    /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their connections and
+    /// announces the node again.
     fn rejoin(&mut self) {
         tracing::warn!("the cluster counted this node as down; its clients' sessions have ended");
         let (sessions, next) = self.setup.directory.session_mailboxes();
-        // What they sent may still be on its way when this run counts as alive again.
+        // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
         self.sessions_from = next;
         for session in sessions {
             // One message for each connection, which ends with it.
@@ -499,24 +501,25 @@ impl MetadataReplica {
         });
     }
 
-    /// The metadata list this run as alive, and everything that was decided before is known here.
-    fn has_been_taken_in(&mut self) {
+    /// Called when the metadata list this incarnation as alive, so that all earlier changes have been applied here.
+    fn mark_joined(&mut self) {
         if std::mem::replace(&mut self.joined, true) {
             return;
         }
-        // Leaders of queues did nothing about their places until now.
+        // Wakes the local queue leaders, which have not acted on their placements until now.
         self.drains.push(self.setup.directory.node());
         self.decisions.push(Decision::Joined);
     }
 
-    /// The state came as a whole: what it says of this run was not told as entries.
+    /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
+    /// it.
     fn find_own_run(&mut self) {
         let own = self.setup.announce.0;
         let picture = self.shell.core().machine().picture();
         let known = picture.nodes().find(|(id, _)| *id == own.node);
         let known = known.map(|(_, node)| (node.run.incarnation, node.live));
         match known {
-            Some((incarnation, true)) if incarnation == own.incarnation => self.has_been_taken_in(),
+            Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
             Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
             // Its announcement is repeated until it is answered.
             Some(_) | None => {}
@@ -524,7 +527,7 @@ impl MetadataReplica {
     }
 
     fn run_ended(&self, run: Run) {
-        self.setup.directory.run_concluded(run.node, run.incarnation);
+        self.setup.directory.marked_down(run.node, run.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
             mailbox.always(Inbound::RunEnded {
                 node: run.node,
@@ -533,12 +536,12 @@ impl MetadataReplica {
         }
     }
 
-    /// What a state that came as a whole has changed, as if its entries had come one by one.
+    /// Handles the differences between the published view and a restored state as if they had come from entries.
     fn restored(&mut self, round: &mut Round) {
         let picture = self.shell.core().machine().picture().clone();
         let mut effects = Vec::new();
         picture.changes_since(&self.setup.client.view().picture(), &mut effects);
-        // What earlier entries of this round have changed is among it.
+        // The differences include the changes by earlier entries of this round.
         round.exchanges = vec![ExchangeStep::Reset];
         round.updates.clear();
         self.decisions.retain(|decision| matches!(decision, Decision::Joined));
@@ -550,9 +553,9 @@ impl MetadataReplica {
         for (id, node) in picture.nodes() {
             let (directory, incarnation) = (&self.setup.directory, node.run.incarnation);
             if node.live {
-                directory.run_returned(id, incarnation, node.sessions_from);
+                directory.marked_alive(id, incarnation, node.sessions_from);
             } else {
-                directory.run_concluded(id, incarnation);
+                directory.marked_down(id, incarnation);
             }
         }
     }
@@ -581,7 +584,8 @@ impl MetadataReplica {
                 cluster_id,
             });
         }
-        // What it was not told of as leader is found by its ticks.
+        // Restarts the timers, so that ticks find the node failures that happened before this replica became the
+        // leader.
         self.unreachable_ticks.clear();
     }
 
@@ -592,7 +596,7 @@ impl MetadataReplica {
         }
         let core = self.shell.core();
         let picture = core.machine().picture();
-        // One that is about to join serves no client yet.
+        // A node that is still joining serves no clients yet.
         let serves = |node: NodeId| core.members().contains(&node) || picture.node(node).is_some_and(|node| node.live);
         let nodes: BTreeSet<NodeId> = self
             .peers
@@ -647,7 +651,7 @@ impl MetadataReplica {
         match self.shell.core().leader() {
             Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
             Some(leader) => {
-                // What the link does not take is sent again by the next ticks.
+                // If the link refuses the command, a later tick sends it again.
                 let _ = self.setup.directory.post(leader, Port::METADATA, GROUP, command);
             }
             None => {}
@@ -700,8 +704,8 @@ impl MetadataReplica {
         self.reconfigure();
     }
 
-    /// Has the end of runs that still count as alive agreed on: of those that have certainly ended, and of those that
-    /// this node could not reach for long, whether it ever could or not.
+    /// Proposes to mark live nodes as down if their incarnation has certainly ended, or if they have been unreachable
+    /// for long. That includes nodes that this one never reached.
     fn watch_nodes(&mut self) {
         let picture = self.setup.client.view().picture();
         let own = self.setup.directory.node();
@@ -784,7 +788,7 @@ impl MetadataReplica {
         }
     }
 
-    /// Somebody on this node wants a change. [`MetadataReplica::drive`] must follow.
+    /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
         let Submit {
             request: Request { id, .. },
@@ -806,7 +810,7 @@ impl MetadataReplica {
         self.forward(command);
     }
 
-    /// Takes in what was heard from another node. [`MetadataReplica::drive`] must follow.
+    /// Handles an event from another node. [`MetadataReplica::drive`] must follow.
     pub fn news(&mut self, news: News) {
         match news {
             News::Peer { node, state } => self.peer_changed(node, state),
@@ -841,12 +845,12 @@ impl MetadataReplica {
 
 fn respond(answers: Answers) {
     for (answer, outcome) in answers {
-        // Whoever asked may have gone.
+        // The requester may have stopped waiting.
         let _ = answer.send(outcome);
     }
 }
 
-/// What the cluster has agreed on must be known here: a leader may stamp it from now on.
+/// Checks that this build supports the agreed entry version, which any leader may use from now on.
 fn check_agreed(setup: &Setup, core: &GroupCore<MetadataMachine>) -> Result<(), Error> {
     let agreed = core.machine().picture().version();
     group::check_version(GROUP, core.status().applied, agreed, &setup.io.versions)

@@ -18,8 +18,8 @@ use crate::metadata::{Queue, Run, View};
 
 /// Starts the actors of queues: on this node's threads, or in a simulation.
 pub trait Start {
-    /// Starts the actor. `register` is given its mailbox first: the log writer may answer the actor's first write before
-    /// this returns, and a group with a single replica waits for that answer for ever.
+    /// Starts the actor. `register` is given its mailbox first: the log writer may answer the actor's first write
+    /// before this returns, and a group with a single replica waits for that answer for ever.
     fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>));
 }
 
@@ -52,7 +52,7 @@ pub struct Owner<S> {
 }
 
 impl<S: Start> Owner<S> {
-    /// The owner of the replicas of `run`. Whoever has it passes on what comes by `notices`.
+    /// Creates the owner for the incarnation `run`. The caller must pass messages from `notices` to [`Owner::notice`].
     pub fn new(run: Run, starts: S, directory: Arc<Directory>, view: View, io: Io, notices: Post<Notice>) -> Self {
         Self {
             replicas: Replicas::new(run),
@@ -78,7 +78,7 @@ impl<S: Start> Owner<S> {
         let deleted: BTreeSet<GroupId> = deleted.collect();
         for decision in decisions {
             let event = match decision {
-                // A queue that comes and goes in one round never starts.
+                // A queue that is declared and deleted in the same round never starts.
                 Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
                 Decision::Placed(queue) => Event::Placed {
                     stored: self.stored(&queue),
@@ -110,7 +110,7 @@ impl<S: Start> Owner<S> {
         }
     }
 
-    /// Performs an effect; answers what happened in doing so.
+    /// Performs an effect. Returns an event if one results immediately.
     fn perform(&mut self, effect: Effect) -> Option<Event> {
         // One message for each decision: bounded by what operators and nodes do, not by what clients send.
         match effect {
@@ -164,7 +164,7 @@ impl<S: Start> Owner<S> {
         if queue.is_transient() {
             return None;
         }
-        // Whoever opens a replica that cannot be read says so.
+        // A read error is ignored here. It is reported when the replica is opened.
         let state = self.io.stored(queue.group).ok().flatten()?;
         Some(Stored {
             placement_epoch: state.placement_epoch,

@@ -1,4 +1,4 @@
-//! What becomes of a group on node 1, step by step.
+//! The state transitions of a group on node 1.
 
 use warren_cluster::NodeId;
 
@@ -30,7 +30,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
     })
 }
 
-/// A queue with replicas on these nodes by that decision.
+/// A queue with replicas on these nodes in this placement epoch.
 fn on(replicas: &[NodeId], placement_epoch: u64) -> Arc<Queue> {
     queue(Placement::Replicated {
         replicas: replicas.to_vec(),
@@ -134,7 +134,7 @@ fn a_replica_that_comes_back_waits_until_the_one_before_is_deleted() {
         (placed(on(&[2], 3)), "", "retiring"),
         (placed(on(&[1], 4)), "", "retiring, then starts"),
         (Event::Retired(9), "start", "running"),
-        // Started by decision 4.
+        // Started in placement epoch 4.
         (placed(on(&[2], 3)), "", "running"),
         (placed(on(&[2], 5)), "retire", "retiring"),
     ]);
@@ -170,7 +170,7 @@ fn decisions_that_a_restarted_node_applies_again_do_not_concern_a_later_replica(
 fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
     check(&[(joined(&[(9, None)]), "delete stored", "gone")]);
     check(&[(joined(&[(9, Some(on(&[2], 1)))]), "retire stored", "retiring")]);
-    // It starts with the decisions that follow.
+    // A later `Placed` event starts the replica.
     check(&[(joined(&[(9, Some(on(&[1], 1)))]), "", "gone")]);
     // Its actor deletes the data, and needs it until then.
     check(&[
@@ -182,7 +182,7 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
 
 #[test]
 fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
-    // Placed here again after the recovery: it begins without what it had.
+    // Placed here again after the recovery: the replica starts without its old data.
     check(&[
         (
             stored(recovered(2, &[1, 2], 5), 0, 0),

@@ -1,4 +1,4 @@
-//! What this node's connections have counted, by connection, channel, exchange and vhost, and all together.
+//! Statistics of this node's clients: per connection, channel, exchange and vhost, and in total.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use super::session::{SessionReport, Sizes};
 use crate::metadata::Picture;
 use crate::name::{ExchangeName, UserName, VhostName};
 
-/// Addresses and users whose logins are told apart; those of all others count together.
+/// How many login sources are counted separately. All further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// By the number of their session.
+    /// Keyed by session id.
     pub(super) connections: FxHashMap<u64, Connection>,
     pub(super) exchanges: FxHashMap<VhostName, FxHashMap<ExchangeName, Track<ExchangeMessages>>>,
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
@@ -25,7 +25,7 @@ pub(super) struct Clients {
     pub(super) logins: BTreeMap<Source, Logins>,
 }
 
-/// How clients log in.
+/// The protocol of a login attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -35,7 +35,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As RabbitMQ names it.
+    /// RabbitMQ's name for the protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Amqp091 => "amqp091",
@@ -66,7 +66,7 @@ pub(super) struct Connection {
     pub(super) vhost: VhostName,
     pub(super) traffic: Track<Traffic>,
     pub(super) channels: BTreeMap<u16, Channel>,
-    /// Of all its channels, closed ones included.
+    /// The sum over all its channels, including closed ones.
     tally: Tally,
     gauges: ChannelGauges,
     /// Open channels.
@@ -75,7 +75,7 @@ pub(super) struct Connection {
 
 #[derive(Debug, Default)]
 pub(super) struct Channel {
-    /// Numbers are used again, openings are not.
+    /// Distinguishes successive channels that reuse the same channel number.
     opening: u32,
     pub(super) messages: Track<Messages>,
     pub(super) gauges: ChannelGauges,
@@ -87,7 +87,7 @@ pub(super) struct Vhost {
     pub(super) traffic: Track<Traffic>,
 }
 
-/// Of all connections since the node began.
+/// Totals over all connections since the node started.
 #[derive(Debug, Default)]
 pub(super) struct Sum {
     pub(super) tally: Tally,
@@ -95,9 +95,9 @@ pub(super) struct Sum {
     pub(super) messages: Track<Messages>,
     pub(super) traffic: Track<Traffic>,
     pub(super) churn: Track<Churn>,
-    /// Clients that have logged in and are still there.
+    /// The number of open connections that have logged in.
     pub(super) connections: u64,
-    /// Of their channels.
+    /// The sum over all open channels.
     pub(super) gauges: ChannelGauges,
     pub(super) channels: u64,
 }
@@ -129,7 +129,7 @@ impl Clients {
             ..Churn::default()
         });
         if !report.vhost.is_empty() {
-            // What was said before connection.open counts for the vhost as well.
+            // Traffic from before connection.open also counts for the vhost.
             let is_first = connection.vhost.is_empty();
             if is_first {
                 all.connections += 1;
@@ -180,7 +180,7 @@ impl Clients {
         connection.vhost = report.vhost;
     }
 
-    /// Somebody tried to log in without an AMQP connection.
+    /// Counts a login attempt that did not come over an AMQP connection.
     pub(super) fn login(&mut self, source: Source, succeeded: bool) {
         count(&mut self.logins, source, (!succeeded).into(), succeeded.into());
     }
@@ -196,7 +196,7 @@ impl Clients {
         }
     }
 
-    /// Takes a sample, and forgets what the metadata have no more.
+    /// Takes a sample and drops the statistics of deleted vhosts and exchanges.
     pub(super) fn sample(&mut self, tick: u64, picture: &Picture) {
         self.all.messages.sample(tick);
         self.all.traffic.sample(tick);
@@ -223,8 +223,8 @@ impl Clients {
 }
 
 fn count(all: &mut BTreeMap<Source, Logins>, source: Source, failed: u64, succeeded: u64) {
-    let is_told_apart = all.len() < SOURCES_MAX || all.contains_key(&source);
-    let source = if is_told_apart {
+    let has_own_entry = all.len() < SOURCES_MAX || all.contains_key(&source);
+    let source = if has_own_entry {
         source
     } else {
         Source {
@@ -237,7 +237,7 @@ fn count(all: &mut BTreeMap<Source, Logins>, source: Source, failed: u64, succee
     logins.succeeded += succeeded;
 }
 
-/// The client's, of a connection's name: `10.0.0.5:4000 -> 10.0.0.1:5672`.
+/// Extracts the client's address from a connection name such as `10.0.0.5:4000 -> 10.0.0.1:5672`.
 fn address(name: &str) -> &str {
     let peer = name.split(" -> ").next().unwrap_or_default();
     let host = peer.rsplit_once(':').map_or(peer, |(host, _)| host);

@@ -4,22 +4,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::Kind;
 
-/// Nodes leave out of their rows what is nothing: most of what they know of most queues is.
+/// Used to omit default values from serialized rows: most values of most queues are zero.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A struct of whole numbers, each with a name.
+/// A struct of named integer counters or gauges.
 pub trait Figures: Copy + Default + PartialEq {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
     /// The same names with the suffix `_details`.
     const DETAILS: &'static [&'static str];
 
-    /// The figure at that place of [`Figures::NAMES`]; 0 beyond its end.
+    /// The value at index `place` of [`Figures::NAMES`], or 0 if the index is out of range.
     fn at(&self, place: usize) -> u64;
 
-    /// Puts `new` in place of `old` in a sum that contains `old`.
+    /// Updates a sum when one of its terms changes from `old` to `new`.
     fn replace(&mut self, old: &Self, new: &Self);
 
     /// Adds `other`.
@@ -46,7 +46,7 @@ macro_rules! figures {
             }
 
             fn replace(&mut self, old: &Self, new: &Self) {
-                // In this order a sum does not pass below 0; if it did, it would come right with the next change.
+                // Adding first avoids underflow. If the sum did wrap, the next update would correct it.
                 $(self.$field = self.$field.wrapping_add(new.$field).wrapping_sub(old.$field);)*
             }
         }
@@ -56,26 +56,26 @@ macro_rules! figures {
 figures! {
     /// `message_stats` of queues, channels, vhosts and nodes.
     Messages {
-        /// Messages that arrived.
+        /// Messages published.
         publish,
         /// Publishes that were confirmed.
         confirm,
-        /// Mandatory messages that went back because no queue wanted them.
+        /// Unroutable mandatory messages, returned to the publisher.
         return_unroutable,
-        /// Other messages that no queue wanted.
+        /// Unroutable messages that were dropped.
         drop_unroutable,
-        /// Deliveries to consumers that acknowledge.
+        /// Deliveries to consumers with manual acks.
         deliver,
-        /// Deliveries to consumers that do not.
+        /// Deliveries to consumers with automatic acks.
         deliver_no_ack,
-        /// The same for `basic.get`.
+        /// Messages fetched with `basic.get` and manual acks.
         get,
         get_no_ack,
         /// `basic.get` on an empty queue.
         get_empty,
         /// Deliveries of all four kinds.
         deliver_get,
-        /// Those of a message that had been delivered before.
+        /// Redeliveries.
         redeliver,
         /// Messages that clients acknowledged.
         ack,
@@ -85,27 +85,27 @@ figures! {
     ExchangeMessages {
         /// Messages that clients published to it.
         publish_in,
-        /// Copies of them that went to queues.
+        /// Copies routed to queues.
         publish_out,
         /// Publishes that were confirmed.
         confirm,
-        /// Mandatory messages that went back because no queue wanted them.
+        /// Unroutable mandatory messages, returned to the publisher.
         return_unroutable,
-        /// Other messages that no queue wanted.
+        /// Unroutable messages that were dropped.
         drop_unroutable,
     }
 
     /// How many messages queues hold.
     Lengths {
-        /// All of them.
+        /// All messages.
         messages,
-        /// Those that wait for a consumer.
+        /// Messages ready for delivery.
         messages_ready,
-        /// Those that clients hold.
+        /// Messages delivered and not yet acknowledged.
         messages_unacknowledged,
     }
 
-    /// What connections have received and sent.
+    /// The network traffic of connections.
     Traffic {
         /// Bytes received.
         recv_oct,
@@ -113,11 +113,11 @@ figures! {
         send_oct,
         /// Frames received.
         recv_cnt,
-        /// Writes.
+        /// Socket writes.
         send_cnt,
     }
 
-    /// What has come and gone.
+    /// Connection, channel and queue churn.
     Churn {
         connection_created,
         connection_closed,
@@ -129,7 +129,7 @@ figures! {
         queue_deleted,
     }
 
-    /// What a node uses of its machine.
+    /// A node's resource usage.
     Host {
         /// Resident memory in bytes.
         mem_used,
@@ -143,40 +143,40 @@ figures! {
         proc_used,
     }
 
-    /// What channels have taken from publishers.
+    /// The publish counters of channels.
     Published {
-        /// Messages that arrived.
+        /// Messages received from publishers.
         received,
-        /// Those that came on channels in confirm mode.
+        /// Messages received on channels in confirm mode.
         received_confirm,
         /// Publishes that were confirmed.
         confirmed,
-        /// Copies that went to queues.
+        /// Copies routed to queues.
         routed,
-        /// Mandatory messages that went back because no queue wanted them.
+        /// Unroutable mandatory messages, returned to the publisher.
         returned,
-        /// Other messages that no queue wanted.
+        /// Unroutable messages that were dropped.
         dropped,
     }
 
-    /// What channels have handed to clients from queues of one type.
+    /// The delivery counters of channels, for one queue type.
     Delivered {
-        /// To consumers that acknowledge.
+        /// Deliveries to consumers with manual acks.
         consume_ack,
-        /// To consumers that do not.
+        /// Deliveries to consumers with automatic acks.
         consume_no_ack,
-        /// The same for `basic.get`.
+        /// Messages fetched with `basic.get` and manual acks.
         get_ack,
         get_no_ack,
         /// `basic.get` on an empty queue.
         get_empty,
-        /// Messages among these that had been delivered before.
+        /// Redeliveries.
         redelivered,
         /// Messages that clients acknowledged.
         acknowledged,
     }
 
-    /// Gauges of a channel, or of many.
+    /// The gauges of one channel, or their sum over several.
     ChannelGauges {
         consumers,
         messages_unacknowledged,
@@ -189,44 +189,44 @@ figures! {
         publishers,
     }
 
-    /// Gauges of a queue, or of many.
+    /// The gauges of one queue, or their sum over several.
     QueueGauges {
         queues,
         consumers,
-        /// Payload bytes of the messages that wait for a consumer.
+        /// Payload bytes of ready messages.
         message_bytes_ready,
-        /// The same for those that clients hold.
+        /// Payload bytes of unacknowledged messages.
         message_bytes_unacknowledged,
         /// Messages that are kept in memory only.
         messages_ram,
         message_bytes_ram,
-        /// Approximate memory of the replica that leads, in bytes.
+        /// The leader's approximate memory usage, in bytes.
         memory,
-        /// Messages that wait before they are delivered again.
+        /// Messages whose redelivery is delayed.
         messages_delayed,
-        /// Dead letters that wait for their targets.
+        /// Dead letters not yet confirmed by their target queues.
         messages_dlx,
     }
 
-    /// What the log of a queue has cost.
+    /// The disk IO of a queue's log.
     Disk {
         /// Messages that were read from disk.
         reads,
-        /// Messages that were written there.
+        /// Messages that were written to disk.
         writes,
     }
 
     /// Messages that left queues as dead letters, by reason.
     DeadLettered {
-        /// They had waited too long.
+        /// The message's TTL expired.
         expired,
-        /// The queue was too long.
+        /// The queue exceeded its length limit.
         maxlen,
-        /// Consumers rejected them.
+        /// A consumer rejected the message.
         rejected,
-        /// They had failed too often.
+        /// The message exceeded the delivery limit.
         delivery_limit,
-        /// They have reached all their targets.
+        /// Dead letters confirmed by all their target queues.
         confirmed,
     }
 }
@@ -238,16 +238,16 @@ impl Delivered {
     }
 }
 
-/// What channels have done for clients: one of them, or many together.
+/// The message counters of one channel, or their sum over several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// For publishers.
+    /// Publish counters.
     pub published: Published,
-    /// For consumers, by the type of the queue; see [`place`].
+    /// Delivery counters by queue type; see [`place`].
     pub delivered: [Delivered; 3],
 }
 
-/// Where [`Tally::delivered`] has a type of queues.
+/// The index of a queue type in [`Tally::delivered`].
 pub(crate) fn place(kind: Kind) -> usize {
     match kind {
         Kind::Classic => 0,
@@ -257,7 +257,7 @@ pub(crate) fn place(kind: Kind) -> usize {
 }
 
 impl Tally {
-    /// Puts `new` in place of `old` in a sum that contains `old`.
+    /// Updates a sum when one of its terms changes from `old` to `new`.
     pub(crate) fn replace(&mut self, old: &Self, new: &Self) {
         self.published.replace(&old.published, &new.published);
         for (sum, (old, new)) in self.delivered.iter_mut().zip(old.delivered.iter().zip(&new.delivered)) {
@@ -265,14 +265,14 @@ impl Tally {
         }
     }
 
-    /// For consumers, from queues of all types.
+    /// The delivery counters summed over all queue types.
     pub fn delivered(&self) -> Delivered {
         let mut all = Delivered::default();
         self.delivered.iter().for_each(|delivered| all.add(delivered));
         all
     }
 
-    /// The same as the HTTP API has it.
+    /// The counters as the HTTP API's `message_stats`.
     pub fn messages(&self) -> Messages {
         let delivered = self.delivered();
         Messages {

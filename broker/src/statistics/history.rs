@@ -1,8 +1,7 @@
-//! How figures have changed: rates over the last sample interval, and values of up to a day ago.
+//! The history of counters and gauges: rates over the last sample interval, and samples up to a day old.
 //!
-//! All figures of a node are sampled at the same moments, which the clock decides: a tick is an interval of
-//! [`Clock::interval_ms`], counted from 1970. So samples of several nodes can be added up. A figure that never moves costs
-//! no memory.
+//! Sampling is aligned to the wall clock: a tick is an interval of [`Clock::interval_ms`], counted from 1970. So
+//! samples from several nodes can be added up. A value that never changes needs no memory for its history.
 
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize};
@@ -10,13 +9,13 @@ use serde_json::{Map, Value, json};
 
 use super::figures::{Figures, is_default};
 
-/// Samples that one answer may have.
+/// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
 
-/// A ring of changes: each slot has what a figure changed by in so many ticks.
+/// One resolution of the history: a ring buffer in which each slot holds a value's delta over `ticks` ticks.
 struct Level {
     ticks: u64,
-    /// Where its slots are in [`Ring`].
+    /// The offset of this level's slots in [`Ring`].
     from: usize,
     len: usize,
 }
@@ -40,20 +39,20 @@ const LEVELS: [Level; 3] = [
     },
 ];
 
-/// Changes of one figure, on all levels. `f32` is exact for messages; for bytes it is near enough.
+/// The deltas of one value, on all levels. `f32` is exact for message counts and close enough for bytes.
 type Ring = [f32; 168];
 
-/// The moment of a sample.
+/// The time of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clock {
     /// The last tick.
     pub tick: u64,
-    /// The time between two.
+    /// The length of a tick.
     pub interval_ms: u64,
 }
 
 impl Clock {
-    /// Of a time in milliseconds since 1970.
+    /// The clock at `now_ms`, in milliseconds since 1970.
     pub fn at(now_ms: u64, interval_ms: u64) -> Self {
         let interval_ms = interval_ms.max(1);
         Self {
@@ -63,14 +62,14 @@ impl Clock {
     }
 }
 
-/// Figures with their past.
+/// A group of counters or gauges with their history.
 #[derive(Clone, Debug)]
 pub(super) struct Track<T> {
     pub(super) now: T,
-    /// As of the tick `last`.
+    /// The values at the tick `last`.
     sampled: T,
     last: u64,
-    /// As many as there are figures, once one has changed.
+    /// One entry per field of `T`, or empty before the first change. A ring is allocated when its field first changes.
     rings: Vec<Option<Box<Ring>>>,
 }
 
@@ -96,7 +95,7 @@ impl<T: Figures> Track<T> {
         self.last
     }
 
-    /// Begins with figures of which nothing counts as a change.
+    /// Starts with `now` as the baseline, so that these values do not count as a change.
     pub(super) fn starting_at(now: T) -> Self {
         Self {
             now,
@@ -105,7 +104,7 @@ impl<T: Figures> Track<T> {
         }
     }
 
-    /// Takes note of what has changed since the last sample.
+    /// Records the deltas since the last sample.
     pub(super) fn sample(&mut self, tick: u64) {
         if self.now == self.sampled {
             return;
@@ -131,22 +130,22 @@ impl<T: Figures> Track<T> {
         self.sampled = self.now;
     }
 
-    /// By what a figure has changed after `tick`, up to the last sample.
+    /// The delta of field `place` from `tick` to the last sample.
     fn since(&self, place: usize, tick: u64, now: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(place) else {
             return 0.0;
         };
-        // The finest level that goes back so far.
+        // Use the finest level that reaches back to `tick`.
         let reaches = |level: &&Level| now / level.ticks <= tick / level.ticks + level.len as u64;
         let level = LEVELS.iter().find(reaches).unwrap_or(&LEVELS[2]);
         let first = (tick / level.ticks + 1).max((now / level.ticks + 1).saturating_sub(level.len as u64));
-        // What is in a slot after the last one is older than a round.
+        // Slots after the last written one hold stale data from the ring's previous cycle.
         (first..=self.last / level.ticks)
             .map(|slot| f64::from(ring[level.from + (slot % level.len as u64) as usize]))
             .sum()
     }
 
-    /// What is known now, with samples of the past if they are asked for.
+    /// The current values and rates, with samples if `span` is given.
     pub(super) fn read(&self, clock: Clock, span: Option<Span>) -> Reading<T> {
         let places = 0..T::NAMES.len();
         #[expect(clippy::cast_precision_loss, reason = "intervals are short")]
@@ -175,7 +174,7 @@ impl<T: Figures> Track<T> {
     }
 }
 
-/// For how long back samples are asked for, and how far they are apart, in seconds.
+/// A range of samples: how far back it reaches and the interval between samples, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub age_s: u64,
@@ -183,17 +182,17 @@ pub struct Span {
 }
 
 impl Span {
-    /// `None` if that would be too many samples, or none.
+    /// Returns `None` if either argument is 0 or the range has too many samples.
     pub fn new(age_s: u64, incr_s: u64) -> Option<Self> {
         let samples = age_s.checked_div(incr_s)?;
         (age_s > 0 && samples <= SAMPLES_MAX).then_some(Self { age_s, incr_s })
     }
 
-    /// The newest first.
+    /// The ticks of the samples, newest first.
     fn ticks(self, clock: Clock) -> Vec<u64> {
         let step = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
         let count = (self.age_s.saturating_mul(1_000) / clock.interval_ms / step).min(SAMPLES_MAX);
-        // Multiples of the step, so that what is drawn does not dance.
+        // Align to multiples of the step, so that charts do not jitter between refreshes.
         let newest = clock.tick / step;
         (0..=count)
             .map_while(|back| Some(newest.checked_sub(back)? * step))
@@ -201,7 +200,7 @@ impl Span {
     }
 }
 
-/// For which figures the past is asked for: the parameters of a request to the HTTP API.
+/// The sample ranges in the parameters of an HTTP API request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spans {
@@ -216,7 +215,7 @@ pub struct Spans {
 }
 
 impl Spans {
-    /// Reads a request's parameters; the name of the first pair that does not hold is the error.
+    /// Parses a request's parameters. The error is the name of the first invalid pair.
     pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, &'static str> {
         let span = |name: &'static str| {
             let number = |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
@@ -238,7 +237,7 @@ impl Spans {
     }
 }
 
-/// Figures as they were once.
+/// The values at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// In milliseconds since 1970.
@@ -247,7 +246,7 @@ pub struct Sample {
     pub values: Vec<u64>,
 }
 
-/// Figures, how fast they change, and how they were. Those of several nodes can be added up.
+/// Current values with their rates and samples. Readings from several nodes can be added up.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(
     default,
@@ -259,16 +258,16 @@ pub struct Sample {
 pub struct Reading<T> {
     #[serde(skip_serializing_if = "is_default")]
     pub now: T,
-    /// Changes for each second of the last sample interval, in the order of [`Figures::NAMES`]; none if nothing changed.
+    /// Per-second rates over the last sample interval, in the order of [`Figures::NAMES`]. Empty if nothing changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<f64>,
-    /// The newest first; none unless they were asked for.
+    /// Newest first. Empty unless samples were requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub samples: Vec<Sample>,
 }
 
 impl<T: Figures> Reading<T> {
-    /// Adds what another node has of the same thing.
+    /// Adds another node's reading for the same object.
     pub fn add(&mut self, other: &Self) {
         self.now.add(&other.now);
         self.rates.resize(T::NAMES.len(), 0.0);
@@ -279,7 +278,7 @@ impl<T: Figures> Reading<T> {
             self.samples.clone_from(&other.samples);
             return;
         }
-        // A node that is a moment behind lacks the newest one.
+        // Keep only the timestamps that both have: a node that lags slightly lacks the newest sample.
         self.samples.retain_mut(|sample| {
             let same = other.samples.iter().find(|other| other.timestamp == sample.timestamp);
             let Some(same) = same else {
@@ -297,7 +296,7 @@ impl<T: Figures> Reading<T> {
         self.now == T::default() && self.rates.iter().all(|rate| *rate == 0.0)
     }
 
-    /// The figures as the HTTP API has them: each `X` with a neighbour `X_details`.
+    /// Writes the values in the HTTP API's format: the fields `X` and `X_details` for each.
     pub fn write(&self, object: &mut Map<String, Value>) {
         for (place, name) in T::NAMES.iter().enumerate() {
             let rate = self.rates.get(place).copied().unwrap_or_default();
@@ -333,7 +332,7 @@ impl<T: Figures> Reading<T> {
         Ok(())
     }
 
-    /// The figure or the rate that stands at that place in the object: `X`, or `X_details.rate`.
+    /// The value or rate at a JSON path: `X` or `X_details.rate`.
     pub(crate) fn figure(&self, path: &[String]) -> Option<f64> {
         let place = |name: &str| T::NAMES.iter().position(|known| *known == name);
         match path {
@@ -347,7 +346,7 @@ impl<T: Figures> Reading<T> {
         }
     }
 
-    /// The same as an object of its own, such as `message_stats`.
+    /// The fields of [`Reading::write`] as a separate object, such as `message_stats`.
     pub fn to_json(&self) -> Value {
         let mut object = Map::new();
         self.write(&mut object);
@@ -398,7 +397,7 @@ mod tests {
         }
     }
 
-    /// Grows by 1 at each of `ticks`, then is read at `now`.
+    /// Increments a value at each of `ticks`, then reads it at `now`.
     fn grown(ticks: std::ops::RangeInclusive<u64>, now: u64, span: Option<Span>) -> Reading<Lengths> {
         let mut track = Track::<Lengths>::default();
         for tick in ticks {
@@ -428,8 +427,8 @@ mod tests {
     }
 
     #[test]
-    fn the_past_is_told_for_a_day() {
-        // 2 days of one message for each tick.
+    fn history_covers_a_day() {
+        // Two days with one message per tick.
         let first = 1_000_000 * 360;
         let last = first + 2 * 48 * 360;
         let count = last - first + 1;
@@ -470,7 +469,7 @@ mod tests {
         assert_eq!((one.now.messages, one.rates[0]), (32, 0.4));
         let newest: Vec<u64> = one.samples.iter().take(3).map(|sample| sample.values[0]).collect();
         assert_eq!(newest, [32, 30, 28]);
-        // One is a moment behind.
+        // This node lags by one tick.
         one.add(&grown(110..=119, 119, span));
         assert_eq!(one.samples[0].timestamp, 119 * 5_000);
         assert_eq!(one.samples[0].values[0], 40);

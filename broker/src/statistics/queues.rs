@@ -1,4 +1,4 @@
-//! What the queues that this node leads have, each and all together.
+//! Statistics of the queues that this node leads, per queue and in total.
 
 use std::sync::Arc;
 
@@ -13,16 +13,16 @@ use super::{Statistics, clients::Clients};
 use crate::metadata::{Picture, Queue};
 use crate::name::VhostName;
 
-/// What a queue's leader hands over.
+/// The statistics that a queue's leader reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct QueueReport {
-    /// Since this replica began.
+    /// Cumulative since this replica started.
     pub(crate) messages: Messages,
     pub(crate) lengths: Lengths,
     pub(crate) gauges: QueueGauges,
-    /// Since this replica began.
+    /// Cumulative since this replica started.
     pub(crate) dead_lettered: DeadLettered,
-    /// The same.
+    /// Cumulative since this replica started.
     pub(crate) disk: Disk,
     /// Consumer utilisation, 0 to 1.
     pub(crate) utilisation: f64,
@@ -37,25 +37,25 @@ pub(super) struct Queues {
     pub(super) vhosts: FxHashMap<VhostName, Track<Lengths>>,
     pub(super) lengths: Track<Lengths>,
     pub(super) gauges: QueueGauges,
-    /// What was counted while the queues were led from here, since the node began; it never falls.
+    /// Cumulative since the node started, counting each queue only while this node leads it. Never decreases.
     pub(super) messages: Messages,
-    /// The same.
+    /// Cumulative, like `messages`.
     pub(super) disk: Disk,
-    /// By the type of the queue, and whether every dead letter waits for its targets' confirms, since the node began.
+    /// Cumulative since the node started, indexed by queue type and dead-letter strategy.
     pub(super) dead_lettered: [[DeadLettered; 3]; 3],
 }
 
 #[derive(Debug)]
 pub(super) struct QueueState {
     pub(super) queue: Arc<Queue>,
-    /// When this node began to lead it.
+    /// When this node became the queue's leader.
     pub(super) since_ms: u64,
     pub(super) messages: Track<Messages>,
     pub(super) lengths: Track<Lengths>,
     pub(super) last: QueueReport,
 }
 
-/// What becomes of a queue's dead letters: see [`Queues::dead_lettered`].
+/// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
 fn strategy(queue: &Queue) -> usize {
     use crate::metadata::arguments::DeadLetterStrategy;
     match (
@@ -71,7 +71,8 @@ fn strategy(queue: &Queue) -> usize {
 impl Queues {
     pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
         let state = self.queues.entry(queue.group).or_insert_with(|| {
-            // What was counted before this replica led is no change. A transient queue has never been elsewhere.
+            // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
+            // had no other leader, so its baseline is zero.
             let before = report.raft.map(|_| report).unwrap_or_default();
             QueueState {
                 queue: queue.clone(),
@@ -100,7 +101,7 @@ impl Queues {
         state.last = report;
     }
 
-    /// The queue is led from here no more.
+    /// Removes a queue that this node no longer leads.
     pub(super) fn forget(&mut self, group: GroupId) {
         let Some(state) = self.queues.remove(&group) else {
             return;
@@ -125,7 +126,7 @@ impl Queues {
     }
 }
 
-/// Hands over what a queue's actor knows, while its replica leads.
+/// Reports a queue's statistics while its replica is the leader.
 pub(crate) struct Reporter {
     statistics: Arc<Statistics>,
     pace: Pace,
@@ -141,7 +142,7 @@ impl Reporter {
         }
     }
 
-    /// Something may have changed in the queue that is led from here.
+    /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.
     #[inline]
     pub(crate) fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
         if self.pace.is_due(now_ms) && !queue.is_hidden() {
@@ -153,12 +154,12 @@ impl Reporter {
         }
     }
 
-    /// When to call [`Reporter::note`] again, if nothing happens before.
+    /// When to call [`Reporter::note`] again if the queue stays idle.
     pub(crate) fn look_ms(&self) -> Option<u64> {
         self.pace.look_ms()
     }
 
-    /// The queue is led from elsewhere.
+    /// Removes the queue's statistics when this replica stops being the leader.
     pub(crate) fn abdicate(&mut self, group: GroupId) {
         self.pace = Pace::default();
         if self.last.take().is_some() {
@@ -166,12 +167,12 @@ impl Reporter {
         }
     }
 
-    /// The queue is new, and this is its first leader.
+    /// Counts the creation of a queue. Called by its first leader.
     pub(crate) fn created(&self, queue: &Queue) {
         self.count(queue, |clients| clients.all.churn.now.queue_created += 1);
     }
 
-    /// The queue was deleted.
+    /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
     pub(crate) fn deleted(&mut self, queue: &Queue) {
         if self.last.is_some() {
             self.count(queue, |clients| clients.all.churn.now.queue_deleted += 1);

@@ -1,7 +1,7 @@
-//! What the HTTP API asks each node for, and the rows of the answers.
+//! The statistics queries that the HTTP API sends to each node, and the rows of the replies.
 //!
-//! Vhosts, exchanges and totals have a row on each node, which are to be added up with [`Reading::add`]. A queue has a row on
-//! the node that leads it, a connection on the one that serves it.
+//! Vhosts, exchanges and totals have a row on each node, which are to be added up with [`Reading::add`]. A queue has a
+//! row on the node that leads it, a connection on the one that serves it.
 
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
@@ -13,14 +13,14 @@ use super::figures::{
 use super::history::{Reading, Spans};
 use super::{Statistics, Track};
 
-/// Queues that are read in one go.
-pub(super) const AT_ONCE: usize = 256;
+/// How many queues are read per lock acquisition.
+pub(super) const QUEUES_PER_LOCK: usize = 256;
 
-/// A question to one node.
+/// A statistics query to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
     pub what: What,
-    /// Which samples of the past are wanted.
+    /// The requested sample ranges.
     #[serde(default)]
     pub spans: Spans,
 }
@@ -31,11 +31,11 @@ pub struct Ask {
 pub enum What {
     /// One [`NodeRow`].
     Node,
-    /// A [`VhostRow`] for each vhost that something happened in.
+    /// A [`VhostRow`] for each vhost that has had activity.
     Vhosts,
-    /// A [`QueueRow`] for each of these that the node leads; for all of them if none is named.
+    /// A [`QueueRow`] for each of these queues that the node leads. An empty list selects all queues.
     Queues(Vec<GroupId>),
-    /// An [`ExchangeRow`] for each exchange that was published to: of the vhost and the name, where these are given.
+    /// An [`ExchangeRow`] for each exchange that has been published to, optionally filtered by vhost and name.
     Exchanges {
         vhost: Option<String>,
         name: Option<String>,
@@ -51,16 +51,16 @@ pub enum What {
 #[serde(default)]
 pub struct NodeRow {
     pub messages: Reading<Messages>,
-    /// Of the queues that the node leads.
+    /// The sum over the queues that the node leads.
     pub lengths: Reading<Lengths>,
-    /// The same.
+    /// The sum over the queues that the node leads.
     pub queues: QueueGauges,
     pub traffic: Reading<Traffic>,
     pub churn: Reading<Churn>,
     pub host: Reading<Host>,
     pub connections: u64,
     pub channels: u64,
-    /// Of the channels of this node.
+    /// The number of consumers on this node's channels.
     pub consumers: u64,
 }
 
@@ -84,13 +84,13 @@ impl NodeRow {
 pub struct VhostRow {
     pub vhost: String,
     pub messages: Reading<Messages>,
-    /// Of its queues that the node leads.
+    /// The sum over the vhost's queues that the node leads.
     pub lengths: Reading<Lengths>,
     pub traffic: Reading<Traffic>,
 }
 
 impl VhostRow {
-    /// Adds what another node says of the same vhost, or the figures of another vhost.
+    /// Adds another node's row for the same vhost, or the row of another vhost.
     pub fn add(&mut self, other: &Self) {
         self.messages.add(&other.messages);
         self.lengths.add(&other.lengths);
@@ -102,17 +102,17 @@ impl VhostRow {
 #[serde(default)]
 pub struct QueueRow {
     pub group: GroupId,
-    /// Since the replica that leads began.
+    /// Cumulative since the leader's replica started.
     #[serde(skip_serializing_if = "is_default")]
     pub messages: Reading<Messages>,
     #[serde(skip_serializing_if = "is_default")]
     pub lengths: Reading<Lengths>,
     #[serde(skip_serializing_if = "is_default")]
     pub gauges: QueueGauges,
-    /// 0 to 1.
+    /// Consumer utilisation, 0 to 1.
     #[serde(skip_serializing_if = "is_default")]
     pub utilisation: f64,
-    /// Since when nothing has happened to it, in milliseconds since 1970; 0 if something has in the last sample interval.
+    /// When the queue became idle, in milliseconds since 1970, or 0 if it was active in the last sample interval.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_since_ms: u64,
 }
@@ -129,7 +129,7 @@ pub struct ExchangeRow {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConnectionRow {
-    /// The number of its session on its node.
+    /// The session id, unique within its node.
     pub session: u64,
     /// `CLIENT:PORT -> NODE:PORT`
     pub name: String,
@@ -144,7 +144,7 @@ pub struct ChannelRow {
     pub messages: Reading<Messages>,
 }
 
-/// Attempts to log in from one address as one user. Both are empty for those beyond the first thousand.
+/// Login attempts from one address as one user. Address and user are empty for sources beyond the first thousand.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoginRow {
@@ -156,7 +156,7 @@ pub struct LoginRow {
 }
 
 impl Statistics {
-    /// The rows that answer a question, each as JSON.
+    /// Executes a query and returns each row as JSON.
     pub fn answer(&self, ask: &Ask) -> Vec<String> {
         fn json<T: Serialize>(rows: &[T]) -> Vec<String> {
             let row = |row| serde_json::to_string(row).expect("rows are structs of text and numbers");
@@ -197,7 +197,7 @@ impl Statistics {
         }
     }
 
-    /// What this node knows of vhosts, sorted by name.
+    /// This node's statistics per vhost, sorted by name.
     pub fn vhosts(&self, spans: Spans) -> Vec<VhostRow> {
         let clock = self.clock();
         let mut rows = std::collections::BTreeMap::new();
@@ -235,7 +235,7 @@ impl Statistics {
         consumed.map(|(group, _)| *group).collect()
     }
 
-    /// The queues among `groups` that this node leads; all of them if none is named.
+    /// Rows for the queues in `groups` that this node leads. An empty `groups` selects all queues.
     pub fn queue_rows(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueRow> {
         let clock = self.clock();
         let all: Vec<GroupId> = match groups {
@@ -243,8 +243,8 @@ impl Statistics {
             _ => groups.to_vec(),
         };
         let mut rows = Vec::with_capacity(all.len());
-        // Queues that have something to hand over do not wait for all of this.
-        for some in all.chunks(AT_ONCE) {
+        // Release the lock between chunks, so that reporting queues are not blocked for the whole scan.
+        for some in all.chunks(QUEUES_PER_LOCK) {
             let queues = self.queues();
             rows.extend(some.iter().filter_map(|group| {
                 let queue = queues.queues.get(group)?;
@@ -305,7 +305,7 @@ impl Statistics {
         rows.collect()
     }
 
-    /// Who tried to log in to this node.
+    /// The login attempts on this node.
     pub fn logins(&self) -> Vec<LoginRow> {
         let clients = self.clients();
         let rows = clients.logins.iter().map(|(source, logins)| LoginRow {

@@ -1,15 +1,15 @@
-//! What Prometheus reads: this node's counters as they are. It computes rates and sums of nodes itself.
+//! This node's raw counters, for Prometheus, which computes rates and cluster totals itself.
 
 use std::sync::Arc;
 
 use super::Statistics;
 use super::figures::{ChannelGauges, Churn, DeadLettered, Messages, Tally, Traffic};
 use super::queues::QueueReport;
-use super::rows::AT_ONCE;
+use super::rows::QUEUES_PER_LOCK;
 use super::session::Sizes;
 use crate::metadata::Queue;
 
-/// Everything that this node has counted since it began, and its gauges as they are.
+/// This node's counters since it started, and its current gauges.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) tally: Tally,
@@ -19,19 +19,19 @@ pub(crate) struct Totals {
     pub(crate) connections: u64,
     pub(crate) channels: u64,
     pub(crate) gauges: ChannelGauges,
-    /// Of the queues that this node leads.
+    /// The sum over the queues that this node leads.
     pub(crate) queues: QueueReport,
-    /// By the type of the queue and the strategy for its dead letters: none, at most once, at least once.
+    /// Indexed by queue type and dead-letter strategy: none, at most once, at least once.
     pub(crate) dead_lettered: [[DeadLettered; 3]; 3],
 }
 
 /// A connection of this node.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionState {
-    /// The number of its session.
+    /// The session id.
     pub(crate) session: u64,
     pub(crate) traffic: Traffic,
-    /// Each with its number.
+    /// The number, counters and gauges of each channel.
     pub(crate) channels: Vec<(u16, Messages, ChannelGauges)>,
 }
 
@@ -65,12 +65,12 @@ impl Statistics {
         }
     }
 
-    /// The queues that this node leads, with what they handed over last.
+    /// The queues that this node leads, each with its latest report.
     pub(crate) fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
         let groups: Vec<_> = self.queues().queues.keys().copied().collect();
         let mut reports = Vec::with_capacity(groups.len());
-        // Queues that have something to hand over do not wait for all of this.
-        for some in groups.chunks(AT_ONCE) {
+        // Release the lock between chunks, so that reporting queues are not blocked for the whole scan.
+        for some in groups.chunks(QUEUES_PER_LOCK) {
             let queues = self.queues();
             let states = some.iter().filter_map(|group| queues.queues.get(group));
             reports.extend(states.map(|state| (state.queue.clone(), state.last)));

@@ -1,4 +1,4 @@
-//! What one connection counts: plain integers of its own, which it hands over about once a second while it is in use.
+//! Per-connection counters: plain integers that the connection owns and reports about once a second while active.
 
 use std::collections::VecDeque;
 
@@ -8,11 +8,11 @@ use super::figures::{ChannelGauges, ExchangeMessages, Figures, Tally, Traffic, p
 use crate::metadata::Kind;
 use crate::name::{ExchangeName, UserName, VhostName};
 
-/// How long counts may wait before they are handed over.
+/// The reporting interval.
 const PERIOD_MS: u64 = 1_000;
 
-/// Decides when an actor hands over what it has counted: soon after something has happened, and at most once in
-/// [`PERIOD_MS`]. An actor to which nothing happens is not woken.
+/// Throttles an actor's reports: it reports soon after any activity, but at most once per [`PERIOD_MS`]. An idle actor
+/// is not woken.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
     next_ms: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Something may have happened: whether it is time to look what has changed.
+    /// Whether a report is due now. If not, [`Pace::look_ms`] returns when it will be. Call this after any activity.
     #[inline]
     pub(crate) fn is_due(&mut self, now_ms: u64) -> bool {
         let is_due = now_ms >= self.next_ms;
@@ -31,14 +31,14 @@ impl Pace {
         is_due
     }
 
-    /// When to ask [`Pace::is_due`] again, if nothing happens before.
+    /// When to call [`Pace::is_due`] again if the actor stays idle.
     #[inline]
     pub(crate) fn look_ms(&self) -> Option<u64> {
         self.waits.then_some(self.next_ms)
     }
 }
 
-/// Upper bounds of the sizes that messages are counted by, in bytes.
+/// The upper bounds of the buckets of the message size histogram, in bytes.
 pub(crate) const SIZES: [u64; 8] = [
     100,
     1_000,
@@ -50,10 +50,10 @@ pub(crate) const SIZES: [u64; 8] = [
     100_000_000,
 ];
 
-/// How large the messages were that came from publishers.
+/// A histogram of the sizes of published messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sizes {
-    /// Messages that are larger than the bound before, and not larger than this one; the last ones are larger than all.
+    /// Messages per bucket of [`SIZES`], not cumulative. Upper bounds are inclusive; the last bucket is unbounded.
     pub(crate) counts: [u64; SIZES.len() + 1],
     /// Bytes of all bodies.
     pub(crate) sum: u64,
@@ -79,18 +79,19 @@ impl Sizes {
 #[derive(Debug, Default)]
 pub(crate) struct ChannelTally {
     tally: Tally,
-    /// From which confirm number on which exchange was published to; the last one is the present one.
+    /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
+    /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
 }
 
-/// What became of a publish.
+/// The routing outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It went to so many queues, or to requesters.
+    /// Routed to this many queues or direct reply-to consumers.
     Routed(usize),
-    /// Nobody wanted it, and its publisher is told.
+    /// Unroutable, and returned to the publisher.
     Returned,
-    /// Nobody wanted it.
+    /// Unroutable, and dropped.
     Dropped,
 }
 
@@ -99,7 +100,7 @@ impl ChannelTally {
         &self.tally
     }
 
-    /// A message came; `confirm` is its number on a channel in confirm mode.
+    /// Counts a publish. `confirm` is its sequence number if the channel is in confirm mode.
     #[inline]
     pub(crate) fn publish(
         &mut self,
@@ -135,7 +136,7 @@ impl ChannelTally {
         }
     }
 
-    /// Publishes are confirmed; none below `lowest` is open any more.
+    /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
     pub(crate) fn confirm(&mut self, session: &mut SessionTally, numbers: &[u64], lowest: u64) {
         self.tally.published.confirmed += numbers.len() as u64;
         match self.exchanges.front() {
@@ -156,7 +157,7 @@ impl ChannelTally {
         }
     }
 
-    /// A consumer was handed a message.
+    /// Counts a delivery to a consumer.
     #[inline]
     pub(crate) fn deliver(&mut self, kind: Kind, no_ack: bool, redelivered: bool) {
         let delivered = &mut self.tally.delivered[place(kind)];
@@ -165,7 +166,7 @@ impl ChannelTally {
         delivered.redelivered += u64::from(redelivered);
     }
 
-    /// `basic.get` was answered with a message.
+    /// Counts a `basic.get` that returned a message.
     pub(crate) fn got(&mut self, kind: Kind, no_ack: bool, redelivered: bool) {
         let delivered = &mut self.tally.delivered[place(kind)];
         delivered.get_ack += u64::from(!no_ack);
@@ -173,35 +174,35 @@ impl ChannelTally {
         delivered.redelivered += u64::from(redelivered);
     }
 
-    /// `basic.get` found nothing.
+    /// Counts a `basic.get` on an empty queue.
     pub(crate) fn got_none(&mut self, kind: Kind) {
         self.tally.delivered[place(kind)].get_empty += 1;
     }
 
-    /// The client acknowledged a message.
+    /// Counts an acknowledged message.
     #[inline]
     pub(crate) fn ack(&mut self, kind: Kind) {
         self.tally.delivered[place(kind)].acknowledged += 1;
     }
 }
 
-/// What the channels of a connection count together.
+/// The counters shared by all channels of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct SessionTally {
     sizes: Sizes,
-    /// Since the last report.
+    /// Per-exchange counts since the last report.
     exchanges: FxHashMap<ExchangeName, ExchangeMessages>,
-    /// The exchange that was published to last, whose counts are not in `exchanges` yet.
+    /// The most recently used exchange. Its latest counts are in `of_last`, not yet in `exchanges`.
     last: ExchangeName,
     of_last: ExchangeMessages,
-    /// Of channels that have closed.
+    /// The sum over closed channels.
     ended: Tally,
     pub(crate) channels_opened: u64,
     pub(crate) channels_closed: u64,
     pub(crate) queues_declared: u64,
-    /// Logins that were refused, and those that were not.
+    /// Login attempts: (failed, succeeded).
     pub(crate) logins: (u64, u64),
-    /// As of the last report.
+    /// The traffic counters at the last report.
     traffic: Traffic,
     pub(crate) pace: Pace,
 }
@@ -216,27 +217,27 @@ impl SessionTally {
     }
 
     fn change_exchange(&mut self, name: &str) {
-        self.put_by();
+        self.flush_last_exchange();
         self.last = match self.exchanges.get_key_value(name) {
             Some((known, _)) => known.clone(),
             None => name.into(),
         };
     }
 
-    fn put_by(&mut self) {
+    fn flush_last_exchange(&mut self) {
         let counted = std::mem::take(&mut self.of_last);
         if counted != ExchangeMessages::default() {
             self.exchanges.entry(self.last.clone()).or_default().add(&counted);
         }
     }
 
-    /// A channel has closed.
+    /// Adds a closed channel's counts to the connection's totals.
     pub(crate) fn end_channel(&mut self, channel: &ChannelTally) {
         self.channels_closed += 1;
         self.ended.replace(&Tally::default(), &channel.tally);
     }
 
-    /// What has been counted since the last report, or `None` if nothing has.
+    /// Builds a report, or returns `None` if there was no traffic and no channel has closed since the last one.
     pub(crate) fn report(
         &mut self,
         who: (&UserName, &VhostName),
@@ -247,7 +248,7 @@ impl SessionTally {
             return None;
         }
         let channels = channels();
-        self.put_by();
+        self.flush_last_exchange();
         let mut tally = self.ended;
         for channel in &channels {
             tally.replace(&Tally::default(), &channel.tally);
@@ -268,27 +269,27 @@ impl SessionTally {
     }
 }
 
-/// One channel as it is now.
+/// A channel's current statistics.
 #[derive(Clone, Debug)]
 pub(crate) struct ChannelReport {
     pub(crate) number: u16,
     pub(crate) opening: u32,
-    /// Since the channel was opened.
+    /// Cumulative since the channel was opened.
     pub(crate) tally: Tally,
     pub(crate) gauges: ChannelGauges,
 }
 
-/// What a connection hands over.
+/// The statistics that a connection reports.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionReport {
     pub(crate) user: UserName,
     pub(crate) vhost: VhostName,
-    /// Since the connection was accepted, as is `tally`.
+    /// This and `tally` are cumulative since the connection was accepted.
     pub(crate) traffic: Traffic,
     pub(crate) tally: Tally,
-    /// All open ones.
+    /// All open channels.
     pub(crate) channels: Vec<ChannelReport>,
-    /// Since the last report, as is all that follows.
+    /// This and the following fields are deltas since the last report.
     pub(crate) sizes: Sizes,
     pub(crate) exchanges: Vec<(ExchangeName, ExchangeMessages)>,
     pub(crate) channels_opened: u64,
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_closed_channel_counted_stays() {
+    fn counts_of_a_closed_channel_are_kept() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
         channel.publish(&mut session, "", 1, Fate::Dropped, None);
         channel.deliver(Kind::Classic, true, false);
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_nothing_is_left_alone() {
+    fn an_idle_actor_is_not_woken_and_reports_nothing() {
         let mut pace = Pace::default();
         assert!(pace.is_due(10));
         assert_eq!(pace.look_ms(), None);

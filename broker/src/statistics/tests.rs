@@ -1,4 +1,4 @@
-//! Sums follow what actors hand over.
+//! Tests that the totals track the actors' reports.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
     }
 }
 
-/// What another node reads of the answer.
+/// Runs a query through a JSON round trip, as another node would.
 fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: What) -> Vec<T> {
     let ask = serde_json::to_string(&Ask {
         what,
@@ -132,7 +132,7 @@ fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
     statistics.report(SESSION, report("v", &[(1, 1, 50)]));
     assert_eq!(sample(1_001), 10.0);
     assert_eq!(sample(1_002), 0.0);
-    // The vhost is not among the metadata.
+    // The vhost does not exist in the metadata, so sampling has dropped it.
     assert!(statistics.vhosts(Spans::default()).is_empty());
 }
 
@@ -161,7 +161,7 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
 }
 
 #[test]
-fn a_queue_counts_where_it_is_led() {
+fn a_queue_is_counted_only_by_its_leader() {
     let view = View::new();
     let statistics = Arc::new(Statistics::default());
     let (one, two) = (queue(1, "v"), queue(2, "w"));
@@ -195,7 +195,7 @@ fn a_queue_counts_where_it_is_led() {
     let (mut first, mut second) = (Reporter::new(statistics.clone()), Reporter::new(statistics.clone()));
     first.note(&one, 1, || of(5, 1_000));
     second.note(&two, 1, || of(7, 7));
-    // Too soon.
+    // This report is throttled.
     first.note(&one, 2, || of(6, 1_001));
     assert_eq!(first.look_ms(), Some(1_001));
     let node = |statistics: &Statistics| {

@@ -1,24 +1,23 @@
-//! A group's time: that of its leader's clock, and it never goes back.
+//! A group's time: it follows the leader's clock, but is monotonic.
 //!
-//! What is due in a group is due by the stamps of its entries. Where a new leader's clock is behind the last stamp,
-//! the group's time goes on from there as fast as that clock does, and nearly: it is one part in [`EASE`] slower until
-//! the clock has caught up with it. So neither a clock that was once a year ahead nor one that is set back keeps
-//! anything from becoming due.
+//! Deadlines in a group are measured by entry timestamps. If a new leader's clock is behind the last timestamp, the
+//! group's time continues from that timestamp and slews: it runs one part in [`EASE`] slower than the clock until the
+//! clock has caught up. So deadlines still expire after a clock was a year ahead, or was set back.
 
-/// Of so many milliseconds, the group's time leaves out one while it is ahead.
+/// While the group's time is ahead, it loses one millisecond in this many.
 const EASE: u64 = 100;
 
 /// The time of a group on the node that leads it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// The node's clock when it was last looked at, in milliseconds.
+    /// The node's clock at the last reading, in milliseconds.
     at_ms: u64,
-    /// How far the group was ahead of it then, in parts of a millisecond: [`EASE`] of them.
+    /// How far the group's time was ahead at that reading, in units of 1/[`EASE`] ms.
     ahead: u64,
 }
 
 impl Clock {
-    /// The time goes on from `stamp_ms`, when the node's clock shows `now_ms`.
+    /// Starts at the later of the timestamp `stamp_ms` and the node's clock `now_ms`.
     pub(super) fn new(now_ms: u64, stamp_ms: u64) -> Self {
         Self {
             at_ms: now_ms,
@@ -26,7 +25,7 @@ impl Clock {
         }
     }
 
-    /// The same, looked at when the node's clock shows `now_ms`.
+    /// Returns this clock, advanced to the node's time `now_ms`.
     pub(super) fn at(self, now_ms: u64) -> Self {
         let ahead = match now_ms.checked_sub(self.at_ms) {
             Some(passed_ms) => self.ahead.saturating_sub(passed_ms),
@@ -40,7 +39,7 @@ impl Clock {
         self.ahead.div_ceil(EASE)
     }
 
-    /// When the group's time will be `time_ms`, by the node's clock.
+    /// Converts the group time `time_ms` to a time on the node's clock.
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
         let wait = time_ms.saturating_sub(self.time_ms());
         let eased = wait.saturating_mul(EASE).div_ceil(EASE - 1);

@@ -1,7 +1,7 @@
-//! Raft messages as bytes, the payloads of their entries beside them.
+//! The wire format of Raft messages, with entry payloads stored out of line.
 //!
-//! raft-rs copies an entry at every step of its way. It is therefore given entries of which the payload is only named,
-//! by its length; the payload itself stays in one buffer from the link to the log.
+//! raft-rs copies entries at every step. So it only gets a placeholder with the payload's length; the payload itself
+//! stays in one buffer from the link to the log.
 //!
 //! ```text
 //! envelope = head_len:u32 head payload*      little-endian
@@ -9,14 +9,14 @@
 //! fence    = recovery_epoch:u64, as a protobuf field that raft's Message does not have
 //! ```
 //!
-//! The fence is the decision by which the sender's group went on without a majority, 0 if it never did. An older build
-//! neither sends nor sees it.
+//! The fence is the sender's recovery epoch, or 0 if its group had no forced recovery. Older builds neither send nor
+//! read it.
 //!
-//! The payloads stand in the order of the entries. Entries of other types, and those without a payload, stand in the
-//! head as they are. A head of no bytes, which no Raft message has, is followed by what a fresh replica says of itself:
+//! The payloads follow in the order of their entries. Entries of other types, and those without a payload, are inline
+//! in the head. An empty head, which no Raft message has, is followed by a log report (see [`super::log_loss`]):
 //!
 //! ```text
-//! report = from:u64 run:u64 last_index:u64 applied:u64 may_have_lost_log:u8
+//! report = from:u64 incarnation:u64 last_index:u64 applied:u64 may_have_lost_log:u8
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -25,7 +25,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::NodeId;
 
-/// Where one entry's payload belongs.
+/// Identifies the entry that a payload belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EntryId {
     pub(super) index: u64,
@@ -41,7 +41,7 @@ impl EntryId {
     }
 }
 
-/// What raft-rs sees of a payload.
+/// The placeholder that raft-rs gets instead of the payload.
 pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("a proposal is shorter than 4 GiB");
     if len == 0 {
@@ -51,7 +51,7 @@ pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The length of the payload that `entry` only names; none if it names none.
+/// The payload length in the entry's placeholder; `None` if the entry has no placeholder.
 pub(super) fn placeholder_len(entry: &Entry) -> Option<usize> {
     if entry.entry_type != EntryType::EntryNormal as i32 || entry.data.is_empty() {
         return None;
@@ -60,22 +60,22 @@ pub(super) fn placeholder_len(entry: &Entry) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(len)).ok()
 }
 
-/// What a fresh replica says of itself.
+/// A replica's report on its log: see [`super::log_loss`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogReport {
     pub(super) from: NodeId,
-    /// Of its node: greater with each.
+    /// The incarnation of the sender's node.
     pub(super) incarnation: u64,
     pub(super) last_index: u64,
     pub(super) applied: u64,
-    /// False for the answer of one that is not fresh.
+    /// Whether the sender is in the log-loss state.
     pub(super) may_have_lost_log: bool,
-    /// Its group consists of two voters, it and the receiver, and of nobody else.
+    /// The sender and the receiver are the group's only voters.
     pub(super) is_pair: bool,
 }
 
 const REPORT_LEN: usize = 33;
-/// Of one that says what groups of two say.
+/// The length of a report with `is_pair` set, which adds one byte.
 const PAIR_REPORT_LEN: usize = REPORT_LEN + 1;
 
 pub(super) fn encode_report(report: &LogReport) -> Bytes {
@@ -91,7 +91,7 @@ pub(super) fn encode_report(report: &LogReport) -> Bytes {
     out.freeze()
 }
 
-/// None if it is something else, or malformed.
+/// Returns `None` if the bytes are not a valid log report.
 pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     let is_pair = bytes.len() == 4 + PAIR_REPORT_LEN;
     if !(is_pair || bytes.len() == 4 + REPORT_LEN) || bytes.get_u32_le() != 0 {
@@ -107,12 +107,12 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     })
 }
 
-/// The tag of the fence: field 1000, fixed64. No field of raft's Message begins so.
+/// The protobuf tag of the fence: field 1000, fixed64. raft's Message has no such field.
 const FENCE_TAG: [u8; 2] = [0xc1, 0x3e];
 /// Bytes of the fence.
 const FENCE_LEN: usize = FENCE_TAG.len() + 8;
 
-/// A message as it came: what its sender obeys, and the payloads that its entries name, which are slices of the envelope.
+/// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices of the envelope.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) message: Message,
@@ -121,7 +121,7 @@ pub(super) struct Decoded {
     pub(super) recovery_epoch: Option<u64>,
 }
 
-/// The envelope of `message` from a replica that obeys the decision `recovery_epoch`; `payload` finds what its entries name.
+/// Encodes `message` with the sender's `recovery_epoch`. `payload` looks up the payload for each placeholder.
 pub(super) fn encode<E>(
     message: &Message,
     recovery_epoch: u64,
@@ -158,7 +158,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
         recovery_epoch = Some(head.try_get_u64_le().ok()?);
     }
     let message = Message::decode(head).ok()?;
-    // To ask for a kind that there is not would end the process.
+    // The accessors of raft-rs panic on an unknown message type or entry type.
     let known = |entry: &Entry| EntryType::from_i32(entry.entry_type).is_some();
     if MessageType::from_i32(message.msg_type).is_none() || !message.entries.iter().all(known) {
         return None;

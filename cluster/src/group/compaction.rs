@@ -1,5 +1,5 @@
-//! What a group keeps on disk: the newest snapshot of its machine, the entries after the one before it, and older ones
-//! that still hold a live message.
+//! Snapshots and log compaction. A group keeps its latest snapshot, the entries since the previous snapshot, and older
+//! entries that still hold a live message.
 
 use std::ops::Range;
 
@@ -12,16 +12,16 @@ use crate::machine::{Machine, RestoreError, Stamp};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
-/// A snapshot is due when the log has grown by so many times the size of the last one: what is written for snapshots
-/// is at most this share of what is written at all.
+/// A snapshot is not due until the log has grown by this multiple of the last snapshot's size. This bounds the write
+/// amplification from snapshots.
 const SNAPSHOT_SHARE: u64 = 8;
 
-/// How many times as much log as makes a snapshot due is kept for peers that need the one before.
+/// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the normal threshold.
 const HOLD_SHARE: u64 = 4;
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether a reachable peer needs what the next snapshot takes the place of: the stored one, which it is being sent,
-    /// or the entries before it, of which it lacks only the last.
+    /// Whether a reachable peer still needs data that the next snapshot would remove: the stored snapshot, which it is
+    /// receiving, or the remaining entries before that snapshot.
     fn is_snapshot_needed(&mut self) -> bool {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
@@ -39,7 +39,7 @@ impl<M: Machine> GroupCore<M> {
             })
     }
 
-    /// Gives back what no live message needs, and stores the machine's state once the log has grown enough.
+    /// Removes compacted entries that are no longer live, and takes a snapshot once the log has grown enough.
     pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let enough = self
             .options
@@ -52,7 +52,7 @@ impl<M: Machine> GroupCore<M> {
         let group = self.group;
         let state = &self.raw.store().state;
         let (generation, compacted) = (state.generation, state.compacted_index);
-        // What the round before freed: this round's effects may still read what this round frees.
+        // Remove only the entries freed in the previous round: this round's effects may still read those freed now.
         let mut freed = std::mem::take(&mut self.freed);
         self.raw.mut_store().state.freed.clear();
         freed.retain(|index| *index <= compacted);
@@ -81,7 +81,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Stores the machine's state for a member that the stored one does not name.
+    /// Takes a snapshot if a new member needs one and the stored snapshot does not list that member.
     pub(super) fn store_wanted_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let view = self.raw.mut_store();
         if view.snapshot_wanted.take() && self.applied > view.state.snapshot_index {
@@ -92,12 +92,12 @@ impl<M: Machine> GroupCore<M> {
                 sync: false,
                 number: None,
             });
-            // Whoever waits for it is asked again with the next heartbeat.
+            // Stay active, so that the next heartbeat makes the leader retry the transfer.
             self.active_ticks = ACTIVE_TICKS;
         }
     }
 
-    /// Stores the machine's state, and gives back the entries before the last one that it stored.
+    /// Takes a snapshot, and compacts the log up to the previous snapshot.
     fn store_snapshot(&mut self, writes: &mut Vec<Write>) {
         let group = self.group;
         let generation = self.raw.store().state.generation;
@@ -116,7 +116,7 @@ impl<M: Machine> GroupCore<M> {
         // Entries since the previous snapshot stay, so that a replica that was away briefly needs only the log.
         state.compacted_index = old.snapshot_index;
         state.compacted_term = old.snapshot_term;
-        // The round after removes them, and may be that of another process.
+        // Persist the freed entries, because the process may restart before the next round removes them.
         state.freed.clone_from(&self.freed);
         state.freed.retain(|index| *index <= old.snapshot_index);
         let state = state.clone();
@@ -152,7 +152,7 @@ impl<M: Machine> GroupCore<M> {
         self.log_bytes_since_snapshot = 0;
     }
 
-    /// Takes over the staged state that `snapshot` announced.
+    /// Installs the staged snapshot that `snapshot` announces.
     pub(super) fn install(&mut self, snapshot: &Snapshot, writes: &mut Vec<Write>) -> Result<(), Error> {
         let metadata = snapshot.get_metadata();
         let (generation, chunks) = self
@@ -196,8 +196,8 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// Reads the stored snapshot into the machine, if there is one. Answers its size in bytes, and what it has seen: of a
-/// version that this node knows.
+/// Restores the machine from the stored snapshot, if there is one. Returns the snapshot's size in bytes and its stamp.
+/// Fails if this node does not support its version.
 pub(super) fn restore<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,
@@ -237,7 +237,7 @@ fn to_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
     ranges
 }
 
-/// The parts of `whole` that hold none of `kept` (by their starts, ascending; they may overlap).
+/// The parts of `whole` that `kept` does not cover. `kept` must be sorted by start, and may overlap.
 fn gaps(whole: Range<u64>, kept: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut ranges = Vec::new();
     let mut start = whole.start;

@@ -1,15 +1,16 @@
-//! Survivors that go on without a majority: what an operator decides when the others are gone for good.
+//! Forced recovery: after a permanent quorum loss, an operator lets the surviving replicas continue on their own.
 //!
-//! What was committed with the help of those others only may be lost; what a survivor holds is kept, committed or not.
-//! The decision has a number, its placement_epoch, which is greater than that of every change of members before it, and the group
-//! then consists of exactly the voters that it names. Invariants:
-//! - All survivors obey the same decision: at most two of them, so that whichever leads next holds what either held.
-//! - A survivor that lost its disk, then or since, does not go on: it is brought up by another one, or never.
-//! - What entries of earlier eras say of the members is void, on every replica alike: those that come later are told of
-//!   the decision when they begin.
-//! - The others never come back: who removes them from the group keeps them away. Until they know, they are fenced off:
-//!   messages carry the number, and a replica hears nobody who obeys an earlier decision, nor, while it holds anything,
-//!   who obeys a later one, of which it is to be told by whoever owns it.
+//! Committed entries that no survivor has are lost. A survivor's entries are kept, committed or not. The recovery's
+//! placement epoch becomes the group's recovery epoch, and is greater than the epoch of every earlier membership
+//! change. The group then consists of exactly the given voters. Invariants:
+//! - All survivors apply the same recovery. There are at most two, so the next leader has the more up-to-date log.
+//! - A survivor that has lost its disk, before or after the recovery, does not continue on its own. It can only catch
+//!   up from another replica.
+//! - Every replica ignores membership changes from earlier epochs. Replicas that join later are given the recovery
+//!   epoch when they are created.
+//! - The other replicas never return; the code that removes them must keep them out. Until they learn of the recovery,
+//!   they are fenced off: every message carries the recovery epoch, and a replica ignores older epochs. Unless it is
+//!   empty, it also ignores newer epochs, until its owner tells it of the recovery.
 
 use raft::eraftpb::{ConfState, EntryType};
 
@@ -21,12 +22,12 @@ use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
 impl<M: Machine> GroupCore<M> {
-    /// The decision by which survivors went on without a majority; 0: there was none.
+    /// The epoch of the latest forced recovery; 0 if there was none.
     pub fn recovery_epoch(&self) -> u64 {
         self.raw.store().state.recovery_epoch
     }
 
-    /// Whether to hear a peer that obeys that decision; none: its build does not say.
+    /// Whether to accept a message with that recovery epoch, which is `None` from an older build.
     pub(super) fn accepts_recovery_epoch(&mut self, from: NodeId, recovery_epoch: Option<u64>) -> bool {
         let own = self.recovery_epoch();
         let passes = match recovery_epoch {
@@ -46,8 +47,8 @@ impl<M: Machine> GroupCore<M> {
         passes
     }
 
-    /// What the machine says of that decision: this replica joined its group without being told. What it knows of the
-    /// members stays, until the log says more. [`GroupCore::poll`] must follow.
+    /// Adopts the recovery epoch that the machine has recorded, for a replica that joined without being given it. The
+    /// known members stay until the log changes them. [`GroupCore::poll`] must follow.
     pub fn learn_recovery_epoch(&mut self, recovery_epoch: u64) {
         if recovery_epoch > self.recovery_epoch() {
             self.raw.mut_store().state.recovery_epoch = recovery_epoch;
@@ -55,13 +56,13 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// From now on the group consists of these voters, whatever it was. Nothing happens if this replica is none of them,
-    /// or knows of that decision. [`GroupCore::poll`] must follow.
+    /// Forces the group's members to be exactly `voters`. Does nothing if this replica is not among them, or already
+    /// knows of this recovery. [`GroupCore::poll`] must follow.
     pub fn force_recovery(&mut self, voters: &[NodeId], placement_epoch: u64) {
         if placement_epoch <= self.recovery_epoch() || !voters.contains(&self.node) {
             return;
         }
-        // One that lost its disk hears of the decision as of any other: others hold by now what this one held then.
+        // A survivor that has lost its disk only records the epoch and waits: other replicas have its data by now.
         if self.await_existing_group(placement_epoch) {
             return;
         }
@@ -87,7 +88,7 @@ impl<M: Machine> GroupCore<M> {
         self.members_replaced = true;
     }
 
-    /// What follows from [`GroupCore::reform`].
+    /// Emits the effects of [`GroupCore::force_recovery`].
     pub(super) fn poll_forced_recovery(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         if !std::mem::take(&mut self.members_replaced) {
             return;
@@ -112,20 +113,20 @@ fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64
         voters,
         learners: Vec::new(),
         recovery_epoch: placement_epoch,
-        // There is nobody left to whom anything was promised.
+        // The replicas that relied on these promises are gone.
         promised_index: 0,
         promised_term: 0,
         ..state.clone()
     }
 }
 
-/// What is to be written so that the replica of `group`, which does not run, goes on with these voters.
+/// Returns the writes for an offline forced recovery of the replica of `group`, with these voters.
 pub fn recovery_writes(state: &ReplicaState, group: GroupId, voters: &[NodeId], placement_epoch: u64) -> Vec<Write> {
     let state = recovered_state(state, voters, placement_epoch);
     vec![Write::State { group, state }]
 }
 
-/// Brings the machine of a replica that does not run to the end of its log, committed or not. Answers where that is.
+/// Applies a stopped replica's whole log to `machine`, including uncommitted entries. Returns the last index.
 pub fn replay<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,

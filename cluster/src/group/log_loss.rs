@@ -1,28 +1,29 @@
 //! A replica that may have lost its log.
 //!
-//! A node that comes back with an empty disk does not know which entries it had acknowledged and whom it had voted for.
-//! If it simply began anew, it could elect a leader that lacks what was committed with its help. It is *fresh* instead,
-//! which its state on the disk says too, and a fresh replica
+//! A node that restarts with an empty disk does not know which entries it had acknowledged or how it had voted. If it
+//! simply started over, it could help elect a leader that lacks committed entries. So its replica starts in the
+//! *log-loss state*, which is persisted as `may_have_lost_log`. In this state, a replica
 //!
-//! - neither votes nor stands for election;
-//! - acknowledges only what is known to be committed, so that nothing is committed with its help, and does not say that
-//!   it knows, so that no leader relies on it: it is not made a voter, and no other one leaves because of it;
-//! - believes no heartbeat about what is committed: it may be meant for the replica that was here before;
-//! - tells its peers, again and again, what it has and the number of its run.
+//! - neither votes nor campaigns;
+//! - acknowledges only committed entries, so it never counts towards a quorum. It also hides its commit index, so no
+//!   leader relies on it: it is not promoted to voter, and no voter is removed in its favour;
+//! - ignores the commit index in heartbeats, which may refer to the lost log;
+//! - periodically sends its peers a *log report* with its last index and its incarnation.
 //!
-//! A leader that hears this forgets what the peer had acknowledged, and appends an entry which names the peer and the
-//! run. That entry is committed by a majority of others, none of which can follow an older leader afterwards. Once the
-//! replica applies it, it holds everything that was committed before, and is fresh no more. What it may have voted in
-//! the term of that leader, it voted for that leader.
+//! A leader that receives the report resets the peer's progress, and appends a *readmission* entry with the peer's id
+//! and incarnation. The other replicas commit that entry with a majority, none of which can follow an older leader
+//! afterwards. Once the replica applies the entry, it has everything that was committed before, and leaves the log-loss
+//! state. It treats its vote in that leader's term as cast for that leader.
 //!
-//! Of two replicas it votes and acknowledges all the same once the other one, which is not fresh, has said that there are
-//! two: nothing was or is decided without that one, which alone may stand for election. It says so only while it knows of
-//! nobody who is about to join them; without its help nobody can.
+//! A group of two voters is an exception. The replica votes and acknowledges normally once its intact partner has
+//! reported that they are a pair: every quorum includes the partner, and only the partner may campaign. The partner
+//! reports this only while it knows of no pending third voter, and none can be added without it.
 //!
-//! A new group, whose replicas are all fresh, begins when each has heard from all of the others that they hold nothing.
-//! A replica that knows this already, while nobody was elected yet, says the same of itself when it is told.
-//! Where more members may have come since the group began, those that it began with may all be fresh, and be none the
-//! wiser: they wait for a while, in which any of the others can say that there is a group ([`GroupCore::await_existing_group`]).
+//! In a new group, all replicas are in the log-loss state. Each bootstraps once all others have reported an empty log.
+//! Until the first election, a replica that has bootstrapped answers such reports with its own. If members may have
+//! joined since the group was created, all initial voters could have lost their logs and mistake the group for a new
+//! one. So they delay the bootstrap, which gives the other members time to report that the group exists
+//! ([`GroupCore::await_existing_group`]).
 
 use std::collections::BTreeMap;
 
@@ -38,42 +39,43 @@ use crate::NodeId;
 use crate::log::Write;
 use crate::machine::Machine;
 
-/// The version of entries that are the group's own: the machine does not see them.
+/// The version that marks internal entries, which are not applied to the machine.
 pub(super) const INTERNAL_VERSION: u16 = 0;
-/// The kind of an own entry that readmits a replica, followed by `node:u64 run:u64 recovery_epoch:u64`, little-endian, and who
-/// the members are: raft's ConfState. An older build leaves out what follows the run, and does not mind it.
+/// The tag of a readmission entry. It is followed by `node:u64 incarnation:u64 recovery_epoch:u64`, little-endian, and
+/// the members as raft's ConfState. Older builds neither write nor read the fields after the incarnation.
 const READMIT: u8 = 1;
-/// The number of the write after which a replica is fresh no more; those of raft-rs count from 1.
+/// The number of the write that ends the log-loss state. It cannot collide with `Ready` numbers, which count from 1.
 pub(super) const CLEARED: u64 = u64::MAX;
-/// Ticks in which a fresh replica speaks with each, and of which it speaks with one later.
+/// A replica with log loss reports on every tick for this many ticks, and then every [`REPORT_PERIOD_TICKS`].
 const EAGER_REPORT_TICKS: u64 = 10;
 const REPORT_PERIOD_TICKS: u64 = 10;
-/// Ticks after which what a fresh replica said is no longer true for all that is known: it says it again before.
+/// A report of an empty log expires after this many ticks. Its sender repeats it before then.
 const REPORT_VALID_TICKS: u64 = 20;
 
-/// What a replica knows of fresh ones.
+/// A replica's state for handling its own log loss and that of its peers.
 #[derive(Debug, Default)]
 pub(super) struct LogLoss {
-    /// As a fresh replica: ticks since its beginning.
+    /// The ticks spent in the log-loss state.
     ticks: u64,
-    /// As a fresh replica: when peers last said that they are fresh and hold nothing.
+    /// In the log-loss state: the tick at which each peer last reported an empty log.
     empty_peers: BTreeMap<NodeId, u64>,
     /// As a leader: the peers that asked to be readmitted.
     readmissions: BTreeMap<NodeId, Readmission>,
-    /// The store is to be told that this replica is fresh.
+    /// The replica state has changed and must be persisted.
     state_changed: bool,
-    /// The peers are to be told that this replica is fresh.
+    /// The next poll must send a log report to the peers.
     report_due: bool,
-    /// As a fresh replica: who took it for the one that was here before.
+    /// In the log-loss state: the last leader or candidate that assumed this replica still had its log.
     contacted_by: Option<NodeId>,
-    /// Who is to be told what this replica has: the other one of two, which is fresh and does not know that there are two,
-    /// or a leader that takes this one for more than it is.
+    /// A single peer that must get a log report: a partner with log loss, which may not know that they are a pair, or a
+    /// leader that overestimates this replica's log.
     report_to: Option<NodeId>,
-    /// As a fresh replica: the other one of two, which is not fresh, as it has said itself.
+    /// In the log-loss state: the other voter of a pair, which has reported that its log is intact.
     intact_partner: Option<NodeId>,
-    /// As a replica that awaits its group: those that it would have begun it with. They may not know better.
+    /// While waiting for an existing group: the voters that this replica would have bootstrapped with. They may not
+    /// know that the group exists.
     initial_voters: Vec<NodeId>,
-    /// It may cease to be fresh: what the store is to say of it is on its way there, or is to be.
+    /// Set while the write that ends the log-loss state is due or in flight.
     clearing: Option<Clearing>,
 }
 
@@ -87,7 +89,7 @@ enum Clearing {
 struct Readmission {
     incarnation: u64,
     term: u64,
-    /// Of the entry that readmits it.
+    /// The index of the readmission entry; 0 if it is not appended yet.
     index: u64,
 }
 
@@ -97,7 +99,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().state.may_have_lost_log || self.log_loss.clearing.is_some()
     }
 
-    /// A replica that holds nothing learns that it had held something.
+    /// Enters the log-loss state, because this empty replica has learnt that it once had entries.
     pub(super) fn detect_log_loss(&mut self) {
         tracing::warn!(
             group = self.group,
@@ -108,14 +110,14 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.report_due = true;
     }
 
-    /// A tick of a fresh replica.
+    /// Handles a tick in the log-loss state.
     pub(super) fn tick_log_loss(&mut self) {
         self.log_loss.ticks += 1;
         let ticks = self.log_loss.ticks;
         if self.options.bootstrap_after_ticks > 0 {
             self.try_bootstrap();
         }
-        // All replicas of a node may be fresh at once.
+        // Limit the rate of reports: all replicas of a node may have lost their logs at once.
         if self.log_loss.clearing.is_none()
             && (ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS))
         {
@@ -123,7 +125,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether nothing is decided without the only other member, which holds all that was.
+    /// Whether the only other voter is intact. It then has all committed entries, and is part of every quorum.
     fn votes_with_partner(&self) -> bool {
         self.members.len() == 2
             && self
@@ -132,7 +134,7 @@ impl<M: Machine> GroupCore<M> {
                 .is_some_and(|other| self.members.contains(&other))
     }
 
-    /// Whether the group has two voters and can have got no third one without this replica's knowing.
+    /// Whether the group has two voters, and no third one can have been added without this replica's knowledge.
     pub fn is_pair(&self) -> bool {
         let state = &self.raw.store().state;
         !self.may_have_lost_log()
@@ -140,7 +142,7 @@ impl<M: Machine> GroupCore<M> {
             && self.members.len() == 2
             && self.members.contains(&self.node)
             && self.applied >= state.commit
-            // With one that has no vote the other may have it agreed on that it has.
+            // An unapplied change may promote a learner, and the partner may have committed it already.
             && (self.learners.is_empty() || !self.has_unapplied_conf_change())
     }
 
@@ -153,20 +155,20 @@ impl<M: Machine> GroupCore<M> {
             None,
             GetEntriesContext::empty(false),
         );
-        // What cannot be read may be one.
+        // Assume that unreadable entries include a membership change.
         rest.map_or(true, |rest| {
             let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal as i32;
             rest.len() as u64 + self.applied < log.last_index() || rest.iter().any(is_change)
         })
     }
 
-    /// What a fresh replica does not hear. True: the message is not for raft-rs.
+    /// Whether this is a vote request that a replica with log loss must not pass to raft-rs.
     pub(super) fn ignores_candidate(&self, message: &Message) -> bool {
         let kind = message.get_msg_type();
         matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) && !self.votes_with_partner()
     }
 
-    /// Whoever asks a fresh replica for its vote learns that it is one.
+    /// Answers a vote request with a log report, so that the candidate learns of the log loss.
     pub(super) fn report_to_candidate(&mut self, candidate: NodeId) {
         if self.log_loss.clearing.is_none() {
             self.log_loss.report_due = true;
@@ -174,26 +176,26 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether an earlier replica of this node, which was removed, has promised what is not in the log.
+    /// Whether the log lacks entries that an earlier, removed replica on this node had acknowledged.
     pub(super) fn lacks_promised_entries(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let state = &self.raw.store().state;
         (log.last_term(), log.last_index()) < (state.promised_term, state.promised_index)
     }
 
-    /// Without a leader, a replica that lacks what the one before it has promised tells all of it: an idle leader that takes
-    /// it for that one would never say a word.
+    /// Called while there is no known leader. Sends a log report to all peers if the log lacks promised entries: an
+    /// idle leader that mistakes this replica for its predecessor would never contact it.
     pub(super) fn report_missing_entries(&mut self) {
         self.log_loss.report_due |= !self.may_have_lost_log() && self.lacks_promised_entries();
     }
 
-    /// A leader learns what this replica has, be it fresh or not.
+    /// Schedules a log report to that peer, whether or not this replica has lost its log.
     pub(super) fn report_log_to(&mut self, leader: NodeId) {
         self.log_loss.report_to = Some(leader);
     }
 
-    /// A heartbeat says what the replica that was here before had acknowledged. This one may hold other entries in the
-    /// same places: it learns what is committed with entries only.
+    /// Ignores a heartbeat's commit index, which is based on acknowledgements for the lost log. This replica may have
+    /// different entries at those indexes, so it learns the commit index only from appends.
     pub(super) fn distrust_heartbeat(&mut self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             let log = &self.raw.raft.raft_log;
@@ -205,9 +207,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Of two replicas the other one holds all that was decided. What this one holds beyond that, the other sent as a leader
-    /// whose own disk did not get it: it does not keep the other from leading again. Unless somebody is about to join them,
-    /// who may have decided it with this one.
+    /// Lets the intact partner of a pair get this replica's vote even with a shorter log. The partner has all committed
+    /// entries; any extra ones here are entries that it sent as leader but did not persist. This does not apply during
+    /// a membership change, because a new voter may have committed them together with this replica.
     pub(super) fn defer_to_partner(&self, message: &mut Message) {
         let log = &self.raw.raft.raft_log;
         let own = (log.last_term(), log.last_index());
@@ -221,7 +223,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// A fresh replica that hears a term's leader takes it that it had voted for it.
+    /// Records a vote for the current leader, because a vote cast in this term may have been lost with the log.
     pub(super) fn assume_vote_for_leader(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.leader_id != raft::INVALID_ID && raft.vote == raft::INVALID_ID {
@@ -229,8 +231,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// What a fresh replica may say: it holds nothing that is not committed anyway. It does not say either what it knows
-    /// to be committed, so that nobody counts on it before it is whole: see [`GroupCore::has_caught_up`].
+    /// Restricts a response of a replica with log loss: it acknowledges only committed entries. It also hides its
+    /// commit index, so that the leader does not rely on it too early: see [`GroupCore::has_caught_up`].
     pub(super) fn limit_response(&self, message: &mut Message) {
         let kind = message.get_msg_type();
         if self.votes_with_partner() {
@@ -244,13 +246,13 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// A peer says that it is fresh.
+    /// Handles a peer's log report.
     pub(super) fn receive_report(&mut self, report: &LogReport) {
         let mut pair = [report.from, self.node];
         pair.sort_unstable();
         let lags_behind = self.may_have_lost_log() && self.raw.raft.raft_log.last_index() <= report.applied;
-        // Those that it was told of are those that the group began with, or had when a snapshot was taken: the others may
-        // have left it since.
+        // This replica only knows the initial members, or those of a snapshot. The group may have shrunk to a pair
+        // since.
         if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
             self.set_members(&ConfState {
                 voters: pair.to_vec(),
@@ -273,7 +275,7 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
         if report.may_have_lost_log && self.leader() == Some(report.from) {
-            // It leads no more.
+            // A replica that has lost its log is no longer the leader.
             self.forget_leader();
         }
         if report.may_have_lost_log && self.is_pair() && self.members.contains(&report.from) {
@@ -288,19 +290,19 @@ impl<M: Machine> GroupCore<M> {
         } else if !report.may_have_lost_log {
             self.handle_intact_report(report);
         } else if raft.term == 0 && raft.raft_log.last_index() == 0 {
-            // The group has not begun, and the peer may not know yet that this replica waits for nobody.
+            // There was no election yet, and the peer may still need this replica's report to bootstrap.
             self.log_loss.report_due = true;
         } else if self.raw.raft.state == StateRole::Leader {
             self.readmit(report);
         }
     }
 
-    /// A replica that is not fresh says what it has. Where that is less than it had acknowledged, it is one that was removed
-    /// and placed again before the group knew: the one before it keeps what it promised, and this one needs all of it.
+    /// Handles a report from a replica without log loss. If its log is shorter than it had acknowledged, it was removed
+    /// and recreated before the group noticed. It has inherited its predecessor's promises, and needs the whole log.
     fn handle_intact_report(&mut self, report: &LogReport) {
         let raft = &self.raw.raft;
         let matched = raft.prs().get(report.from).map_or(0, |progress| progress.matched);
-        // That it has one entry may be said by one that has nothing.
+        // An empty replica may report a last index of 1: see `poll_log_loss`.
         let lacks = matched > report.last_index || report.last_index == 1 && matched > 0;
         if raft.state == StateRole::Leader && lacks && self.reset_progress(report) {
             self.active_ticks = ACTIVE_TICKS;
@@ -313,14 +315,14 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Forgets what a peer had acknowledged, and goes on from what it says that it has. False if it is no member.
+    /// Resets a peer's progress, and probes from its reported last index. Returns false if the peer is not a member.
     fn reset_progress(&mut self, report: &LogReport) -> bool {
         self.snapshots_in_flight.remove(&report.from);
         let last_index = self.raw.raft.raft_log.last_index();
         let Some(progress) = self.raw.raft.mut_prs().get_mut(report.from) else {
             return false;
         };
-        // Its acknowledgements were for a log that is no more.
+        // The peer's acknowledgements were for a log that no longer exists.
         progress.matched = 0;
         progress.committed_index = 0;
         progress.become_probe();
@@ -338,7 +340,7 @@ impl<M: Machine> GroupCore<M> {
         self.try_bootstrap();
     }
 
-    /// Begins a new group if all others have said that they hold nothing, and nobody that there is one.
+    /// Bootstraps a new group if all other voters have reported an empty log, and no existing group is known.
     fn try_bootstrap(&mut self) {
         let now = self.log_loss.ticks;
         if now < self.options.bootstrap_after_ticks
@@ -355,15 +357,16 @@ impl<M: Machine> GroupCore<M> {
         };
         let mut others = self.members.iter().filter(|member| **member != self.node);
         if self.raw.raft.raft_log.last_index() == 0 && others.all(heard) {
-            // Others may still have to hear it from this one.
+            // The others may still need this replica's report.
             self.log_loss.report_due = true;
             self.clear_log_loss();
         }
     }
 
-    /// Somebody who must know says that the group was begun, and that this node has a replica in it. One that holds
-    /// nothing does not begin it anew, whoever it was told that it begins with: it waits until a leader brings it up.
-    /// `recovery_epoch` is the decision that the group obeys. False if this replica is not fresh, or holds something.
+    /// Called when an authoritative source reports that the group already exists and has a replica on this node. An
+    /// empty replica then does not bootstrap with its initial voters, but waits for a leader to send it the log.
+    /// `recovery_epoch` is the group's recovery epoch. Returns false unless this replica is empty and in the log-loss
+    /// state.
     ///
     /// [`GroupCore::poll`] must follow.
     pub fn await_existing_group(&mut self, recovery_epoch: u64) -> bool {
@@ -392,7 +395,7 @@ impl<M: Machine> GroupCore<M> {
         true
     }
 
-    /// The group goes on with other members: what was heard of the others is void.
+    /// Discards all log reports, because a forced recovery has replaced the members.
     pub(super) fn forget_reports(&mut self) {
         self.log_loss.intact_partner = None;
         self.log_loss.report_to = None;
@@ -401,7 +404,8 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.initial_voters.clear();
     }
 
-    /// Whether that member has said in this term that it is fresh, and not shown since that it knows of its readmission.
+    /// Whether that member has reported log loss in this term, and its commit index has not reached its readmission
+    /// entry yet.
     pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
         let readmission = self
@@ -422,7 +426,7 @@ impl<M: Machine> GroupCore<M> {
         if let Some(known) = known.filter(|known| report.applied < known.index) {
             let progress = self.raw.raft.prs().get(report.from);
             if progress.is_some_and(|progress| progress.matched >= known.index) {
-                // One of two holds it all, and believes no heartbeat that it is committed.
+                // In a pair, the peer already has the entry, but only an append can tell it the commit index.
                 self.raw.raft.send_append(report.from);
             }
             return;
@@ -443,7 +447,7 @@ impl<M: Machine> GroupCore<M> {
                 "a replica lost its log, and is brought up again"
             );
         }
-        // Where there was an entry before, a snapshot went past it.
+        // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot. Append another.
         let members = ConfState {
             voters: self.members.clone(),
             learners: self.learners.clone(),
@@ -468,7 +472,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// An own entry was committed.
+    /// Applies a committed internal entry.
     pub(super) fn apply_internal(&mut self, mut payload: &[u8], out: &mut Vec<Effect<M::Effect>>) {
         let Ok(READMIT) = payload.try_get_u8() else { return };
         let (Ok(node), Ok(incarnation)) = (payload.try_get_u64_le(), payload.try_get_u64_le()) else {
@@ -481,14 +485,14 @@ impl<M: Machine> GroupCore<M> {
                 .is_ok_and(|recovery_epoch| recovery_epoch >= self.recovery_epoch())
             && let Some(members) = decode_members(payload).filter(|members| !members.voters.is_empty())
         {
-            // A change between the two comes with the members before it.
+            // Any membership change in between carries its own list of the previous members.
             self.set_members(&members);
             self.refresh_members(out);
             self.raw.mut_store().state.voters.clone_from(&self.members);
             self.raw.mut_store().state.learners.clone_from(&self.learners);
             self.log_loss.state_changed = true;
         }
-        // A leader of an older build does not say who the members are: another one is to readmit it.
+        // A leader of an older build omits the members. The replica then waits for another leader to readmit it.
         let knows_members = !self.members.is_empty() || !self.learners.is_empty();
         if (node, incarnation) == (self.node, self.options.incarnation) && self.may_have_lost_log() && knows_members {
             tracing::info!(group = self.group, "the replica has caught up and votes again");
@@ -496,7 +500,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Not before the store knows: peers that were promised something by this replica count on it after a crash too.
+    /// Leaves the log-loss state. This takes effect only once it is persisted, because peers rely on this replica's
+    /// promises even after a crash.
     pub(super) fn clear_log_loss(&mut self) {
         if self.log_loss.clearing.is_none() {
             self.raw.mut_store().state.may_have_lost_log = false;
@@ -504,13 +509,13 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The store knows.
+    /// Called when the end of the log-loss state is persisted.
     pub(super) fn log_loss_cleared(&mut self) {
         self.log_loss.clearing = None;
         self.restart_election_timer();
     }
 
-    /// What follows for the disk and the peers.
+    /// Emits the pending state write and log reports.
     pub(super) fn poll_log_loss(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let ends = self.log_loss.clearing == Some(Clearing::Due);
         if std::mem::take(&mut self.log_loss.state_changed) || ends {
@@ -530,13 +535,14 @@ impl<M: Machine> GroupCore<M> {
         if shown_to.is_none() && !self.log_loss.report_due {
             return;
         }
-        // See `await_existing_group`: it does not know the members yet, and others may not know that there are any.
+        // See `await_existing_group`: this replica does not know the members yet, and the other initial voters may not
+        // know that the group exists.
         let awaits = self.may_have_lost_log() && self.members.is_empty() && !self.log_loss.initial_voters.is_empty();
         let has_promised = !self.may_have_lost_log() && self.raw.store().state.promised_index > 0;
         let report = LogReport {
             from: self.node,
             incarnation: self.options.incarnation,
-            // With whoever says 0 a new group can begin.
+            // Report at least 1 if the group is known to exist, because 0 would let peers bootstrap a new one.
             last_index: self
                 .raw
                 .raft
@@ -555,7 +561,7 @@ impl<M: Machine> GroupCore<M> {
         if std::mem::take(&mut self.log_loss.report_due) {
             let leader = self.leader();
             let is_told = |member: &NodeId| leader.is_none_or(|leader| leader == *member);
-            // Whoever takes this one for a member may not be known to it as one, nor whoever sends it what is committed.
+            // Also report to the last peer that made contact and to the leader, which may not be known as members here.
             let caller = self
                 .log_loss
                 .contacted_by

@@ -1,28 +1,26 @@
-//! Who belongs to a group, and how that changes: through the log, one member at a time.
+//! Membership changes: through the log, one member at a time.
 //!
 //! ```text
 //!            add           caught up: promote                 remove
 //!   (nobody) ───▶ learner ────────────────────▶ voter ───────────────▶ (nobody)
 //! ```
 //!
-//! A leader is told whom the group should consist of, and takes one step after the other towards it; whoever leads
-//! next goes on from where the log stands. A leader that should not stay hands leadership over and is removed by its
-//! successor.
+//! The leader is given the target members, and moves towards them step by step. A new leader continues from the state
+//! in the log. A leader that is not among the target members transfers leadership, and its successor removes it.
 //!
 //! Invariants:
-//! - Additions come before removals, and no step leaves the group with fewer than a majority of voters that are
-//!   reachable and hold what the leader holds.
-//! - Whoever has an entry that changes the members on its disk also has on its disk that the change before it is
-//!   committed. A replica therefore never stands for election in a set of members that is two changes old, not even
-//!   after its process ended. Two sets that differ by one change share a member in any two of their majorities.
-//! - A replica that was removed and deleted what it had leaves its promises behind: its term, its vote, and where its
-//!   log ended. A later replica of the group on the same node keeps them.
-//! - A fresh replica (see [`super::fresh`]) that is added by a decision of after its beginning is fresh no more once it
-//!   has applied that: it then holds everything that was committed before. As long as it is fresh it gets no vote: a few
-//!   of them would keep the others from agreeing on anything, also on that they are fresh no more.
+//! - Additions come before removals, and after every step a majority of the voters is reachable and caught up.
+//! - A replica that has persisted a membership change has also persisted a commit index that covers the previous one.
+//!   So it never campaigns with a configuration that is two changes old, even after a restart. The majorities of two
+//!   configurations that differ by one change always overlap.
+//! - A removed replica leaves a tombstone with its promises: its term, its vote, and the end of its log. A later
+//!   replica of the group on the same node honours them.
+//! - A replica leaves the log-loss state (see [`super::log_loss`]) when it applies its own addition, unless that
+//!   addition was decided for an earlier replica: it then has everything that was committed before. Until then it is
+//!   not promoted, because a few voters with log loss would block all commits, including their own readmission.
 //!
-//! An entry says beside its change what the members were before it. So a replica that began without knowing the
-//! members learns them from the first such entry, or from a snapshot.
+//! Each membership change also lists the previous members. So a replica that started without knowing the members learns
+//! them from the first such entry, or from a snapshot.
 
 use prost_raft::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType};
@@ -33,28 +31,29 @@ use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
-/// Entries that a replica may lack of the leader's log and still count as caught up.
+/// How many entries a replica may lag behind the leader and still count as caught up.
 const LAG_MAX: u64 = 64;
-/// The most members that a group can have. Peers' claims beyond it are not believed.
+/// The maximum number of members in a group. Longer member lists from peers are rejected.
 const MEMBERS_MAX: usize = 64;
 
-/// How far a group is from what it should consist of.
+/// The progress of a reconfiguration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reconfiguration {
-    /// It consists of these voters. See [`GroupCore::is_reconfiguration_durable`] for whether the others may go.
+    /// The group has the target voters. [`GroupCore::is_reconfiguration_durable`] tells whether the removed replicas
+    /// may be deleted.
     Done,
     /// A step is on its way, or the next one waits for a replica to catch up or to be reachable.
     InProgress,
 }
 
-/// What a group should consist of.
+/// The target of a reconfiguration.
 #[derive(Clone, Copy, Debug)]
 pub struct TargetMembers<'a> {
     /// Its voters.
     pub voters: &'a [NodeId],
-    /// Who should lead in the end where that matters; 0: anybody.
+    /// The preferred successor if the leader has to leave; 0 for any voter.
     pub preferred_leader: NodeId,
-    /// The decision that this follows from; later ones have greater numbers.
+    /// The epoch of the placement decision that set this target. Later decisions have greater epochs.
     pub placement_epoch: u64,
 }
 
@@ -63,20 +62,20 @@ pub struct TargetMembers<'a> {
 enum Step {
     Change(ConfChangeType, NodeId),
     TransferLeadership(NodeId),
-    /// Until something changes elsewhere.
+    /// Wait for a replica to catch up or to become available.
     Wait,
     Done,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Replicas that are sent the log and have no vote.
+    /// The learners: replicas that receive the log but do not vote.
     pub fn learners(&self) -> &[NodeId] {
         &self.learners
     }
 
-    /// Takes the next step towards the goal, if this replica leads. `may_join` says of a node whether it is reachable and
-    /// has a replica that it will not take away again for a reason of before. To be called again after every event
-    /// until the group has settled; [`GroupCore::poll`] must follow.
+    /// Takes the next step towards `goal`, if this replica is the leader. `may_join` tells whether a node is reachable
+    /// and has a replica that no earlier placement decision will remove. Call this after every event until the
+    /// reconfiguration is done; [`GroupCore::poll`] must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, may_join: &dyn Fn(NodeId) -> bool) -> Reconfiguration {
         if self.role != Role::Leader {
             return Reconfiguration::InProgress;
@@ -99,12 +98,13 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether a majority of the voters has on its disks that the latest change of members is committed: only then is
-    /// what replicas elsewhere keep not needed any more, whatever ends now. To be asked again after every event;
+    /// Whether a majority of the voters has persisted a commit index that covers the latest membership change. Only
+    /// then can the removed replicas be deleted safely, whichever nodes crash. Call this again after every event;
     /// [`GroupCore::poll`] must follow.
     ///
-    /// A voter writes down what it knows to be committed before it stores what it receives later. So the leader waits
-    /// until a majority says that it knows, then appends an entry, and waits until the same voters have stored that.
+    /// A voter persists that commit index before any entries that it receives later. So the leader waits until a
+    /// majority reports the commit index, then appends a probe entry, and waits until the same voters have persisted
+    /// it.
     pub fn is_reconfiguration_durable(&mut self) -> bool {
         let raft = &self.raw.raft;
         if self.role != Role::Leader || raft.has_pending_conf() || raft.lead_transferee.is_some() {
@@ -141,8 +141,8 @@ impl<M: Machine> GroupCore<M> {
         false
     }
 
-    /// Hands leadership to that voter once it holds the whole log; given up after a second. Nothing happens if this
-    /// replica does not lead, or the other one is no voter.
+    /// Transfers leadership to that voter once it has the whole log. The transfer times out after a second. Does
+    /// nothing if this replica is not the leader, or `to` is not a voter.
     pub fn transfer_leadership(&mut self, to: NodeId) {
         if self.raw.raft.state == StateRole::Leader && to != self.node && self.members.contains(&to) {
             self.active_ticks = ACTIVE_TICKS;
@@ -150,12 +150,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether that replica is reachable, holds all of the log but for its very end, and may vote and lead.
+    /// Whether that replica is reachable, lags only slightly, and is not in the log-loss state.
     pub fn has_caught_up(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let progress = raft.prs().get(member);
-        // One that may have lost its log says nothing of what is committed.
+        // A replica in the log-loss state reports a commit index of 0.
         let is_whole = |progress: &Progress| progress.matched > 0 && progress.committed_index > 0;
         let has_most = progress.is_some_and(|progress| progress.matched + LAG_MAX >= last && is_whole(progress));
         member == self.node || (has_most && !self.unreachable.contains(&member) && !self.is_readmitting(member))
@@ -193,7 +193,7 @@ impl<M: Machine> GroupCore<M> {
             return Step::Wait;
         }
         let surplus = |node: &&NodeId| !wanted.contains(node) && **node != self.node;
-        // Those that are of no use first.
+        // Remove unreachable or lagging voters first.
         let useless = |node: &&NodeId| !self.has_caught_up(**node);
         let mut gone = self.members.iter().filter(surplus).filter(useless);
         if let Some(gone) = gone.next().or_else(|| self.members.iter().find(surplus)) {
@@ -248,7 +248,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Carries out a committed change of members. One that does not fit changes nothing, alike on every replica.
+    /// Applies a committed membership change. Every replica ignores an invalid one in the same way.
     pub(super) fn apply_change(&mut self, entry: &Entry, out: &mut Vec<Effect<M::Effect>>) {
         let Some((change, before)) = decode(entry.entry_type, &entry.data) else {
             tracing::warn!(group = self.group, index = entry.index, "not a change of members");
@@ -256,7 +256,7 @@ impl<M: Machine> GroupCore<M> {
         };
         let is_void = change.id < self.recovery_epoch();
         let is_known = !self.members.is_empty() || !self.learners.is_empty();
-        // What a replica that was told late of a decision took for changes was void.
+        // A replica that learnt of a forced recovery late may have applied changes that the recovery had voided.
         let is_led_astray =
             self.recovery_epoch() > 0 && (self.members != before.voters || self.learners != before.learners);
         if !is_void && (!is_known || is_led_astray) {
@@ -276,10 +276,10 @@ impl<M: Machine> GroupCore<M> {
             .placement_epoch
             .max(self.options.added_since_epoch);
         if is_added && change.id > 0 && change.id >= since && self.may_have_lost_log() {
-            // It was added since it began, so it holds everything that was committed before.
+            // The addition is for this replica, not a predecessor, so it has everything that was committed before.
             self.clear_log_loss();
         }
-        // Known for good before anybody acts upon it: see the module.
+        // Persist the commit index before the change is acted on: see the module's invariants.
         let state = &mut self.raw.mut_store().state;
         state.commit = state.commit.max(entry.index);
         out.push(Effect::Write {
@@ -292,7 +292,7 @@ impl<M: Machine> GroupCore<M> {
         });
     }
 
-    /// Has raft-rs take these for the members, whoever they were.
+    /// Replaces the configuration in raft-rs with `members`.
     pub(super) fn set_members(&mut self, members: &ConfState) {
         use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
         let ConfState { voters, learners, .. } = members;
@@ -303,7 +303,7 @@ impl<M: Machine> GroupCore<M> {
         };
         let mut changes = new(voters, &now.voters, AddNode);
         changes.extend(new(learners, &now.learners, AddLearnerNode));
-        // Last: of voters there must be one at any time.
+        // Removals come last, because there must always be at least one voter.
         changes.extend(new(
             &[now.voters, now.learners].concat(),
             &[&voters[..], learners].concat(),
@@ -321,7 +321,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Takes over who raft-rs has for members now.
+    /// Copies the current configuration from raft-rs, and steps down if this replica is no longer a voter.
     pub(super) fn refresh_members(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let now = self.raw.raft.prs().conf().to_conf_state();
         self.members = now.voters;
@@ -331,7 +331,7 @@ impl<M: Machine> GroupCore<M> {
         self.learners.sort_unstable();
         let raft = &mut self.raw.raft;
         if !raft.promotable() && raft.state != StateRole::Follower {
-            // It leads, or stands for election, in a group that it is no voter of any more.
+            // This replica is the leader or a candidate, but no longer a voter.
             self.was_removed_as_leader = raft.state == StateRole::Leader;
             let term = raft.term;
             raft.become_follower(term, raft::INVALID_ID);
@@ -343,8 +343,8 @@ impl<M: Machine> GroupCore<M> {
         out.push(Effect::Members);
     }
 
-    /// Tells the voters that a leader which was removed leads no more: without ticks, they would follow it for ever.
-    /// What they answer is of no interest.
+    /// Tells the voters, with a pre-vote request, that this removed leader has stepped down. Idle followers do not
+    /// tick, and would follow it forever. Their answers do not matter.
     pub(super) fn announce_removal(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         if !std::mem::take(&mut self.announces_removal) {
             return Ok(());
@@ -368,14 +368,13 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Whether what an earlier replica of this node has promised lets this one vote for whoever sent that: only for one
-    /// whose log reaches as far.
+    /// Whether the candidate's log is at least as up to date as that of an earlier, removed replica on this node.
     pub(super) fn may_vote_for(&self, candidate: &Message) -> bool {
         let state = &self.raw.store().state;
         (candidate.log_term, candidate.index) >= (state.promised_term, state.promised_index)
     }
 
-    /// What is to be written when this replica was removed from its group. It must not be used after it.
+    /// Returns the writes that replace this removed replica with a tombstone. The replica must not be used afterwards.
     pub fn retire(&self) -> Result<Vec<Write>, Error> {
         let log = &self.raw.raft.raft_log;
         let state = &self.raw.store().state;
@@ -384,7 +383,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(writes)
     }
 
-    /// What is kept beside entries of which one changes the members: see the module.
+    /// Also persists the commit index if `entries` include a membership change: see the module's invariants.
     pub(super) fn persist_commit_index(&mut self, entries: &[LogEntry], writes: &mut Vec<Write>) {
         if entries
             .iter()
@@ -399,19 +398,19 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// A change and the members before it, if that is what the entry holds.
+/// Decodes a membership change and the previous members. `None` if the entry is not a valid change.
 fn decode(entry_type: i32, data: &[u8]) -> Option<(ConfChange, ConfState)> {
     if entry_type != EntryType::EntryConfChange as i32 {
         return None;
     }
     let change = ConfChange::decode(data).ok()?;
-    // To ask for a kind that there is not would end the process.
+    // The accessor of raft-rs panics on an unknown change type.
     ConfChangeType::from_i32(change.change_type)?;
     let before = decode_members(&change.context)?;
     (change.node_id != 0).then_some((change, before))
 }
 
-/// Who the members are, as an entry says; none if that cannot be.
+/// Decodes the member list in an entry. `None` if it is invalid.
 pub(super) fn decode_members(bytes: &[u8]) -> Option<ConfState> {
     let members = ConfState::decode(bytes).ok()?;
     let count = members.voters.len() + members.learners.len();
@@ -419,7 +418,7 @@ pub(super) fn decode_members(bytes: &[u8]) -> Option<ConfState> {
     (count <= MEMBERS_MAX && named().all(|node| *node != 0)).then_some(members)
 }
 
-/// What a removed replica leaves behind in place of all that the store holds of it.
+/// The writes that replace all data of a removed replica with its tombstone.
 fn tombstone(group: GroupId, state: &ReplicaState, last_index: u64, last_term: u64) -> Vec<Write> {
     let ended = (last_term, last_index).max((state.promised_term, state.promised_index));
     let state = ReplicaState {
@@ -429,15 +428,15 @@ fn tombstone(group: GroupId, state: &ReplicaState, last_index: u64, last_term: u
         promised_index: ended.1,
         removed: true,
         recovery_epoch: state.recovery_epoch,
-        // A replica that did not know what it had promised leaves nothing that could be relied on.
+        // After log loss the promises are incomplete, so a later replica inherits the log-loss state.
         may_have_lost_log: state.may_have_lost_log,
         ..ReplicaState::default()
     };
     vec![Write::DropGroup { group }, Write::State { group, state }]
 }
 
-/// What is to be written when the replica of `group`, which does not run, was removed from its group; nothing if there
-/// is none, or it was written before.
+/// Returns the writes that replace the stopped replica of `group` with a tombstone. Empty if there is no replica, or it
+/// is retired already.
 pub(super) fn retire(store: &dyn LogStore, group: GroupId) -> Result<Vec<Write>, crate::log::Error> {
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! What one round of raft-rs asks for, put into effects: messages, writes, and what committed entries make of the machine.
+//! Turns each `Ready` of raft-rs into effects: messages, writes, and the effects of applying committed entries.
 
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -9,7 +9,7 @@ use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
 impl<M: Machine> GroupCore<M> {
-    /// Moves everything that has become due into `out`.
+    /// Moves all pending effects into `out`.
     pub fn poll(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         if let Some(error) = self.failed.take() {
             return Err(error);
@@ -111,7 +111,7 @@ impl<M: Machine> GroupCore<M> {
                     number: Some(number),
                 });
             } else if let Some((written, _)) = self.writes_in_flight.iter().rev().nth(1).copied() {
-                // Nothing to write of its own: it counts as written with the one before it.
+                // This `Ready` has nothing to write, so it completes with the previous write.
                 self.writes_in_flight.pop_back();
                 self.retag(number, written);
             }
@@ -127,7 +127,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Lets the messages that wait for `number` leave with `written`.
+    /// Makes the messages that wait for write `number` wait for write `written` instead.
     fn retag(&mut self, number: u64, written: u64) {
         if let Some((waiting_for, _)) = self.messages_after_write.back_mut()
             && *waiting_for == number

@@ -1,6 +1,6 @@
-//! A group with its hands: performs a [`GroupCore`]'s effects on the writer and the transport.
+//! The IO shell of a group: performs a [`GroupCore`]'s effects on the writer and the transport.
 //!
-//! Belongs to one actor, which feeds it events and takes what is left: the machine's effects and changes of role.
+//! One actor owns it, feeds it events, and handles the remaining effects: those of the machine, and role changes.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use crate::transport::{self, Envelope, OutgoingSnapshot, Port, SnapshotPart, Tra
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
-/// Live entries read and sent with a snapshot at once, in bytes.
+/// The target size of a snapshot part with live entries, in bytes.
 const SNAPSHOT_PART_BYTES: usize = 512 << 10;
 
 /// What all groups of a node share.
@@ -24,11 +24,11 @@ const SNAPSHOT_PART_BYTES: usize = 512 << 10;
 pub struct Io {
     /// This node.
     pub node: NodeId,
-    /// This run of it: greater with each.
+    /// This node's incarnation, which grows with every start.
     pub incarnation: u64,
-    /// The first run that had this store; 0: not known.
+    /// Identifies the data directory: the first incarnation that used it. 0 if unknown.
     pub data_dir_id: u64,
-    /// Which entries are applied, and how new ones are stamped.
+    /// The supported and the agreed entry version.
     pub versions: Versions,
     /// Where logs are read.
     pub store: Arc<dyn LogStore>,
@@ -36,11 +36,11 @@ pub struct Io {
     pub writer: Arc<dyn Submit>,
     /// The links to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// Hears what was persisted and which snapshots were sent, and passes it to the group's mailbox.
+    /// Forwards completed writes and snapshot transfers to the group's mailbox.
     pub events: Arc<dyn Events>,
 }
 
-/// Carries what happens on other threads to a group's mailbox.
+/// Forwards events from other threads to a group's mailbox.
 pub trait Events: Persisted {
     /// See [`Event::SnapshotSent`].
     fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool);
@@ -55,8 +55,8 @@ impl Persisted for Listener {
     }
 }
 
-/// Sends a group's messages from the writer's thread, and tells [`Events`] then: a leader need not wait until the group's
-/// actor has its turn.
+/// Sends a group's acknowledgements from the writer's thread, and then notifies [`Events`]. So the leader need not wait
+/// until this follower's actor is scheduled.
 struct Messenger {
     messages: Vec<(NodeId, Envelope)>,
     transport: Arc<dyn Transport>,
@@ -66,7 +66,7 @@ struct Messenger {
 impl Persisted for Messenger {
     fn persisted(&self, group: GroupId, number: u64) {
         for (to, envelope) in &self.messages {
-            // Raft repeats what is lost.
+            // Raft retransmits lost messages.
             let _ = self.transport.send(*to, envelope.clone());
         }
         self.events.persisted(group, number);
@@ -81,10 +81,10 @@ fn envelope(group: GroupId, message: Bytes) -> Envelope {
     }
 }
 
-/// What is left for the actor to do.
+/// An effect that the actor has to handle.
 #[derive(Debug)]
 pub enum Output<E> {
-    /// What an applied entry asks for.
+    /// An effect of an applied entry.
     Machine(E),
     /// See [`Effect::Restored`].
     Restored,
@@ -101,16 +101,16 @@ pub enum Output<E> {
     },
 }
 
-/// One replica of one group, with its hands.
+/// One replica of one group, together with its IO.
 pub struct GroupShell<M: Machine> {
     group: GroupId,
     core: GroupCore<M>,
     io: Io,
     listener: Arc<dyn Persisted>,
     effects: Vec<Effect<M::Effect>>,
-    /// What failed on the snapshots' threads.
+    /// A storage error from a thread that was sending a snapshot.
     failed: Arc<OnceLock<log::Error>>,
-    /// The log's end after a proposal that is being timed, and when that was.
+    /// The index and the start time of the proposal whose commit latency is being measured.
     timed: Option<(u64, Instant)>,
     commit_latency: Duration,
 }
@@ -146,12 +146,12 @@ impl<M: Machine> GroupShell<M> {
         })
     }
 
-    /// The struct inside, for reads.
+    /// The core, for reads.
     pub fn core(&self) -> &GroupCore<M> {
         &self.core
     }
 
-    /// Figures for operators, with those that take a clock.
+    /// The core's status, plus the commit latency.
     pub fn status(&self) -> Status {
         let commit_latency = self.commit_latency;
         let status = self.core.status();
@@ -161,12 +161,12 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// The struct inside.
+    /// The core.
     pub fn core_mut(&mut self) -> &mut GroupCore<M> {
         &mut self.core
     }
 
-    /// Learns which members' nodes are there: one that never proved itself to this process is not, for all it knows.
+    /// Tells the core which members are unreachable, including those that never connected to this process.
     /// [`GroupShell::poll`] must follow.
     pub fn detect_unreachable_members(&mut self) {
         let peers = self.io.transport.peers();
@@ -180,8 +180,8 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// See [`GroupCore::reconfigure`]: only nodes that are reachable and among `ready` are added. [`GroupShell::poll`] must
-    /// follow.
+    /// See [`GroupCore::reconfigure`]: only nodes that are reachable and among `ready` are added. [`GroupShell::poll`]
+    /// must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
         let peers = self.io.transport.peers();
         let is_up = |node: NodeId| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
@@ -189,7 +189,7 @@ impl<M: Machine> GroupShell<M> {
         self.core.reconfigure(goal, &may_join)
     }
 
-    /// Takes one event in; [`GroupShell::poll`] must follow before the actor does anything else.
+    /// Handles one event; [`GroupShell::poll`] must follow before the actor does anything else.
     pub fn handle(&mut self, event: Event) {
         self.core.handle(event);
     }
@@ -214,8 +214,8 @@ impl<M: Machine> GroupShell<M> {
         });
     }
 
-    /// The replica was removed from its group: leaves of it only what binds a later one, and says when that is so. The
-    /// shell must not be used after it.
+    /// Replaces this removed replica with a tombstone, and notifies `listener` when that is persisted. The shell must
+    /// not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = self.core.retire()?;
         let done = Done {
@@ -232,7 +232,7 @@ impl<M: Machine> GroupShell<M> {
         Ok(())
     }
 
-    /// Performs what has become due, and moves the rest into `out`.
+    /// Performs the pending writes and sends, and moves all other effects into `out`.
     pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
         if let Some(error) = self.failed.get() {
             return Err(error.clone().into());
@@ -249,7 +249,7 @@ impl<M: Machine> GroupShell<M> {
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Send { to, message } => {
-                    // Raft repeats what is lost.
+                    // Raft retransmits lost messages.
                     let _ = self.io.transport.send(to, envelope(self.group, message));
                 }
                 Effect::SendStored { to, message } => once_stored.push((to, envelope(self.group, message))),
@@ -296,7 +296,7 @@ impl<M: Machine> GroupShell<M> {
                         if let Err(error) = &result {
                             tracing::info!(group, to, %error, "snapshot not sent");
                         }
-                        // Nobody can get it from here, now or later.
+                        // A storage error is fatal: this replica could never send the snapshot to any peer.
                         if let Err(transport::SnapshotError::Source(source)) = &result
                             && let Some(error) = source.downcast_ref::<log::Error>()
                         {
@@ -317,7 +317,7 @@ impl<M: Machine> GroupShell<M> {
             }
         }
         if changed {
-            // It may never have been told of the new ones' nodes.
+            // The core may not know yet that a new member is unreachable.
             self.detect_unreachable_members();
         }
         Ok(())
@@ -326,7 +326,7 @@ impl<M: Machine> GroupShell<M> {
 
 /// The stored snapshot's chunks, then the live entries in parts of bounded size.
 ///
-/// An entry that ceased to be live meanwhile is skipped: the log after the snapshot says so too.
+/// An entry that was removed in the meantime is skipped: the log after the snapshot frees it on the receiver too.
 fn parts(
     store: Arc<dyn LogStore>,
     group: GroupId,
@@ -365,7 +365,7 @@ fn parts(
         }
         (!part.is_empty()).then(|| Ok(SnapshotPart::Entries(part)))
     });
-    // Entries are missing from a generation that was dropped, and that would be taken for their end.
+    // Fail if the generation was dropped meanwhile, because its missing entries would be mistaken for freed ones.
     let end = std::iter::once_with(move || match end_store.state(group) {
         Ok(Some(state)) if state.generation == generation => None,
         Ok(_) => Some(Err("this replica took over another's snapshot meanwhile".into())),

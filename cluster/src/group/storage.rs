@@ -1,9 +1,9 @@
-//! What raft-rs reads: the recent end of the log from memory, older entries from the store.
+//! The `Storage` for raft-rs: serves the tail of the log from memory, and older entries from the store.
 //!
 //! An entry is readable here from the moment it was appended, whether its sync is done or not; the cache therefore
 //! keeps every entry until the writer has reported it.
 //!
-//! raft-rs is shown entries whose payload is only named (see [`super::codec`]); the payloads stay here.
+//! raft-rs gets entries with placeholders (see [`super::codec`]); the payloads stay here.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -19,9 +19,9 @@ use super::types::Cache;
 use crate::GroupId;
 use crate::log::{LogEntry, LogStore, ReplicaState};
 
-/// Entries read back from the store that are kept for the next read of the same entry.
+/// The capacity of the cache for single entries read from the store.
 const READ_CACHE_ENTRIES: usize = 8;
-/// Runs of entries that are kept until the end of the round: one for each follower, and one to apply.
+/// How many range reads are cached until the end of the round: one for each follower, and one for applying.
 const RECENT_READS_MAX: usize = 4;
 /// Bytes after which the read cache keeps only its newest entry.
 const READ_CACHE_BYTES: usize = 2 << 20;
@@ -44,7 +44,7 @@ pub(super) struct LogView {
     cache: VecDeque<LogEntry>,
     cache_bytes: usize,
     cache_bytes_max: usize,
-    /// Of all groups that share the limit.
+    /// The total cache size of all groups that share the limit.
     caches_size: Arc<CachesSize>,
     /// This cache's part of it.
     counted_bytes: usize,
@@ -53,16 +53,16 @@ pub(super) struct LogView {
     persisted: u64,
     /// The last few entries that were read back, newest at the end.
     reads: VecDeque<LogEntry>,
-    /// How many were.
+    /// The total number of single entries read from the store.
     reads_total: u64,
-    /// Runs of entries that raft-rs had read from the store: their payloads are wanted next.
+    /// The ranges of entries that raft-rs has just read from the store. Their payloads will be needed next.
     recent_reads: RefCell<VecDeque<Vec<LogEntry>>>,
     /// Payloads of entries that raft-rs has and that were not appended yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
-    /// A member wants a snapshot that was taken after it became one, and there is none.
+    /// A member needs a snapshot, but the stored one was taken before it joined.
     pub(super) snapshot_wanted: Cell<bool>,
-    /// Why a read for raft-rs failed. It got something else instead: it would panic, and the reason would be lost.
-    /// What it makes of that must go nowhere.
+    /// The error of a failed read for raft-rs. raft-rs would panic on it and lose the reason, so it got a dummy result
+    /// instead. Its output must be discarded from then on.
     failed: Cell<Option<crate::log::Error>>,
 }
 
@@ -111,18 +111,18 @@ impl LogView {
         self.held_payloads.insert(place, payload);
     }
 
-    /// Nothing that raft-rs says may be believed after an error.
+    /// Returns the error of a failed read. After one, the output of raft-rs must not be used.
     pub(super) fn check(&self) -> Result<(), crate::log::Error> {
         self.failed.take().map_or(Ok(()), Err)
     }
 
-    /// The round is over: nothing that arrived is wanted any more.
+    /// Drops the held payloads and cached range reads at the end of a round.
     pub(super) fn release_payloads(&mut self) {
         self.held_payloads.clear();
         self.recent_reads.get_mut().clear();
     }
 
-    /// raft-rs's entries as ours, with the payloads that arrived for them.
+    /// Converts entries from raft-rs to log entries, replacing placeholders with the held payloads.
     pub(super) fn attach_payloads(&mut self, entries: Vec<Entry>) -> Vec<LogEntry> {
         let with_payload = |entry: Entry| {
             let place = EntryId::of(&entry);
@@ -168,8 +168,8 @@ impl LogView {
         }
     }
 
-    /// Takes `entries` (contiguous, not below the compacted part) as the new end of the log.
-    /// Answers the highest index that may be stored now.
+    /// Appends `entries`, which must be contiguous and after the compacted part, and truncates any conflicting tail.
+    /// Returns the previous last index.
     pub(super) fn append(&mut self, entries: &[LogEntry]) -> u64 {
         let stored_last = self.last_index;
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
@@ -278,7 +278,7 @@ impl LogView {
         Ok(read)
     }
 
-    /// What is in memory.
+    /// The cache's statistics.
     pub(super) fn cache(&self) -> Cache {
         Cache {
             first_index: self.cache.front().map_or(self.last_index + 1, |entry| entry.index),
@@ -310,7 +310,7 @@ impl LogView {
                     return Err(missing(expected));
                 }
             }
-            // It would ask again for ever.
+            // With an empty result, raft-rs would retry forever.
             if stored.is_empty() && low < high {
                 return Err(missing(low));
             }
@@ -338,7 +338,7 @@ impl LogView {
     }
 }
 
-/// What raft-rs sees of an entry.
+/// Converts a log entry for raft-rs, replacing its payload with a placeholder.
 fn to_raft(entry: &LogEntry) -> Entry {
     Entry {
         entry_type: i32::from(entry.kind),
@@ -427,11 +427,11 @@ impl Storage for LogView {
         Ok(self.last_index)
     }
 
-    /// Only the announcement: the state and the live entries travel on a stream of their own.
+    /// Returns only the snapshot's metadata. The state and the live entries are sent on a separate stream.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let state = &self.state;
         if !state.voters.contains(&to) && !state.learners.contains(&to) {
-            // It would not believe it.
+            // The receiver would reject a snapshot that does not list it as a member.
             self.snapshot_wanted.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }

@@ -1,5 +1,5 @@
-//! What a node's store holds of replicas that do not run: those of earlier runs, and those that were removed from their
-//! groups.
+//! Access to stored replicas that are not running: those of earlier incarnations, and those that were removed from
+//! their groups.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ impl Io {
         self.store.groups()
     }
 
-    /// Whether the store holds anything of the group. A removed replica leaves what binds a later one.
+    /// Whether the store has a replica of the group, or the tombstone of one.
     pub fn is_stored(&self, group: GroupId) -> Result<bool, Error> {
         Ok(self.store.state(group)?.is_some())
     }
@@ -49,8 +49,8 @@ impl Io {
         });
     }
 
-    /// The group's replica, which must not run, was removed from its group: deletes all but what binds a later one.
-    /// `listener` is told when that is on the disk, also if there was nothing to delete.
+    /// Replaces a removed replica, which must not be running, with a tombstone. Notifies `listener` when that is
+    /// persisted, even if there was nothing to delete.
     pub fn retire_stored(&self, group: GroupId, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = super::members::retire(&*self.store, group)?;
         let done = Done {

@@ -1,4 +1,4 @@
-//! Groups of three replicas, and what happens on their way.
+//! Tests of groups with three replicas.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ fn followers_elect_at_once_when_the_leaders_node_is_gone() {
     assert!(world.propose(2));
     world.heal();
     world.crash(1);
-    // Without any tick: the news alone is enough.
+    // No tick is needed: `PeerDown` alone starts the election.
     world.event(3, Event::PeerDown(1));
     world.event(2, Event::PeerDown(1));
     world.settle();
@@ -54,7 +54,7 @@ fn followers_elect_at_once_when_the_leaders_node_is_gone() {
 #[test]
 fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     let mut world = World::new(1);
-    // How often it asks within so many ticks, and no answer comes.
+    // Counts the candidate's vote requests within `ticks` ticks, while none is answered.
     let mut asks = |news: Option<Event>, ticks: usize| {
         news.into_iter().for_each(|news| world.event(1, news));
         let mut asked = 0;
@@ -104,7 +104,7 @@ fn a_leader_ticks_until_its_followers_know_what_is_committed() {
     world.settle();
     for _ in 0..10 {
         world.event(1, Event::Tick);
-        // Nothing reaches the third any more, and nobody is told so.
+        // All messages to node 3 are silently dropped.
         world.packets.retain(|(_, to, _)| *to != 3);
         world.settle();
     }
@@ -147,7 +147,7 @@ fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
     world.check();
 }
 
-/// A group in which the third was away until its peers had stored snapshots, and is back. Nothing is on its way.
+/// A group whose node 3 is back after its peers have taken snapshots. No messages are in flight.
 fn with_one_far_behind() -> World {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
@@ -183,7 +183,7 @@ fn what_a_snapshot_under_way_needs_is_kept() {
         }
         world.event(1, Event::Tick);
     }
-    // The transfer takes as long as some snapshots would.
+    // The transfer lasts for several snapshot intervals.
     let away = world
         .packets
         .iter()
@@ -195,7 +195,7 @@ fn what_a_snapshot_under_way_needs_is_kept() {
         world.settle();
     }
     world.packets.push(transfer);
-    // And the third is slow to take in what comes after it.
+    // Node 3 is also slow to receive the entries after the snapshot.
     for _ in 0..130 {
         assert!(world.propose(value));
         value += 2;
@@ -317,7 +317,7 @@ fn what_was_staged_for_a_run_that_ended_goes() {
     assert_eq!(world.replicas[&2].store.generations(GROUP), Ok(vec![0]));
 }
 
-/// Messages as a peer could put them together: small numbers, so that they hit something.
+/// Arbitrary messages from a peer. The numbers are mostly small, so that they match real indexes and terms.
 fn any_message() -> impl Strategy<Value = Message> {
     let number = || prop_oneof![0u64..12, Just(u64::MAX), Just(u64::MAX / 4)];
     let entry = (0u64..12, 0u64..6, -1i32..4, 0usize..4).prop_map(|(index, term, kind, len)| Entry {
@@ -355,7 +355,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             ..Message::default()
         };
         if rest.3 {
-            // Entries in their places, or hardly any would come through.
+            // Give the entries consecutive indexes, or almost no message would pass validation.
             for (at, entry) in message.entries.iter_mut().enumerate() {
                 entry.index = message.index.wrapping_add(at as u64 + 1);
                 entry.term = entry.term.max(1);
@@ -370,7 +370,7 @@ fn any_message() -> impl Strategy<Value = Message> {
     })
 }
 
-/// Takes in whatever comes: an error ends the node for a reason that it gives.
+/// Handles the events, which may cause an error but must not panic.
 fn survives(world: &mut World, events: Vec<Event>) {
     for event in events {
         let core = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
@@ -434,7 +434,7 @@ proptest! {
         world.event(2, Event::Campaign);
         world.heal();
         prop_assert!(world.propose(1));
-        // Real messages with a byte changed, and bytes that are none.
+        // Real messages with one byte changed, and random bytes.
         let mut events: Vec<Event> = Vec::new();
         for (_, to, packet) in world.packets.drain(..) {
             if let (1, Packet::Raft(message)) = (to, packet) {

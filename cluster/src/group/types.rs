@@ -1,4 +1,4 @@
-//! What goes into a group and what comes out of it.
+//! A group's options, events, effects and errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use crate::log::{ReplicaState, Write};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
-/// Bounds of one group.
+/// The limits and settings of one group.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Largest append sent to a follower at once, in bytes; a single larger entry still goes.
     pub append_bytes_max: u64,
-    /// Appends on their way to one follower.
+    /// The maximum number of appends in flight to one follower.
     pub appends_in_flight_max: usize,
     /// Proposed but not committed bytes after which proposals are refused.
     pub uncommitted_bytes_max: u64,
     /// Applied entries kept in memory, in bytes.
     pub cache_bytes_max: usize,
-    /// The same groups' caches together. While there is much in them, each keeps less.
+    /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
     /// Log bytes after which the machine's state is stored and the log compacted.
     pub snapshot_log_bytes: u64,
@@ -29,21 +29,21 @@ pub struct Options {
     pub eager_commit: bool,
     /// Whether every replica performs the machine's effects, not only the leader.
     pub effects_everywhere: bool,
-    /// The run of this node: greater with each.
+    /// This node's incarnation, which grows with every start.
     pub incarnation: u64,
-    /// Whether a replica of which nothing is stored may have been here before, on a disk that was lost.
+    /// Whether a replica without stored state may have existed before, on a disk that was lost.
     pub may_have_lost_log: bool,
-    /// Ticks in which a fresh replica that holds nothing begins no new group, though nobody else holds anything: others
-    /// may be about to say that the group was begun. See [`super::GroupCore::await_existing_group`].
+    /// How many ticks an empty replica in the log-loss state waits before it bootstraps, even if its peers are empty
+    /// too. Other nodes may still report that the group exists: see [`super::GroupCore::await_existing_group`].
     pub bootstrap_after_ticks: u64,
     /// Kept with a new replica: see [`ReplicaState::placement_epoch`].
     pub placement_epoch: u64,
-    /// The decision by which a fresh replica can have been added at the earliest: by one before it an earlier replica
-    /// of this node was.
+    /// The earliest placement epoch that can have added this replica. Additions with an older epoch were for an earlier
+    /// replica on this node, and do not end the log-loss state.
     pub added_since_epoch: u64,
     /// Kept with a new replica: see [`ReplicaState::recovery_epoch`].
     pub recovery_epoch: u64,
-    /// Which entries are applied, and how new ones are stamped.
+    /// The supported and the agreed entry version.
     pub versions: Versions,
     /// Entries that no replica of the group applies, because the machine cannot. Every replica must be given the same.
     pub skipped_entries: Vec<u64>,
@@ -85,7 +85,7 @@ impl Options {
     }
 }
 
-/// What this replica is in its group.
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Proposals are accepted, and everything committed before this term has been applied.
@@ -96,7 +96,7 @@ pub enum Role {
     Follower,
 }
 
-/// What happens to a group.
+/// An input to a group.
 #[derive(Debug)]
 pub enum Event {
     /// A Raft message from a peer.
@@ -105,15 +105,15 @@ pub enum Event {
     Persisted(u64),
     /// 100 ms have passed. Needed while [`GroupCore::is_active`].
     Tick,
-    /// A peer's process has ended, or nothing is heard of it.
+    /// A peer is dead or unreachable.
     PeerDown(NodeId),
-    /// A peer is there again.
+    /// A peer is reachable again.
     PeerUp(NodeId),
-    /// Messages to and from a peer may have been lost, whether it is there or not.
+    /// Messages to and from a peer may have been lost. Says nothing about whether it is reachable.
     LinkReset(NodeId),
     /// Try to become leader now (a new group's preferred leader).
     Campaign,
-    /// A peer's snapshot lies in the store under `generation`, complete.
+    /// A peer's snapshot is completely staged under `generation`.
     SnapshotStaged {
         /// The Raft message that announced it.
         message: Bytes,
@@ -143,7 +143,7 @@ pub enum Effect<E> {
         /// Encoded, opaque to the transport.
         message: Bytes,
     },
-    /// The same, but it leaves as soon as the next [`Effect::Write`] is stored: what it says must be true by then.
+    /// A Raft message that is sent once the next [`Effect::Write`] is persisted, because it acknowledges that write.
     SendStored {
         /// The receiver.
         to: NodeId,
@@ -156,10 +156,10 @@ pub enum Effect<E> {
         writes: Vec<Write>,
         /// Whether it must be on disk before it is reported.
         sync: bool,
-        /// `None`: nobody waits.
+        /// `None` if no [`Event::Persisted`] is needed.
         number: Option<u64>,
     },
-    /// What an applied entry asks for.
+    /// An effect of an applied entry.
     Machine(E),
     /// The machine's state was replaced by a peer's snapshot.
     Restored,
@@ -193,7 +193,7 @@ pub enum ProposeError {
     /// Another replica leads, or none.
     #[error("this replica does not lead its group")]
     NotLeader,
-    /// Too much is on its way already.
+    /// Too many bytes are uncommitted, or a leader transfer is in progress.
     #[error("too many uncommitted bytes in the group")]
     Full,
 }
@@ -201,7 +201,7 @@ pub enum ProposeError {
 /// Why a replica cannot go on. The node must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store failed or holds what it cannot hold.
+    /// The store has failed or is corrupt.
     #[error(transparent)]
     Log(#[from] crate::log::Error),
     /// raft-rs refused to go on.
@@ -222,7 +222,7 @@ pub enum Error {
         /// The first missing chunk.
         chunk: u32,
     },
-    /// The store does not hold what this replica had said it holds.
+    /// The log lacks entries that this replica has acknowledged.
     #[error(
         "group {group}: the log ends at {last_index}, but its leader was told that it reaches {commit}: \
          the store lost what it had acknowledged"
@@ -232,10 +232,10 @@ pub enum Error {
         group: GroupId,
         /// The log's end.
         last_index: u64,
-        /// What the leader takes for stored here.
+        /// The commit index from the leader, up to which this replica had acknowledged entries.
         commit: u64,
     },
-    /// An entry calls for a behaviour that this node does not know.
+    /// An entry has a version that this node does not support.
     #[error(
         "group {group}: the entry at {index} is of version {version}; this node supports versions up to {supported}: \
          start it with the build, or the settings, that the cluster runs with"
@@ -250,7 +250,7 @@ pub enum Error {
         /// The newest known here.
         supported: u16,
     },
-    /// The stored snapshot does not describe a machine.
+    /// The machine cannot be restored from the stored snapshot.
     #[error("group {group}: {source}")]
     Restore {
         /// The group.
@@ -260,7 +260,7 @@ pub enum Error {
     },
 }
 
-/// Whether a node applies what is of that version: an entry of that index, or a state that was made by such.
+/// Checks that this node supports the version of the entry or snapshot at `index`.
 pub fn check_version(group: GroupId, index: u64, version: u16, versions: &Versions) -> Result<(), Error> {
     let supported = versions.supported();
     if version > supported {
@@ -296,9 +296,9 @@ pub struct Status {
     pub term: u64,
     /// The log's end.
     pub last_index: u64,
-    /// What is known to be on a majority.
+    /// The commit index.
     pub commit: u64,
-    /// What the machine has seen.
+    /// The index of the last applied entry.
     pub applied: u64,
     /// Where the stored snapshot ends.
     pub snapshot_index: u64,

@@ -1,15 +1,15 @@
-//! What a peer may say. raft-rs trusts its caller, and ends the process over what no peer of good faith sends; here it
-//! is told from the rest beforehand.
+//! Validates messages from peers. raft-rs trusts its caller, and panics on messages that no correct peer sends, so
+//! those are filtered out first.
 
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use raft::{RaftLog, StateRole, Storage};
 
-/// No index or term comes near this: what is counted on from a peer's number does not overflow.
+/// The limit for indexes and terms. Real ones never come close, and arithmetic on a peer's numbers cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX / 4;
 
-/// Whether a message is one that peers send each other, whole, and in agreement with itself.
+/// Whether the message is of a type that peers exchange, complete and self-consistent.
 pub(super) fn is_well_formed(message: &Message) -> bool {
     use MessageType as Kind;
     let kind = message.get_msg_type();
@@ -25,7 +25,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Kind::MsgSnapshot
         | Kind::MsgTransferLeader
         | Kind::MsgTimeoutNow => true,
-        // What a replica tells itself, and what this build does not ask for.
+        // Local message types, and those that this build does not use.
         Kind::MsgHup
         | Kind::MsgBeat
         | Kind::MsgPropose
@@ -47,14 +47,14 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         && message.from != message.to
         && numbers.iter().all(|number| *number <= NUMBER_MAX)
         && message.request_snapshot == 0
-        // What a follower was asked for and hands on to its leader has no term.
+        // A leader transfer request that a follower forwards has no term.
         && (message.term == 0) == (kind == Kind::MsgTransferLeader)
         && (message.entries.is_empty() || kind == Kind::MsgAppend)
         && (kind != Kind::MsgAppend || follows(message))
         && (kind != Kind::MsgSnapshot || announces(message))
 }
 
-/// Whether the entries follow each other and what the message says is before them.
+/// Whether the entries directly follow the message's previous index, without gaps and with non-decreasing terms.
 fn follows(message: &Message) -> bool {
     let mut least = message.log_term.max(1);
     let next = |(entry, index): (&Entry, u64)| {
@@ -75,7 +75,7 @@ fn announces(message: &Message) -> bool {
         && is_plain(metadata.get_conf_state())
 }
 
-/// Whether it names each member once, and is not between two sets of them.
+/// Whether the configuration has a voter, lists each member once, and is not a joint configuration.
 fn is_plain(members: &ConfState) -> bool {
     let all = || members.voters.iter().chain(&members.learners);
     let distinct: BTreeSet<u64> = all().copied().filter(|member| *member != 0).collect();
@@ -86,15 +86,15 @@ fn is_plain(members: &ConfState) -> bool {
         && !members.auto_leave
 }
 
-/// Whether a sound message can be true, as far as this replica's log tells.
+/// Whether a well-formed message is consistent with this replica's log.
 pub(super) fn is_plausible<S: Storage>(message: &Message, term: u64, role: StateRole, log: &RaftLog<S>) -> bool {
     let last = log.last_index();
     match message.get_msg_type() {
-        // A leader has what this replica knows to be committed, and no earlier term follows it.
+        // A leader has all committed entries, and terms in its log never decrease.
         MessageType::MsgAppend if message.term >= term && message.index >= log.committed => {
             log.term(log.committed).is_ok_and(|least| message.log_term >= least)
         }
-        // Nobody holds more of this term's log than its leader.
+        // No follower can acknowledge more than the leader of its term has.
         MessageType::MsgAppendResponse if message.term == term && role == StateRole::Leader => {
             message.commit <= last && (message.reject || message.index <= last)
         }

@@ -1,7 +1,7 @@
-//! Tables: a line of events, and what is said of the peers after each.
+//! Table tests: each line has an event and the effects that it must produce.
 //!
-//! Times are in ms; silence is 1,000, broken 500, stall 250. The time between two lines passes in ticks of 50 ms,
-//! before a `pause` in one.
+//! Times are in ms: `unreachable_after_ms` is 1,000, `disconnected_after_ms` 500, `own_pause_ms` 250. The time between
+//! two lines passes in ticks of 50 ms, or in a single tick before a `pause`.
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn check(table: &str) {
 }
 
 #[test]
-fn a_peer_that_says_nothing_is_silent_until_it_is_heard() {
+fn a_silent_peer_is_unreachable_until_bytes_arrive() {
     check(
         "0    opened 2 7   -- 2 up 7
          900  heard 2 7    --
@@ -107,7 +107,7 @@ fn a_killed_process_is_dead_at_once() {
 }
 
 #[test]
-fn a_refusal_kills_nobody_who_still_has_a_stream() {
+fn a_refused_connection_is_ignored_while_a_stream_is_open() {
     check(
         "0    opened 2 7           -- 2 up 7
          0    opened 2 7           --
@@ -132,7 +132,7 @@ fn a_refusal_after_our_own_timeout_proves_nothing() {
 }
 
 #[test]
-fn a_broken_peer_is_silent_sooner_and_up_when_it_is_back() {
+fn a_disconnected_peer_is_unreachable_sooner_and_up_on_reconnect() {
     check(
         "0    opened 2 7           -- 2 up 7
          1000 heard 2 7            --
@@ -157,7 +157,7 @@ fn a_break_that_heals_in_time_is_not_seen() {
 }
 
 #[test]
-fn a_newer_run_buries_the_one_before() {
+fn a_newer_incarnation_marks_the_old_one_dead() {
     check(
         "0    opened 2 7           -- 2 up 7
          0    opened 2 7           --
@@ -173,7 +173,7 @@ fn a_newer_run_buries_the_one_before() {
 }
 
 #[test]
-fn a_run_that_was_buried_too_early_is_up_again() {
+fn an_incarnation_wrongly_declared_dead_is_up_again() {
     check(
         "0    opened 2 7           -- 2 up 7
          100  closed 2 7 by-peer   --
@@ -183,7 +183,7 @@ fn a_run_that_was_buried_too_early_is_up_again() {
 }
 
 #[test]
-fn our_own_pause_makes_nobody_silent() {
+fn our_own_pause_makes_no_peer_unreachable() {
     check(
         "0     opened 2 7   -- 2 up 7
          100   tick         --
@@ -210,7 +210,7 @@ fn peers_are_told_apart() {
 }
 
 #[test]
-fn a_stale_run_is_not_admitted() {
+fn a_stale_incarnation_is_not_admitted() {
     let mut liveness = Liveness::new(Options {
         unreachable_after_ms: 1_000,
         disconnected_after_ms: 500,
@@ -235,7 +235,7 @@ fn a_stale_run_is_not_admitted() {
 }
 
 #[test]
-fn a_process_that_is_left_says_which_runs_have_ended() {
+fn a_stopped_node_reports_which_incarnations_have_ended() {
     check(
         "0    opened 2 7           -- 2 up 7
          100  closed 2 7 by-us     --

@@ -1,4 +1,4 @@
-//! Every byte of every key, and the checks around every value.
+//! The layout of all keys and values, and their checksums.
 //!
 //! Integers in keys are big-endian, so that keys sort as the numbers do.
 //!
@@ -9,8 +9,8 @@
 //!                   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
 //! ```
 //!
-//! Integers in values are little-endian. The CRC-32 covers the key and what follows it in the value: a value that
-//! stands under another key is as corrupt as one with a flipped bit.
+//! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it detects a value
+//! under the wrong key as well as a flipped bit.
 
 use std::ops::Range;
 
@@ -64,13 +64,13 @@ pub(crate) fn generation(key: &[u8]) -> Option<u32> {
     Some((&key[at..]).get_u32())
 }
 
-/// Bounds of every entry of a generation. The end is exclusive.
+/// The key range of a generation's entries. The end is exclusive.
 pub(crate) fn generation_entries(group: GroupId, generation: u32) -> Range<Vec<u8>> {
     let start = generation_prefix(&[], group, generation);
     start.clone()..successor(start)
 }
 
-/// Bounds of every entry of a group.
+/// The key range of a group's entries.
 pub(crate) fn group_entries(group: GroupId) -> Range<Vec<u8>> {
     let start = group.to_be_bytes().to_vec();
     start.clone()..successor(start)
@@ -82,7 +82,7 @@ pub(crate) fn state(group: GroupId) -> [u8; 9] {
     key
 }
 
-/// Bounds of every state.
+/// The key range of all replica states.
 pub(crate) fn states() -> Range<Vec<u8>> {
     vec![TAG_STATE]..vec![TAG_STATE + 1]
 }
@@ -100,20 +100,20 @@ pub(crate) fn chunk(group: GroupId, generation: u32, snapshot_index: u64, number
     key
 }
 
-/// Bounds of every chunk of a snapshot.
+/// The key range of a snapshot's chunks.
 pub(crate) fn snapshot_chunks(group: GroupId, generation: u32, snapshot_index: u64) -> Range<Vec<u8>> {
     let mut start = generation_prefix(&[TAG_CHUNK], group, generation);
     start.put_u64(snapshot_index);
     start.clone()..successor(start)
 }
 
-/// Bounds of every chunk of a generation.
+/// The key range of a generation's chunks.
 pub(crate) fn generation_chunks(group: GroupId, generation: u32) -> Range<Vec<u8>> {
     let start = generation_prefix(&[TAG_CHUNK], group, generation);
     start.clone()..successor(start)
 }
 
-/// Bounds of every chunk of a group.
+/// The key range of a group's chunks.
 pub(crate) fn group_chunks(group: GroupId) -> Range<Vec<u8>> {
     let mut start = vec![TAG_CHUNK];
     start.put_u64(group);
@@ -128,8 +128,8 @@ fn generation_prefix(tag: &[u8], group: GroupId, generation: u32) -> Vec<u8> {
     prefix
 }
 
-/// The least key above every key that starts with `prefix`. When all its bytes are the highest there is none, and
-/// the answer is above every key that this module makes.
+/// The smallest key above all keys that start with `prefix`. If the prefix is all 0xff, no such key exists, and the
+/// result is a key above all those that this module builds.
 fn successor(mut prefix: Vec<u8>) -> Vec<u8> {
     let len = prefix.len();
     while let Some(last) = prefix.pop() {
@@ -141,7 +141,7 @@ fn successor(mut prefix: Vec<u8>) -> Vec<u8> {
     vec![u8::MAX; len + ENTRY_KEY_LEN]
 }
 
-/// Writes an entry's value over `out`.
+/// Encodes an entry's value into `out`, replacing its contents.
 pub(crate) fn encode_entry(key: &EntryKey, term: u64, kind: u8, data: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.reserve(ENTRY_HEADER_LEN + data.len());
@@ -163,7 +163,7 @@ pub(crate) fn decode_entry(key: &[u8], value: &[u8]) -> Option<(u64, u8, Bytes)>
     Some((term, kind, Bytes::copy_from_slice(rest)))
 }
 
-/// A value of another record.
+/// Encodes the value of any record other than an entry.
 pub(crate) fn encode_record(key: &[u8], payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(CRC_LEN + payload.len());
     out.put_u32_le(0);
@@ -172,7 +172,7 @@ pub(crate) fn encode_record(key: &[u8], payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What [`encode_record`] was given; none if the value is corrupt.
+/// Returns the payload that [`encode_record`] encoded, or `None` if the value is corrupt.
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     open(key, value)
 }

@@ -1,4 +1,4 @@
-//! The contract in memory, with faults on demand: for tests and simulations, where no disk may be touched.
+//! An in-memory [`LogStore`] with fault injection, for tests and simulations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::GroupId;
 
-/// A store that forgets on [`MemoryStore::crash`] what was not synced, and fails when told to.
+/// A store that loses unsynced writes on [`MemoryStore::crash`], and fails on demand.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
     inner: Mutex<Inner>,
@@ -19,7 +19,7 @@ pub struct MemoryStore {
 struct Inner {
     now: Content,
     durable: Content,
-    /// The lists written since the last sync, in order: what makes `durable` into `now`.
+    /// The batches written since the last sync, in order. Applying them to `durable` gives `now`.
     unsynced: Vec<Vec<Write>>,
     fail_next: Option<Error>,
     /// A failed write leaves the store unusable until it is opened again.
@@ -35,18 +35,18 @@ struct Content {
     entries: BTreeMap<EntryKey, LogEntry>,
     states: BTreeMap<GroupId, ReplicaState>,
     chunks: BTreeMap<ChunkKey, Bytes>,
-    /// Of these, what is no more what was written. May name what is gone.
+    /// The records that are marked as corrupt. May include removed ones.
     corrupt: BTreeSet<Record>,
 }
 
-/// One thing that is stored, written as a whole and removed as a whole.
+/// Identifies a record, the unit that is written and removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
     /// A group's replica state.
     State(GroupId),
     /// A generation's entry, by index.
     Entry(GroupId, u32, u64),
-    /// A part of the snapshot that a generation has at an index, by number.
+    /// A snapshot chunk, by group, generation, snapshot index and chunk number.
     Chunk(GroupId, u32, u64, u32),
 }
 
@@ -61,24 +61,24 @@ impl MemoryStore {
         self.lock().fail_next = Some(error);
     }
 
-    /// What a power cut does: every write after the last sync is gone. The store is usable again, as if reopened.
+    /// Simulates a power cut: all writes after the last sync are lost. The store is usable again, as if reopened.
     pub fn crash(&self) {
         self.crash_keeping(0);
     }
 
-    /// A power cut after the first `count` unsynced lists of writes had reached the disk by themselves.
+    /// Simulates a power cut in which the first `count` unsynced batches survive.
     pub fn crash_keeping(&self, count: usize) {
         let mut guard = self.lock();
         let inner = &mut *guard;
         for write in inner.unsynced.drain(..).take(count).flatten() {
-            inner.durable.carry_out(&write);
+            inner.durable.apply(&write);
         }
         inner.now = inner.durable.clone();
         inner.failed = false;
         inner.fail_next = None;
     }
 
-    /// A record rots where it lies: reading it fails from now on, until it is written anew. Nothing if it is not synced.
+    /// Simulates bit rot: reading the record fails until it is rewritten. Does nothing if the record is not synced.
     pub fn corrupt(&self, record: Record) {
         let mut inner = self.lock();
         if inner.durable.holds(record) {
@@ -87,13 +87,13 @@ impl MemoryStore {
         }
     }
 
-    /// Whether reading anything that is stored would fail.
+    /// Whether any stored record is corrupt.
     pub fn is_corrupt(&self) -> bool {
         let inner = self.lock();
         inner.now.corrupt.iter().any(|record| inner.now.holds(*record))
     }
 
-    /// Lists of writes that a crash would undo.
+    /// The number of batches that a crash would undo.
     pub fn unsynced(&self) -> usize {
         self.lock().unsynced.len()
     }
@@ -117,7 +117,7 @@ impl Content {
         }
     }
 
-    /// What is stored as `record`, unless it has rotted.
+    /// Returns a copy of `stored`, or an error if `record` is corrupt.
     fn read<T: Clone>(&self, record: Record, stored: Option<&T>) -> Result<Option<T>, Error> {
         match stored {
             Some(stored) => self.check(record).map(|()| Some(stored.clone())),
@@ -142,7 +142,7 @@ impl Content {
         })
     }
 
-    fn carry_out(&mut self, write: &Write) {
+    fn apply(&mut self, write: &Write) {
         match write {
             Write::Append {
                 group,
@@ -294,12 +294,12 @@ impl LogStore for MemoryStore {
             return Err(Error::Io("an earlier write failed".into()));
         }
         for write in writes {
-            inner.now.carry_out(write);
+            inner.now.apply(write);
         }
         inner.unsynced.push(writes.to_vec());
         if sync {
             for write in inner.unsynced.drain(..).flatten() {
-                inner.durable.carry_out(&write);
+                inner.durable.apply(&write);
             }
             inner.syncs += 1;
         }

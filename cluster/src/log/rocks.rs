@@ -1,9 +1,9 @@
-//! The contract on RocksDB: the only file that names it.
+//! The [`LogStore`] on RocksDB. No other module uses RocksDB directly.
 //!
-//! Entries are written once and removed once, mostly soon after. So they stand in a column family of their own:
-//! a removal annihilates with what it removes at the first flush or compaction where the two meet, and larger entries
-//! go to files of their own at the flush, which no compaction rewrites. Such a file is deleted when nothing in it is
-//! left; where single entries stay for long, `upkeep` moves them together.
+//! Entries are written once and removed once, usually soon after, so they have their own column family. A single delete
+//! and its put cancel out in the first flush or compaction that sees both. Larger entries are flushed to blob files,
+//! which ordinary compactions do not rewrite. A blob file is deleted when it has no live entries left. If a few
+//! long-lived entries keep files alive, `upkeep` runs blob garbage collection.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -33,45 +33,47 @@ pub const FORMAT_VERSION: u32 = 1;
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.
 const ENTRIES_BUFFER: usize = 16 * MIB;
-/// So many memtables are flushed together. Entries that are removed before that are written only once, to the
-/// write-ahead log. With large messages, some 30 MiB are written between an entry's insertion and its removal.
+/// The number of memtables that are flushed together. Entries that are removed before the flush are written only once,
+/// to the write-ahead log. With large messages, about 30 MiB are written between an entry's insertion and its removal.
 const ENTRIES_BUFFERS_FLUSHED: i32 = 3;
 /// The highest number of memtables. Beyond it, writes wait for a flush.
 const ENTRIES_BUFFERS: i32 = 7;
 const REPLICAS_BUFFER: usize = 4 * MIB;
-/// There is one thread for flushes. So these memtables may have to wait for a flush of entries, and writes would stop.
+/// The number of memtables for the replicas' column family. There is only one flush thread, so they may have to wait
+/// for a flush of entries; with too few of them, writes would stall.
 const REPLICAS_BUFFERS: i32 = 5;
 const BLOCK_CACHE: usize = 16 * MIB;
 const BLOCK: usize = 16 << 10;
 /// Values of this size and more are flushed to blob files.
 const BLOB_MIN: u64 = 512;
-/// Small: where the system gives a removed file's space back to the device at once, it syncs no other file meanwhile.
+/// The size of a blob file. Kept small, because a file system with online discard blocks all syncs while it discards a
+/// deleted file's blocks.
 const BLOB_FILE: u64 = 6 * MIB as u64;
-/// More than the memtables hold, so that they decide when to flush.
+/// Larger than the memtables, so that they trigger flushes and the write-ahead log does not.
 const WAL_BYTES_MAX: u64 = 128 * MIB as u64;
 const OPEN_FILES_MAX: i32 = 512;
-/// The alignment that every file system asks of direct writes, or less.
+/// An alignment that is sufficient for direct IO on every file system.
 const DIRECT_BLOCK: usize = 4 << 10;
 
 /// A store in a directory of its own.
 pub struct RocksStore {
     path: PathBuf,
     db: Arc<DB>,
-    /// The first failed write: what the log holds is unknown from then on.
+    /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
-    /// Ends before the database is closed: it has a reference.
+    /// Holds a reference to the database, so its thread stops before the database is closed.
     upkeep: Upkeep,
 }
 
 impl RocksStore {
-    /// Opens the store in `path`; makes directory and store where there is nothing yet.
+    /// Opens the store in `path`. Creates the directory and the store if they do not exist.
     ///
     /// # Errors
     /// Each names the directory and says what is wrong with it: [`Error::Unusable`], [`Error::Locked`],
     /// [`Error::Foreign`], [`Error::WrongIdentity`], [`Error::NewerFormat`], [`Error::Damaged`].
     pub fn open(path: impl AsRef<Path>, identity: &Identity) -> Result<Self, Error> {
         let path = path.as_ref().to_path_buf();
-        let exists = survey(&path)?;
+        let exists = prepare_directory(&path)?;
         if exists {
             refuse_other_families(&path)?;
         }
@@ -80,7 +82,7 @@ impl RocksStore {
             ColumnFamilyDescriptor::new(keys::REPLICAS, replicas_options(&cache)),
             ColumnFamilyDescriptor::new(keys::ENTRIES, entries_options(&cache)),
         ];
-        let options = database_options(takes_direct_writes(&path));
+        let options = database_options(supports_direct_io(&path));
         let db = DB::open_cf_descriptors(&options, &path, families).map_err(|error| open_error(&path, &error))?;
         let db = Arc::new(db);
         let upkeep = Upkeep::new(db.clone());
@@ -90,13 +92,13 @@ impl RocksStore {
             failed: OnceLock::new(),
             upkeep,
         };
-        store.claim(identity)?;
+        store.check_identity(identity)?;
         store.upkeep.start()?;
         Ok(store)
     }
 
-    /// Compares the identity, or records it in a store that holds nothing yet.
-    fn claim(&self, identity: &Identity) -> Result<(), Error> {
+    /// Checks the stored identity, or records it if the store is empty.
+    fn check_identity(&self, identity: &Identity) -> Result<(), Error> {
         let path = || self.path.clone();
         let value = self
             .db
@@ -122,7 +124,7 @@ impl RocksStore {
             reason: "its identity is corrupt".into(),
         };
         let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
-        // The version comes first in every version.
+        // Every format version starts this record with the version number.
         let version = record.try_get_u32_le().map_err(|_| damaged())?;
         if version > FORMAT_VERSION {
             return Err(Error::NewerFormat {
@@ -183,7 +185,7 @@ impl RocksStore {
     fn rows(&self, family: &ColumnFamily, bounds: Range<Vec<u8>>) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(bounds);
-        // A sweep through a backlog must not push out what single reads come back to.
+        // A scan through a backlog must not evict the blocks that point reads need.
         options.fill_cache(false);
         self.db.raw_iterator_cf_opt(family, options)
     }
@@ -214,7 +216,7 @@ impl RocksStore {
                     stored_last,
                 } => {
                     let Some(first) = entries.first() else { continue };
-                    // A single deletion undoes one put, so each put must find its key unused.
+                    // A single delete cancels only one put, so a key must be deleted before it is written again.
                     self.remove(
                         &mut batch,
                         *group,
@@ -292,8 +294,8 @@ impl RocksStore {
         }
     }
 
-    /// Removes entries with one record. Only for wide ranges: each such record makes every read slower until upkeep
-    /// has compacted it away, and by itself it gives no disk back.
+    /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all reads, and frees no
+    /// disk space, until upkeep has compacted it away.
     fn remove_all(&self, batch: &mut WriteBatch, bounds: Range<Vec<u8>>) {
         batch.delete_range_cf(self.entries(), &bounds.start, &bounds.end);
         self.upkeep.removed_all(bounds);
@@ -331,7 +333,7 @@ impl LogStore for RocksStore {
             (self.replicas(), keys::group_chunks(group)),
         ];
         for (family, mut range) in families {
-            // From the first row of each generation to the first behind it.
+            // Read the first key of each generation, then skip to the next generation.
             loop {
                 let mut rows = self.rows(family, range.clone());
                 rows.seek_to_first();
@@ -429,7 +431,7 @@ impl LogStore for RocksStore {
         let io_error = |error: std::io::Error| Error::Io(format!("cannot list {}: {error}", self.path.display()));
         let mut bytes = 0;
         for file in std::fs::read_dir(&self.path).map_err(io_error)? {
-            // Files come and go meanwhile.
+            // RocksDB may have deleted the file since it was listed.
             if let Ok(metadata) = file.map_err(io_error)?.metadata() {
                 bytes += metadata.blocks() * 512;
             }
@@ -481,8 +483,8 @@ fn decode_identity(mut rest: &[u8]) -> Option<Identity> {
     })
 }
 
-/// Makes the directory and looks at what it holds. True: a database; false: nothing.
-fn survey(path: &Path) -> Result<bool, Error> {
+/// Creates the directory if necessary and checks its contents. Returns whether it holds a database.
+fn prepare_directory(path: &Path) -> Result<bool, Error> {
     let unusable = |error: std::io::Error| Error::Unusable {
         path: path.into(),
         reason: error.to_string(),
@@ -496,7 +498,7 @@ fn survey(path: &Path) -> Result<bool, Error> {
         return Ok(true);
     }
     for name in names {
-        // What a first opening leaves that was cut short, and what a file system puts at its root.
+        // Leftovers of an interrupted first open, and the file system's own `lost+found`.
         let harmless = ["LOCK", "LOG", "IDENTITY", "lost+found"].contains(&name.as_str())
             || ["LOG.old.", "MANIFEST-", "OPTIONS-"]
                 .iter()
@@ -563,8 +565,8 @@ fn synced() -> WriteOptions {
     options
 }
 
-/// Whether the file system takes writes that pass by the page cache; those of networks and of users may not.
-fn takes_direct_writes(path: &Path) -> bool {
+/// Whether the file system supports direct IO. Network and FUSE file systems may not.
+fn supports_direct_io(path: &Path) -> bool {
     let block = vec![0; 2 * DIRECT_BLOCK];
     let begin = block.as_ptr().align_offset(DIRECT_BLOCK);
     let flags = (OFlags::TMPFILE | OFlags::DIRECT).bits().cast_signed();
@@ -583,18 +585,18 @@ fn database_options(is_direct: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // A torn tail is what a power cut leaves. Damage before the tail is refused: what follows it was acknowledged.
-    // That rules out recycled files, in which old records stand behind the tail.
+    // Tolerate a torn tail, which a power cut can leave. Corruption before the tail is an error, because the records
+    // after it were acknowledged. This rules out recycling WAL files, which have old records after the tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_max_background_jobs(2);
-    // Else one large flush sits in the way of the log's next sync.
+    // Sync files incrementally, or a large flush would delay the next sync of the write-ahead log.
     options.set_bytes_per_sync(MIB as u64);
-    // What is flushed is read late, or never. In the page cache it takes memory from others, and its first use of a page
-    // is dear on a virtual machine.
+    // Flushed data is read much later or never. In the page cache it would displace other data, and touching a page for
+    // the first time is expensive on a virtual machine.
     options.set_use_direct_io_for_flush_and_compaction(is_direct);
-    // Backlogs are read in order: the system is to read ahead.
+    // Backlogs are read sequentially, so let the operating system read ahead.
     options.set_advise_random_on_open(false);
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
@@ -627,12 +629,12 @@ fn entries_options(cache: &Cache) -> Options {
     options.set_enable_blob_files(true);
     options.set_min_blob_size(BLOB_MIN);
     options.set_blob_file_size(BLOB_FILE);
-    // Upkeep switches it on while it is worth the rewriting; then it takes every file.
+    // Upkeep enables garbage collection only while the rewriting pays off. It then covers all blob files.
     options.set_enable_blob_gc(false);
     options.set_blob_gc_age_cutoff(1.0);
     options.set_max_bytes_for_level_base(64 * MIB as u64);
     options.set_target_file_size_base(32 * MIB as u64);
-    // Files with many removals are compacted at once, so that what they removed gives its disk back.
+    // Compact files with many tombstones at once, to reclaim the space of the removed entries.
     options.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
     options
 }

@@ -1,8 +1,8 @@
-//! What every store must do, as one function per promise of [`LogStore`].
+//! The contract tests for every store: one function for each guarantee of [`LogStore`].
 
 use super::*;
 
-/// A way to make an empty store.
+/// Creates an empty store.
 pub(crate) type Make<'a> = &'a dyn Fn() -> Box<dyn LogStore>;
 
 type Check = fn(&dyn LogStore);
@@ -29,7 +29,7 @@ pub(crate) fn run(make: Make<'_>) {
     against_model(make);
 }
 
-/// A made-up entry; equal arguments, equal entry.
+/// A deterministic test entry.
 pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
     let seed = index.wrapping_mul(31).wrapping_add(term);
     let data = (0..len as u64).map(|at| (seed + at) as u8).collect::<Vec<_>>();
@@ -41,7 +41,7 @@ pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
     }
 }
 
-/// Made-up entries of one term.
+/// Test entries of one term.
 pub(crate) fn entries(range: Range<u64>, term: u64) -> Vec<LogEntry> {
     range.map(|index| entry(index, term, 20)).collect()
 }
@@ -65,7 +65,7 @@ pub(crate) fn remove(group: GroupId, generation: u32, range: Range<u64>) -> Writ
     }
 }
 
-/// A state that differs by `commit`.
+/// A test state with the given commit index.
 pub(crate) fn state(commit: u64) -> ReplicaState {
     ReplicaState {
         term: 7,
@@ -128,7 +128,7 @@ fn round_trip(store: &dyn LogStore) {
         }],
     );
     assert_eq!(store.state(5), Ok(Some(state(4))));
-    // The empty append does nothing, whatever it claims to be stored.
+    // An empty append does nothing, whatever its `stored_last`.
     write(
         store,
         &[Write::Append {
@@ -148,7 +148,7 @@ fn conflicting_tail(store: &dyn LogStore) {
     expected.extend(entries(4..6, 2));
     assert_eq!(store.entries(1, 1, 0..100, usize::MAX), Ok(expected));
     assert_eq!(store.last_index(1, 1), Ok(Some(5)));
-    // Replaced again and again, then removed: nothing old may come back.
+    // Overwrite entries repeatedly, then remove them: no old version may reappear.
     for term in 3..9 {
         write(store, &[append(1, 4..8, term, if term == 3 { 5 } else { 7 })]);
     }
@@ -178,7 +178,7 @@ fn removal(store: &dyn LogStore) {
     );
     assert_eq!(store.entry(1, 1, 7), Ok(None));
     assert_eq!(store.entry(1, 1, 8), Ok(Some(entry(8, 1, 20))));
-    // Twice is once.
+    // Removal is idempotent.
     write(
         store,
         &[Write::Remove {
@@ -211,7 +211,7 @@ fn removal_of_wide_ranges(store: &dyn LogStore) {
     assert_eq!(indexes(store, 1, 1), [5000, 9999, 10_000]);
     assert_eq!(store.entry(1, 1, 4999), Ok(None));
     assert_eq!(store.entry(1, 1, 5000), Ok(Some(entry(5000, 1, 20))));
-    // The indexes are free again, for a log that was cut and grew anew.
+    // The indexes can be reused, as when a log is truncated and grows again.
     write(store, &[append(1, 4000..4010, 2, 10_000)]);
     assert_eq!(indexes(store, 1, 1), (4000..4010).collect::<Vec<_>>());
     write(store, &[remove(1, 1, 4000..4005)]);
@@ -335,7 +335,7 @@ fn generations(store: &dyn LogStore) {
     assert_eq!(store.generations(1), Ok(vec![1]));
     assert_eq!(store.generations(0), Ok(vec![]));
     assert_eq!(store.generations(2), Ok(vec![]));
-    // A transfer that breaks off, and the next one under the same number.
+    // An aborted transfer, then another one with the same generation.
     write(store, &[staged(3, 0), staged(8, 4), chunk.clone()]);
     assert_eq!(store.generations(1), Ok(vec![1, 2]));
     assert_eq!(indexes(store, 1, 2), [3, 4, 8, 9]);
@@ -444,7 +444,7 @@ fn order_within_a_list(store: &dyn LogStore) {
     assert_eq!(store.last_index(2, 1), Ok(None));
 }
 
-/// Random logs, grown, cut, compacted and dropped, compared with plain maps after every write.
+/// Randomly appends to, truncates, compacts and drops logs, and compares the store with a model after every write.
 fn against_model(make: Make<'_>) {
     use proptest::prelude::*;
     use proptest::test_runner::{Config, TestRunner};

@@ -1,8 +1,8 @@
 //! One thread per node writes the logs of all Raft groups to the disk.
 //!
 //! It takes the requests that are waiting, writes them as one batch, syncs once if any of them asks for that, and then
-//! reports each. While it writes, requests for the next batch arrive: the slower the disk, the larger the batches. See also
-//! `writer/gathering.rs`.
+//! reports each. While it writes, requests for the next batch arrive: the slower the disk, the larger the batches. See
+//! also `writer/gathering.rs`.
 //!
 //! If more is waiting than the disk can write in a short time, a batch takes only a part of it, with an equal share for
 //! every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the order of
@@ -28,25 +28,25 @@ mod sharing;
 /// A write that takes longer is logged.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// What one group wants persisted: all of it or nothing of it.
+/// Writes of one group that are persisted atomically.
 pub struct Request {
-    /// Carried out in order, after those of every earlier request of the group. All are of one group.
+    /// Applied in order, after the group's earlier requests. All must belong to the same group.
     pub writes: Vec<Write>,
     /// Whether the writes must be on the disk before `done`.
     pub sync: bool,
-    /// Whom to tell.
+    /// The completion callback.
     pub done: Option<Done>,
 }
 
 impl Request {
-    /// `None` if it writes nothing and nobody is told.
+    /// The request's group; `None` if it has neither writes nor a callback.
     fn group(&self) -> Option<GroupId> {
         let told = self.done.as_ref().map(|done| done.group);
         told.or_else(|| self.writes.first().map(Write::group))
     }
 }
 
-/// Whom to tell that a request was persisted.
+/// The callback for a persisted request, with its arguments.
 #[derive(Clone)]
 pub struct Done {
     /// Called on the writer's thread.
@@ -57,7 +57,7 @@ pub struct Done {
     pub number: u64,
 }
 
-/// Hears that a request was persisted.
+/// A listener that is notified when a request is persisted.
 pub trait Persisted: Send + Sync {
     /// Called once per request, in the order of submission within a group. Runs on the writer's thread: must not wait.
     fn persisted(&self, group: GroupId, number: u64);
@@ -68,7 +68,8 @@ pub trait Persisted: Send + Sync {
 #[error("the log writer has stopped")]
 pub struct Stopped;
 
-/// Takes requests, carries out those of each group in order and reports each: [`Writer`], or what stands in for it in a simulation.
+/// Persists each group's requests in order and reports their completion. Implemented by [`Writer`], and by its stand-in
+/// in simulations.
 pub trait Submit: Send + Sync {
     /// Queues a request; never waits for the disk.
     fn submit(&self, request: Request) -> Result<(), Stopped>;
@@ -87,7 +88,7 @@ pub struct Stats {
     pub bytes: u64,
 }
 
-/// The thread and its queue. Dropping it is [`Writer::stop`].
+/// The writer thread and its queue. Dropping it calls [`Writer::stop`].
 pub struct Writer {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -97,7 +98,7 @@ impl Writer {
     /// Starts the thread. `on_fatal` is called on it, at most once.
     ///
     /// # Errors
-    /// [`Error::Io`] when the system gives no thread.
+    /// [`Error::Io`] if the thread cannot be spawned.
     pub fn start(store: Arc<dyn LogStore>, on_fatal: impl FnOnce(Error) + Send + 'static) -> Result<Self, Error> {
         let shared = Arc::new(Shared::default());
         let thread = std::thread::Builder::new()
@@ -125,7 +126,7 @@ impl Writer {
         self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         queue.waiting.push_back((request, bytes));
         queue.waiting_bytes += bytes;
-        // Waking a thread costs a system call: only where it sleeps.
+        // Waking the thread costs a system call, so only do it if the thread is asleep.
         if queue.asleep && queue.waiting_bytes >= queue.enough_bytes {
             queue.asleep = false;
             drop(queue);
@@ -144,8 +145,8 @@ impl Writer {
         self.shared.lock().stats
     }
 
-    /// Accepts no more, persists and reports what is waiting, and returns when the thread has ended.
-    /// Must not be called from a [`Persisted`] or from `on_fatal`.
+    /// Stops accepting requests, persists and reports the queued ones, and joins the thread. Must not be called from a
+    /// [`Persisted`] or from `on_fatal`.
     pub fn stop(&self) {
         self.shared.lock().stopped = true;
         self.shared.wake.notify_one();
@@ -182,7 +183,7 @@ struct Queue {
     waiting: VecDeque<(Request, usize)>,
     waiting_bytes: usize,
     asleep: bool,
-    /// The writer sleeps until so many bytes are waiting.
+    /// The writer sleeps until this many bytes are queued.
     enough_bytes: usize,
     stopped: bool,
     stats: Stats,
@@ -194,7 +195,7 @@ impl Shared {
     }
 }
 
-/// What is written and synced at once.
+/// The requests of one group commit.
 #[derive(Default)]
 struct Batch {
     writes: Vec<Write>,
@@ -291,8 +292,8 @@ fn gather<'a>(
     gathering: &mut Gathering,
     mut queue: MutexGuard<'a, Queue>,
 ) -> MutexGuard<'a, Queue> {
-    let (enough_bytes, patience) = (gathering.enough_bytes(), gathering.patience());
-    if patience.is_zero() || !queue.waiting.iter().any(|(request, _)| request.sync) {
+    let (enough_bytes, wait_max) = (gathering.enough_bytes(), gathering.wait_max());
+    if wait_max.is_zero() || !queue.waiting.iter().any(|(request, _)| request.sync) {
         return queue;
     }
     if queue.waiting_bytes >= enough_bytes || !gathering.may_wait() {
@@ -301,7 +302,7 @@ fn gather<'a>(
     let started = Instant::now();
     while queue.waiting_bytes < enough_bytes
         && !queue.stopped
-        && let Some(left) = patience.checked_sub(started.elapsed())
+        && let Some(left) = wait_max.checked_sub(started.elapsed())
     {
         (queue.asleep, queue.enough_bytes) = (true, enough_bytes);
         let woken = shared.wake.wait_timeout(queue, left);

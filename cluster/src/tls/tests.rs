@@ -1,10 +1,10 @@
-//! Credentials from files that are there, that are not, and that change. The certificates are made here.
+//! Tests with valid, invalid and changing credential files. The tests generate their own certificates.
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 
 use super::*;
 
-/// An authority, and the directory where it writes what it issues.
+/// A test CA, and the directory for the certificates that it issues.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     dir: PathBuf,
@@ -15,7 +15,7 @@ struct Guard(PathBuf);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // What is left in the directory for temporary files is the system's to clean.
+        // Cleanup is best effort.
         let _left = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -37,7 +37,7 @@ impl Authority {
         }
     }
 
-    /// Issues a certificate for `127.0.0.1` and writes it over what had that name before.
+    /// Issues a certificate for `127.0.0.1`, overwriting any earlier files of that name.
     pub(crate) fn issue(&self, name: &str) -> Files {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("a name");
         params.distinguished_name.push(DnType::CommonName, name);
@@ -59,7 +59,7 @@ impl Authority {
     }
 }
 
-/// The refusal, which must begin with that file's path.
+/// Asserts that loading fails with an error that starts with the path `blamed`. Returns the rest of the message.
 fn refusal(files: Files, callers: Callers, blamed: &Path) -> String {
     let error = Credentials::read(files, callers)
         .expect_err("files that do not fit")
@@ -70,7 +70,7 @@ fn refusal(files: Files, callers: Callers, blamed: &Path) -> String {
 }
 
 #[test]
-fn files_that_fit_serve_both_ends() {
+fn valid_files_configure_server_and_client() {
     let authority = Authority::new("fits");
     let credentials = Credentials::read(authority.issue("a"), Callers::Verified).expect("they fit");
     assert!(credentials.client().is_some());
@@ -83,7 +83,7 @@ fn files_that_fit_serve_both_ends() {
 }
 
 #[test]
-fn what_is_wrong_is_said_of_the_file() {
+fn errors_name_the_invalid_file() {
     let authority = Authority::new("wrong");
     let good = authority.issue("a");
     let other = authority.issue("b");
@@ -135,7 +135,7 @@ fn what_is_wrong_is_said_of_the_file() {
 }
 
 #[test]
-fn files_are_taken_anew_when_they_change_and_fit() {
+fn changed_files_are_reloaded_if_valid() {
     let authority = Authority::new("reload");
     let files = authority.issue("a");
     let credentials = Credentials::read(files.clone(), Callers::Verified).expect("they fit");
@@ -148,7 +148,7 @@ fn files_are_taken_anew_when_they_change_and_fit() {
     assert_ne!(first, second);
     assert!(!Arc::ptr_eq(&used, &credentials.server()));
 
-    // The certificate came, its key did not yet: the old pair goes on, and the complaint is made once.
+    // The certificate was replaced, but not yet its key: the old pair stays in use, and the error is reported once.
     let other = authority.issue("b");
     std::fs::copy(&other.cert, &files.cert).expect("copied");
     assert!(credentials.reload().is_err());

@@ -1,7 +1,7 @@
 //! The operator's calls: one JSON document in, rows of JSON out.
 //!
-//! The tool proves that it knows the cluster secret like any node, and names itself with the id 0.
-//! What the documents say is opaque to this layer.
+//! The tool authenticates with the cluster secret like a node, and uses the node id 0. The documents are opaque to this
+//! layer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::listener::Meter;
 use super::tls::Connector;
 use crate::tls::Credentials;
 
-/// Bytes of one row or call at most.
+/// The size limit for one row or call, in bytes.
 const DOCUMENT_LEN_MAX: usize = MESSAGE_LEN_MAX - 1_024;
-/// Rows that wait for the tool to read them.
+/// How many rows are buffered until the tool reads them.
 const ROWS_MAX: usize = 64;
 /// How long to wait until a tool closes the stream after its answer.
 const HANG_UP: Duration = Duration::from_secs(1);
@@ -34,14 +34,14 @@ const EX_SOFTWARE: u32 = 70;
 const EX_TEMPFAIL: u32 = 75;
 const EX_NOPERM: u32 = 77;
 
-/// Who answers the operator.
+/// Handles admin calls.
 pub trait AdminHandler: Send + Sync + 'static {
     /// Takes a call and returns at once; the answer may follow from any thread.
     /// Called on the transport's own thread.
     fn call(&self, call: String, answer: AdminAnswer);
 }
 
-/// The answer to one call. Dropped without an end, it ends with an error.
+/// The answer to one call. If it is dropped without `finish` or `fail`, the call ends with an error.
 #[derive(Debug)]
 pub struct AdminAnswer {
     rows: mpsc::Sender<String>,
@@ -54,7 +54,7 @@ pub struct AdminAnswer {
 pub struct AdminError {
     /// The tool's exit status, from sysexits.h.
     pub status: u32,
-    /// What the operator is told.
+    /// The error message for the operator.
     pub text: String,
 }
 
@@ -67,10 +67,10 @@ impl AdminError {
     }
 }
 
-/// A row that cannot be told: the operator has gone, or it is too long.
+/// Why a row cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminGone {
-    /// Nobody waits for the answer any more.
+    /// The operator's tool has disconnected.
     #[error("the operator has gone")]
     Gone,
     /// More than about 4 MiB in one row.
@@ -87,7 +87,7 @@ impl AdminAnswer {
         self.rows.send(row).await.map_err(|_| AdminGone::Gone)
     }
 
-    /// The same for a thread that may block; not to be called in a runtime.
+    /// The blocking variant of [`Self::row`]. Must not be called from async code.
     pub fn blocking_row(&self, row: String) -> Result<(), AdminGone> {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminGone::TooLong);
@@ -95,9 +95,9 @@ impl AdminAnswer {
         self.rows.blocking_send(row).map_err(|_| AdminGone::Gone)
     }
 
-    /// All rows were sent. Never waits.
+    /// Completes the answer after the last row. Never blocks.
     pub fn finish(self) {
-        // Whoever has gone needs no end.
+        // Fails only if the tool has disconnected.
         let _gone = self.end.send(None);
     }
 
@@ -107,7 +107,7 @@ impl AdminAnswer {
     }
 }
 
-/// A tool calls: judges it, then lets the handler answer.
+/// Serves an admin call: authenticates the tool, then passes the call to the handler.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     meter: Arc<Meter>,
@@ -184,7 +184,7 @@ async fn answer(
     }
 }
 
-/// The rows of an answer, as they come.
+/// The stream of rows that answers a call.
 #[derive(Debug)]
 pub struct AdminRows {
     responses: Streaming<wire::AdminResponse>,
@@ -228,8 +228,8 @@ impl AdminRows {
     }
 }
 
-/// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect to; `tls` is needed
-/// where they need it.
+/// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect to. `tls` is required
+/// if the cluster's links use TLS.
 pub async fn admin_call(
     address: &str,
     cluster: &str,

@@ -21,7 +21,7 @@ use warren_proto::transport as wire;
 use wire::transport_client::TransportClient;
 use wire::transport_server::{Transport as Service, TransportServer};
 
-use super::handshake::{Book, Proven, Refusal};
+use super::handshake::{PeerRegistry, Authenticated, Refusal};
 use super::listener::{Clock, Meter, accept};
 use super::send_queue::{BATCH_LEN, Queue};
 use super::tls::Connector;
@@ -38,21 +38,21 @@ const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;
-/// Snapshots may arrive from so many peers, also while there are fewer.
+/// The limit for concurrent incoming snapshots allows for at least this many peers, even if there are fewer.
 const SNAPSHOT_PEERS_MIN: usize = 8;
-/// Threads that may block: snapshots in both directions and name look-ups.
+/// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
 /// How long a shutdown waits for sinks that block.
 const SHUTDOWN: Duration = Duration::from_secs(2);
-/// The same refusal is logged so often at most.
-const COMPLAINT_MS: u64 = 60_000;
-const COMPLAINTS_MAX: usize = 256;
+/// The minimum interval between two log lines for the same refusal.
+const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
+const RECENT_REFUSALS_MAX: usize = 256;
 
-/// A transport that takes envelopes already, but neither listens to peers nor calls them yet.
+/// A transport that has bound its port and queues envelopes, but does not accept or open connections yet.
 pub struct Bound {
     transport: Arc<GrpcTransport>,
     address: SocketAddr,
-    /// Begins the thread's work. Without it the thread ends.
+    /// Tells the thread to start. If this is dropped instead, the thread exits.
     open: std_mpsc::Sender<()>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<()>,
@@ -66,24 +66,24 @@ pub struct Handle {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Sends over gRPC. What it is given after a shutdown goes nowhere.
+/// Sends over gRPC. Envelopes sent after a shutdown are never delivered.
 pub struct GrpcTransport {
     shared: Arc<Shared>,
 }
 
-/// What all tasks share.
+/// The state shared by all of the transport's tasks.
 pub(super) struct Shared {
     pub(super) identity: Identity,
     pub(super) options: Options,
-    /// Whom the transport's tasks call. Set before the first of them runs.
+    /// The callbacks for the transport's tasks. Set before the first task runs.
     handlers: OnceLock<(Arc<dyn Inbox>, Arc<dyn AdminHandler>)>,
     links: ArcSwap<BTreeMap<NodeId, Arc<Link>>>,
-    /// Nodes that were removed for good, and the last run whose data directory is meant.
+    /// Permanently removed nodes, each with the highest data directory id that the removal applies to.
     forgotten: ArcSwap<BTreeMap<NodeId, u64>>,
     pub(super) clock: Clock,
     pub(super) runtime: tokio::runtime::Handle,
     liveness: Mutex<Liveness>,
-    complaints: Mutex<HashMap<String, u64>>,
+    recent_refusals: Mutex<HashMap<String, u64>>,
     pub(super) snapshots_out: Semaphore,
     pub(super) snapshots_waiting: AtomicUsize,
     pub(super) snapshots_in: Arc<Semaphore>,
@@ -94,26 +94,26 @@ pub(super) struct Shared {
 pub(super) struct Link {
     pub(super) peer: Peer,
     pub(super) queue: Queue,
-    /// Ends a pause before the next attempt to connect.
-    pub(super) poke: Notify,
-    /// Becomes true when the peer is one no more.
+    /// Cuts the backoff short, so that the link reconnects at once.
+    pub(super) reconnect_now: Notify,
+    /// Becomes true when the peer is removed from the set of peers, or replaced.
     pub(super) gone: watch::Sender<bool>,
-    arriving: Mutex<Option<Arriving>>,
-    /// The run of the latest stream that the peer's envelopes came on; 0: there was none.
-    arrived: AtomicU64,
+    incoming_stream: Mutex<Option<IncomingStream>>,
+    /// The peer's incarnation on its latest incoming stream; 0 if there was none yet.
+    incoming_incarnation: AtomicU64,
     pub(super) received: AtomicU64,
     pub(super) received_bytes: AtomicU64,
 }
 
-/// The stream that the peer's envelopes come on. A newer one takes its place.
+/// The incoming stream from a peer. A newer stream supersedes it.
 #[derive(Clone)]
-pub(super) struct Arriving {
+pub(super) struct IncomingStream {
     incarnation: u64,
     meter: Arc<Meter>,
     superseded: Arc<Notify>,
 }
 
-impl Arriving {
+impl IncomingStream {
     pub(super) fn new(incarnation: u64, meter: Arc<Meter>) -> Self {
         Self {
             incarnation,
@@ -136,42 +136,42 @@ impl Link {
         Arc::new(Self {
             peer,
             queue: Queue::new(options.queue_bytes_max, options.queue_len_max),
-            poke: Notify::new(),
+            reconnect_now: Notify::new(),
             gone: watch::Sender::new(false),
-            arriving: Mutex::default(),
-            arrived: AtomicU64::new(0),
+            incoming_stream: Mutex::default(),
+            incoming_incarnation: AtomicU64::new(0),
             received: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
         })
     }
 
-    /// Puts the peer's new stream in the place of the one before. Says whether that run had one before it, open or
-    /// not: between two streams the peer may have sent into the end of the first.
-    pub(super) fn follow(&self, arriving: Arriving) -> bool {
-        let incarnation = arriving.incarnation;
-        let open = self.arrive(Some(arriving));
-        self.arrived.swap(incarnation, Ordering::Relaxed) == incarnation || open
+    /// Registers the peer's new stream. Returns true if it supersedes an open stream, or if the same incarnation had an
+    /// earlier one: envelopes that the peer sent while that stream was breaking may be lost.
+    pub(super) fn register_incoming(&self, incoming_stream: IncomingStream) -> bool {
+        let incarnation = incoming_stream.incarnation;
+        let open = self.replace_incoming(Some(incoming_stream));
+        self.incoming_incarnation.swap(incarnation, Ordering::Relaxed) == incarnation || open
     }
 
-    /// Puts a stream in the place of the one before, and says whether there was one.
-    pub(super) fn arrive(&self, arriving: Option<Arriving>) -> bool {
-        let before = std::mem::replace(&mut *locked(&self.arriving), arriving);
+    /// Replaces the incoming stream. Returns whether there was one.
+    pub(super) fn replace_incoming(&self, incoming_stream: Option<IncomingStream>) -> bool {
+        let before = std::mem::replace(&mut *locked(&self.incoming_stream), incoming_stream);
         if let Some(before) = &before {
             before.superseded.notify_one();
         }
         before.is_some()
     }
 
-    pub(super) fn is_arriving(&self, arriving: &Arriving) -> bool {
-        locked(&self.arriving)
+    pub(super) fn is_current_incoming(&self, incoming_stream: &IncomingStream) -> bool {
+        locked(&self.incoming_stream)
             .as_ref()
-            .is_some_and(|current| current.is(arriving))
+            .is_some_and(|current| current.is(incoming_stream))
     }
 
-    /// Takes the stream away, unless a newer one took its place.
-    pub(super) fn leave(&self, arriving: &Arriving) -> bool {
-        let mut current = locked(&self.arriving);
-        let is = current.as_ref().is_some_and(|current| current.is(arriving));
+    /// Removes the stream, unless a newer one has superseded it. Returns whether it was removed.
+    pub(super) fn remove_incoming(&self, incoming_stream: &IncomingStream) -> bool {
+        let mut current = locked(&self.incoming_stream);
+        let is = current.as_ref().is_some_and(|current| current.is(incoming_stream));
         if is {
             *current = None;
         }
@@ -192,7 +192,7 @@ impl GrpcTransport {
         Ok(Self::bind(identity, listen, peers, options)?.open(inbox, admin))
     }
 
-    /// Takes the address to listen on. What is sent to peers from now on waits for [`Bound::open`].
+    /// Binds the listening socket. Envelopes for peers are queued until [`Bound::open`].
     pub fn bind(identity: Identity, listen: SocketAddr, peers: Vec<Peer>, options: Options) -> Result<Bound, Error> {
         check(&identity, &peers)?;
         let bound = TcpListener::bind(listen).and_then(|listener| {
@@ -226,7 +226,7 @@ impl GrpcTransport {
             clock,
             runtime: runtime.handle().clone(),
             liveness: Mutex::new(liveness),
-            complaints: Mutex::default(),
+            recent_refusals: Mutex::default(),
             snapshots_out: Semaphore::new(options.snapshots_max),
             snapshots_waiting: AtomicUsize::new(0),
             snapshots_in: Arc::new(Semaphore::new(
@@ -260,7 +260,7 @@ impl GrpcTransport {
         })
     }
 
-    /// What passed over each link.
+    /// The traffic counters of each link.
     pub fn stats(&self) -> Vec<LinkStats> {
         let links = self.shared.links.load();
         let stats = links.iter().map(|(node, link)| {
@@ -284,10 +284,10 @@ impl GrpcTransport {
     /// Which peers were refused, or refused this node, in the last minute, and why.
     pub fn refusals(&self) -> Vec<String> {
         let now_ms = self.shared.clock.now_ms();
-        let complaints = locked(&self.shared.complaints);
-        let recent = complaints
+        let recent_refusals = locked(&self.shared.recent_refusals);
+        let recent = recent_refusals
             .iter()
-            .filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < COMPLAINT_MS);
+            .filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < REFUSAL_LOG_INTERVAL_MS);
         recent.map(|(text, _)| text.clone()).collect()
     }
 }
@@ -306,7 +306,7 @@ impl Transport for GrpcTransport {
 
     fn set_peers(&self, peers: Vec<Peer>) {
         let shared = Arc::clone(&self.shared);
-        // On the transport's own thread, as all that the inbox is told.
+        // This calls the inbox, so it must run on the transport's thread.
         self.shared.runtime.spawn(async move { shared.set_peers(peers) });
     }
 
@@ -325,11 +325,12 @@ impl Bound {
         Arc::clone(&self.transport)
     }
 
-    /// Listens, then calls every peer, on a thread of its own. The inbox may be called before this returns.
+    /// Starts to accept connections and to connect to peers, on the transport's thread. The inbox may be called before
+    /// this returns.
     pub fn open(self, inbox: Arc<dyn Inbox>, admin: Arc<dyn AdminHandler>) -> Handle {
         let is_first = self.transport.shared.handlers.set((inbox, admin)).is_ok();
         assert!(is_first, "a transport is opened once, because that consumes it");
-        // The thread waits for this as long as `self` is there.
+        // Cannot fail: the thread waits for this signal as long as `self` exists.
         let _sent = self.open.send(());
         Handle {
             transport: self.transport,
@@ -346,20 +347,20 @@ impl Handle {
         Arc::clone(&self.transport)
     }
 
-    /// Where this node listens: the port is known even if any was asked for.
+    /// The address that this node listens on. If port 0 was requested, it has the assigned port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Closes all links and the listener, and waits until the inbox is called no more.
-    /// A sink that blocks is waited for two seconds. Not to be called by the inbox.
+    /// Closes all links and the listener. Once this returns, the inbox gets no more calls. Waits up to two seconds for
+    /// a blocked sink. The inbox must not call this.
     pub fn shutdown(mut self) {
         self.stop_and_join();
     }
 
     fn stop_and_join(&mut self) {
         if let Some(stop_tx) = self.stop.take() {
-            // If nobody listens, the thread has ended.
+            // Fails only if the thread has already exited.
             let _ended = stop_tx.send(());
         }
         if let Some(thread) = self.thread.take()
@@ -390,7 +391,7 @@ impl Shared {
         &self.handlers().1
     }
 
-    /// The link to that peer, if it is one.
+    /// The link to that node, or `None` if it is not a peer.
     pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.links.load().get(&node).cloned()
     }
@@ -416,7 +417,7 @@ impl Shared {
             let node = link.peer.node;
             tracing::info!(peer = %link.peer.name, address = %link.peer.address, "a peer no more");
             link.gone.send_replace(true);
-            link.arrive(None);
+            link.replace_incoming(None);
             link.queue.reset();
             if !links.contains_key(&node)
                 && let Some(PeerState::Up { incarnation }) = locked(&self.liveness).forget(node)
@@ -431,15 +432,15 @@ impl Shared {
         }
     }
 
-    /// Whether a node with that data directory was removed for good.
-    pub(super) fn check_forgotten(&self, proven: &Proven) -> Result<(), Refusal> {
+    /// Refuses a node that was permanently removed and still has its old data directory.
+    pub(super) fn check_forgotten(&self, proven: &Authenticated) -> Result<(), Refusal> {
         if self.is_forgotten(proven.node, proven.data_dir_id) {
             return Err(Refusal::Forgotten(proven.name.clone()));
         }
         Ok(())
     }
 
-    /// Tells the core, and does what follows. Only the transport's thread calls this.
+    /// Passes the event to the liveness tracker and performs its effects. Only the transport's thread calls this.
     pub(super) fn step(&self, event: Event) {
         let mut effects = Vec::new();
         locked(&self.liveness).step(self.clock.now_ms(), event, &mut effects);
@@ -452,7 +453,7 @@ impl Shared {
                 }
                 Effect::Replaced(node) => {
                     if let Some(link) = self.link(node) {
-                        link.arrive(None);
+                        link.replace_incoming(None);
                         link.queue.reset();
                         self.inbox().link_reset(node);
                     }
@@ -461,34 +462,34 @@ impl Shared {
         }
     }
 
-    /// Logs a refusal by or of another node, unless the same was said lately.
-    pub(super) fn complain(&self, text: String) {
+    /// Logs that a node was refused or has refused this one, unless the same text was logged recently.
+    pub(super) fn log_refusal(&self, text: String) {
         let now_ms = self.clock.now_ms();
-        let mut complaints = locked(&self.complaints);
-        if complaints
+        let mut recent_refusals = locked(&self.recent_refusals);
+        if recent_refusals
             .get(&text)
-            .is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < COMPLAINT_MS)
+            .is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS)
         {
             return;
         }
-        if complaints.len() >= COMPLAINTS_MAX {
-            complaints.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < COMPLAINT_MS);
+        if recent_refusals.len() >= RECENT_REFUSALS_MAX {
+            recent_refusals.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS);
         }
-        if complaints.len() < COMPLAINTS_MAX {
+        if recent_refusals.len() < RECENT_REFUSALS_MAX {
             tracing::warn!("{text}");
-            complaints.insert(text, now_ms);
+            recent_refusals.insert(text, now_ms);
         }
     }
 
     /// A new connection to that address.
     pub(super) async fn connect(&self, address: &str) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
-        let silence = Duration::from_millis(self.options.unreachable_after_ms.max(1));
+        let unreachable_after = Duration::from_millis(self.options.unreachable_after_ms.max(1));
         let endpoint = endpoint(address)
             .map_err(Failure::from)?
-            .http2_keep_alive_interval(silence)
-            .keep_alive_timeout(2 * silence)
+            .http2_keep_alive_interval(unreachable_after)
+            .keep_alive_timeout(2 * unreachable_after)
             .keep_alive_while_idle(true)
-            .connect_timeout(silence);
+            .connect_timeout(unreachable_after);
         let channel = match &self.options.tls {
             None => endpoint.connect().await?,
             Some(tls) => endpoint.connect_with_connector(Connector(tls.clone())).await?,
@@ -497,7 +498,7 @@ impl Shared {
     }
 }
 
-impl Book for Shared {
+impl PeerRegistry for Shared {
     fn name_of(&self, node: NodeId) -> Option<String> {
         self.link(node).map(|link| link.peer.name.clone())
     }
@@ -512,7 +513,7 @@ impl Book for Shared {
     }
 }
 
-/// Why a call came to nothing.
+/// Why a gRPC call failed.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) text: String,
@@ -521,18 +522,18 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// The other end refused, and said so.
+    /// Whether the other end explicitly refused the call.
     pub(super) fn is_refusal(&self) -> bool {
         self.code == Some(tonic::Code::PermissionDenied)
     }
 
-    /// The two ends do not come to speak TLS with each other: a certificate is not believed, or one end has none.
-    pub(super) fn is_insecure(&self) -> bool {
+    /// Whether the TLS handshake failed: a certificate is not trusted, or one end has none.
+    pub(super) fn is_tls_error(&self) -> bool {
         self.io == Some(std::io::ErrorKind::InvalidData)
     }
 
-    /// The other end's host closed the connection. A broken pipe is no proof of that: it is also what a stream
-    /// sees when this end gave the connection up.
+    /// Whether the peer's host closed the connection. A broken pipe does not prove that, because a stream also gets it
+    /// when this end has dropped the connection.
     pub(super) fn closed_by_peer(&self) -> bool {
         self.io == Some(std::io::ErrorKind::ConnectionReset)
     }
@@ -634,19 +635,19 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         shared.options.handshake_ms,
         shared.options.tls.clone(),
     );
-    let service = TransportServer::new(Door {
+    let service = TransportServer::new(GrpcService {
         shared: Arc::clone(&shared),
     })
     .max_decoding_message_size(MESSAGE_LEN_MAX)
     .max_encoding_message_size(MESSAGE_LEN_MAX);
-    let silence = Duration::from_millis(shared.options.unreachable_after_ms.max(1));
+    let unreachable_after = Duration::from_millis(shared.options.unreachable_after_ms.max(1));
     let server = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_LEN)
         .max_concurrent_streams(STREAMS_MAX)
-        .http2_keepalive_interval(Some(silence))
-        .http2_keepalive_timeout(Some(2 * silence))
+        .http2_keepalive_interval(Some(unreachable_after))
+        .http2_keepalive_timeout(Some(2 * unreachable_after))
         .add_service(service)
         .serve_with_incoming(incoming);
     tokio::select! {
@@ -666,7 +667,7 @@ async fn stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
     let _late = tokio::time::timeout(SHUTDOWN, shared.admin_calls.acquire_many(all)).await;
 }
 
-/// Lets time pass for the core.
+/// Periodically tells the liveness tracker when each peer last sent bytes, and ticks it.
 async fn watch(shared: Arc<Shared>) {
     let period = Duration::from_millis((shared.options.unreachable_after_ms / 20).clamp(1, 100));
     let mut ticks = tokio::time::interval(period);
@@ -674,7 +675,7 @@ async fn watch(shared: Arc<Shared>) {
     loop {
         ticks.tick().await;
         for (node, link) in &*shared.links.load_full() {
-            let heard = locked(&link.arriving)
+            let heard = locked(&link.incoming_stream)
                 .as_ref()
                 .map(|at| (at.incarnation, at.meter.heard_ms()));
             if let Some((incarnation, at_ms)) = heard {
@@ -689,13 +690,13 @@ async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// What the peers and the operator's tool call.
-struct Door {
+/// The gRPC service that peers and the operator's tool call.
+struct GrpcService {
     shared: Arc<Shared>,
 }
 
 #[tonic::async_trait]
-impl Service for Door {
+impl Service for GrpcService {
     type LinkStream = ReceiverStream<Result<wire::LinkResponse, Status>>;
     type SnapshotStream = ReceiverStream<Result<wire::SnapshotResponse, Status>>;
     type AdminStream = ReceiverStream<Result<wire::AdminResponse, Status>>;

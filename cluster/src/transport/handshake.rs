@@ -1,7 +1,7 @@
-//! The handshake that opens every stream, as plain values: the format is in `transport.proto`.
+//! The handshake that opens every stream, without IO. The format is in `transport.proto`.
 //!
-//! Both ends prove that they know the secret before anything else passes, the caller first. Everything that either end says
-//! of itself is inside both proofs, and so are both challenges, the role and the purpose.
+//! Before anything else is sent, both ends prove that they know the secret, the caller first. Each proof covers both
+//! hellos with their challenges, the sender's role and the stream's purpose.
 
 use bytes::Bytes;
 use hmac::{Hmac, Mac as _};
@@ -17,7 +17,7 @@ use crate::version::{self, Versions};
 
 /// The only version of the protocol so far.
 pub(super) const PROTOCOL: u32 = 1;
-/// How an operator's tool names itself.
+/// The name that an operator's tool sends in its hello.
 pub(super) const TOOL: &str = "warrenctl";
 
 const CHALLENGE_LEN: usize = 32;
@@ -70,7 +70,7 @@ impl Signed {
         Self { hello, bytes }
     }
 
-    /// What the other end sent. `sender` names it, as far as it is known.
+    /// Decodes the other end's hello. `sender` is its name for error messages, as far as it is known.
     fn decode(bytes: Bytes, sender: &str) -> Result<Self, Refusal> {
         match Hello::decode(bytes.clone()) {
             Ok(hello) => Ok(Self { hello, bytes }),
@@ -79,7 +79,7 @@ impl Signed {
     }
 }
 
-/// Why an end does not go on. Names the other end, as it calls itself or as it was called.
+/// Why one end refuses the other. The first field is the other end's name, as claimed or as expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0:?} broke the handshake: {1}")]
@@ -117,35 +117,35 @@ pub(super) enum Refusal {
     Stopped(String),
 }
 
-/// Who may be at the other end.
-pub(super) trait Book {
-    /// The peer with this id.
+/// The knowledge about peers that the handshake checks a caller against.
+pub(super) trait PeerRegistry {
+    /// The name of the peer with this id.
     fn name_of(&self, node: NodeId) -> Option<String>;
-    /// Whether the cluster has removed the node with that data directory for good.
+    /// Whether the cluster has permanently removed the node with that data directory.
     fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool;
-    /// Refuses a run that is over.
+    /// Refuses an incarnation that is older than the latest one seen.
     fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale>;
 }
 
-/// The other end, after it proved itself.
+/// The other end, after it has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Proven {
+pub(super) struct Authenticated {
     pub(super) name: String,
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
-    /// The first run that had its data directory, as it says; 0: not known.
+    /// The data directory id that it reports; 0 if unknown.
     pub(super) data_dir_id: u64,
-    /// Where it stands, as it says.
+    /// The view of the cluster that it reports.
     pub(super) introduction: Introduction,
 }
 
-/// The calling end, which has said hello.
+/// The calling end, which waits for the callee's hello.
 #[derive(Debug)]
 pub(super) struct Caller {
     secret: Secret,
     purpose: Purpose,
     ours: Signed,
-    /// The node that was called; a tool takes whoever answers.
+    /// The node that is expected to answer. `None` for a tool, which accepts any node.
     called: Option<(String, NodeId)>,
     versions: Option<Versions>,
 }
@@ -189,12 +189,12 @@ impl Caller {
         }
     }
 
-    /// What to send first.
+    /// The encoded hello, which is the first message to send.
     pub(super) fn hello(&self) -> Bytes {
         self.ours.bytes.clone()
     }
 
-    /// Judges the callee's hello, and returns the proof to send.
+    /// Checks the callee's hello, and returns the proof to send.
     pub(super) fn answer(self, theirs: Bytes) -> Result<(ProvenCaller, Bytes), Refusal> {
         let called = self.called.as_ref().map_or("the node", |(name, _)| name);
         let theirs = Signed::decode(theirs, called)?;
@@ -210,8 +210,8 @@ impl Caller {
 }
 
 impl ProvenCaller {
-    /// Judges the callee's proof.
-    pub(super) fn proof(self, proof: &[u8]) -> Result<Proven, Refusal> {
+    /// Verifies the callee's proof.
+    pub(super) fn proof(self, proof: &[u8]) -> Result<Authenticated, Refusal> {
         let Self { caller, theirs } = self;
         if !verify(
             &caller.secret,
@@ -235,7 +235,8 @@ impl ProvenCaller {
 pub(super) struct Callee {
     secret: Secret,
     purpose: Purpose,
-    /// Why the caller is not let in. It is told once it has proved itself, and what it says of its cluster is heard.
+    /// Why the caller will be refused. The refusal is deferred until the caller has authenticated, so that this node
+    /// still learns the caller's view of the cluster.
     refused: Option<Refusal>,
     /// None: the caller is a tool.
     versions: Option<Versions>,
@@ -243,24 +244,24 @@ pub(super) struct Callee {
     theirs: Signed,
 }
 
-/// What the called end makes of the caller's proof.
+/// The callee's decision about a caller whose proof is valid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Judged {
+pub(super) struct Verdict {
     /// Who the caller is.
-    pub(super) proven: Proven,
-    /// Why it is not let in all the same.
+    pub(super) proven: Authenticated,
+    /// Why the caller is refused despite its valid proof.
     pub(super) refused: Option<Refusal>,
-    /// The called end's own proof, to be sent in either case.
+    /// The callee's own proof, which is sent even if the caller is refused.
     pub(super) proof: Bytes,
 }
 
 impl Callee {
-    /// Judges what the caller says of itself, and returns the hello to send.
+    /// Checks the caller's hello, and returns the hello to send.
     pub(super) fn new(
         identity: &Identity,
         purpose: Purpose,
         theirs: Bytes,
-        book: &dyn Book,
+        book: &dyn PeerRegistry,
     ) -> Result<(Self, Bytes), Refusal> {
         let theirs = Signed::decode(theirs, "the caller")?;
         let caller = &theirs.hello;
@@ -297,13 +298,14 @@ impl Callee {
         Ok((callee, answer))
     }
 
-    /// The caller, as it calls itself.
+    /// The name that the caller claims.
     pub(super) fn caller(&self) -> &str {
         &self.theirs.hello.name
     }
 
-    /// Judges the caller's proof. Its run may have ended meanwhile: that is for the user to see.
-    pub(super) fn proof(self, proof: &[u8]) -> Result<Judged, Refusal> {
+    /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has appeared since its
+    /// hello; the code that uses the stream must do that.
+    pub(super) fn proof(self, proof: &[u8]) -> Result<Verdict, Refusal> {
         let Self {
             secret,
             purpose,
@@ -316,7 +318,7 @@ impl Callee {
             return Err(Refusal::Secret(theirs.hello.name));
         }
         let is_old = versions.and_then(|versions| check_version(&theirs.hello, &versions).err());
-        Ok(Judged {
+        Ok(Verdict {
             proof: prove(&secret, Role::Callee, purpose, &theirs, &ours),
             refused: refused.or(is_old),
             proven: proven(theirs.hello),
@@ -324,10 +326,10 @@ impl Callee {
     }
 }
 
-/// For that node; 0: a tool.
+/// Builds this node's hello for the node `to`, which is 0 for a tool.
 fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
     let view = identity.membership.view();
-    // Whoever was told of a decision may not have applied yet of which cluster it is.
+    // A node can know the epoch of a forced recovery before it has applied the entry with the cluster id.
     let knows = !view.cluster_id.is_empty() || view.recovery_epoch > 0;
     Hello {
         protocol: PROTOCOL,
@@ -346,8 +348,8 @@ fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
     }
 }
 
-/// Whether the other end is on this one's side.
-pub(super) fn check_relation(identity: &Identity, theirs: &Proven) -> Result<(), Refusal> {
+/// Refuses a node from another cluster or with another recovery epoch.
+pub(super) fn check_relation(identity: &Identity, theirs: &Authenticated) -> Result<(), Refusal> {
     let name = || theirs.name.clone();
     match identity.membership.view().relation_to(&theirs.introduction) {
         Relation::Same => Ok(()),
@@ -357,7 +359,7 @@ pub(super) fn check_relation(identity: &Identity, theirs: &Proven) -> Result<(),
     }
 }
 
-/// Whether the other end applies what the cluster has agreed on.
+/// Refuses a node that does not support the entry version that the cluster has agreed on.
 fn check_version(theirs: &Hello, versions: &Versions) -> Result<(), Refusal> {
     let supported = u16::try_from(theirs.version).unwrap_or(u16::MAX).max(version::FIRST);
     match versions.agreed() {
@@ -370,7 +372,7 @@ fn challenge() -> Bytes {
     Bytes::copy_from_slice(&rand::random::<[u8; CHALLENGE_LEN]>())
 }
 
-fn proven(hello: Hello) -> Proven {
+fn proven(hello: Hello) -> Authenticated {
     let introduction = Introduction {
         node: hello.node,
         name: hello.name.clone(),
@@ -381,7 +383,7 @@ fn proven(hello: Hello) -> Proven {
         lists_us: hello.lists_you,
         time_ms: hello.time_ms,
     };
-    Proven {
+    Authenticated {
         introduction,
         name: hello.name,
         node: hello.node,
@@ -422,7 +424,7 @@ fn prove(secret: &Secret, role: Role, purpose: Purpose, caller: &Signed, callee:
     Bytes::copy_from_slice(&proof)
 }
 
-/// Takes the same time whatever the proof is.
+/// Verifies a proof in constant time.
 fn verify(secret: &Secret, role: Role, purpose: Purpose, caller: &Signed, callee: &Signed, proof: &[u8]) -> bool {
     mac(secret, role, purpose, caller, callee).verify_slice(proof).is_ok()
 }

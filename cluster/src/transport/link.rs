@@ -1,4 +1,4 @@
-//! One stream each way between this node and a peer: the one it keeps open, and the one it is called on.
+//! The two streams of a link: the outgoing one, which this node keeps open, and the incoming one from the peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,21 +10,21 @@ use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::link_request;
 
-use super::grpc::{Arriving, Failure, Link, Shared};
-use super::handshake::{self, Book as _, Caller, HandshakeError, Proven, Purpose, Refusal};
+use super::grpc::{IncomingStream, Failure, Link, Shared};
+use super::handshake::{self, PeerRegistry as _, Caller, HandshakeError, Authenticated, Purpose, Refusal};
 use super::listener::Meter;
-use super::send_queue::{Joiner, Life};
+use super::send_queue::{Reassembler, StreamToken};
 use crate::liveness::Event;
 
-/// A link that was open for so long is tried again at once when it breaks.
+/// A link that was open for at least this long reconnects without backoff when it breaks.
 const STEADY_MS: u64 = 500;
 
-/// Keeps a stream to the peer open for as long as it is one.
+/// Keeps an outgoing stream open until the peer is removed.
 pub(super) async fn keep(shared: Arc<Shared>, link: Arc<Link>) {
     let mut gone = link.gone.subscribe();
     tokio::select! {
         () = keep_open(&shared, &link) => {}
-        // The sending end is the link's.
+        // Cannot fail, because `link` owns the sender.
         _ = gone.wait_for(|gone| *gone) => {}
     }
 }
@@ -43,23 +43,23 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<Link>) {
                 }
             }
             Err(HandshakeError::Refused(refusal)) => {
-                shared.complain(format!("node {:?} refuses a peer: {refusal}", shared.identity.name));
+                shared.log_refusal(format!("node {:?} refuses a peer: {refusal}", shared.identity.name));
             }
             Err(HandshakeError::Forgotten(reason)) => {
-                shared.complain(reason.clone());
+                shared.log_refusal(reason.clone());
                 shared.inbox().forgotten(reason);
             }
             Err(HandshakeError::Stopped(incarnation)) => shared.step(Event::Ended { node, incarnation }),
             Err(HandshakeError::Failed(failure)) if failure.is_refusal() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared.complain(format!(
+                shared.log_refusal(format!(
                     "node {:?} was refused by {name:?}: {text}",
                     shared.identity.name
                 ));
             }
-            Err(HandshakeError::Failed(failure)) if failure.is_insecure() => {
+            Err(HandshakeError::Failed(failure)) if failure.is_tls_error() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared.complain(format!(
+                shared.log_refusal(format!(
                     "node {:?} has no TLS connection to {name:?}: {text}",
                     shared.identity.name
                 ));
@@ -78,15 +78,15 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<Link>) {
         );
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = link.poke.notified() => {}
+            () = link.reconnect_now.notified() => {}
         }
     }
 }
 
 struct Opened {
-    proven: Proven,
+    proven: Authenticated,
     responses: Streaming<wire::LinkResponse>,
-    life_tx: oneshot::Sender<Life>,
+    token_tx: oneshot::Sender<StreamToken>,
 }
 
 async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, HandshakeError> {
@@ -95,14 +95,15 @@ async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, Handshak
         let mut client = shared.connect(&link.peer.address).await?;
         let caller = Caller::node(&shared.identity, Purpose::Link, &link.peer.name, link.peer.node);
         let (opening_tx, opening_rx) = mpsc::channel(2);
-        let (life_tx, life_rx) = oneshot::channel();
+        let (token_tx, token_rx) = oneshot::channel();
         let _room = opening_tx
             .send(handshake::first_message::<wire::LinkRequest>(&caller))
             .await;
-        let requests = leaving(Arc::clone(shared), Arc::clone(link), opening_rx, life_rx);
+        let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
         let mut responses = client.link(requests).await?.into_inner();
-        let admit = |proven: &Proven| {
-            // On whose side it is, the callee judges, and hears where this end stands.
+        let admit = |proven: &Authenticated| {
+            // The cluster id and recovery epoch are not checked here. The callee checks them, and so learns this node's
+            // view of the cluster.
             shared.inbox().introduced(proven.introduction.clone());
             shared.check_forgotten(proven)?;
             let stale = shared.admit(proven.node, proven.incarnation);
@@ -112,7 +113,7 @@ async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, Handshak
         Ok(Opened {
             proven,
             responses,
-            life_tx,
+            token_tx,
         })
     };
     match tokio::time::timeout(limit, opening).await {
@@ -128,22 +129,22 @@ async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, Handshak
     }
 }
 
-/// Lets the queue out until the stream breaks.
+/// Opens the send queue for the stream, and waits until the stream breaks.
 async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
     let Opened {
         proven,
         mut responses,
-        life_tx,
+        token_tx,
     } = opened;
     let (node, incarnation) = (proven.node, proven.incarnation);
     shared.step(Event::Opened { node, incarnation });
-    let life = link.queue.open();
-    let _gone = life_tx.send(life.clone());
+    let token = link.queue.open();
+    let _gone = token_tx.send(token.clone());
     shared.inbox().link_writable(node);
     let closed_by_peer = tokio::select! {
-        () = life.ended() => false,
+        () = token.ended() => false,
         response = responses.message() => match response {
-            // Nothing is due after the handshake, so the peer has ended the stream in either case.
+            // The callee sends nothing after the handshake, so a message also counts as the end of the stream.
             Ok(_) => true,
             Err(status) => {
                 let failure = Failure::from(status);
@@ -157,53 +158,54 @@ async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
         incarnation,
         by_peer: closed_by_peer,
     });
-    if link.queue.end(&life) {
+    if link.queue.end(&token) {
         shared.inbox().link_reset(node);
     }
 }
 
-struct Leaving {
+struct OutgoingStream {
     shared: Arc<Shared>,
     link: Arc<Link>,
     opening_rx: mpsc::Receiver<wire::LinkRequest>,
-    life_rx: Option<oneshot::Receiver<Life>>,
-    life: Life,
+    token_rx: Option<oneshot::Receiver<StreamToken>>,
+    token: StreamToken,
 }
 
-/// What the caller sends: its part of the handshake, then what the queue holds. Ends with the queue's life.
-fn leaving(
+/// The caller's requests: first its handshake messages, then batches from the send queue. Ends when the queue is reset.
+fn outgoing(
     shared: Arc<Shared>,
     link: Arc<Link>,
     opening_rx: mpsc::Receiver<wire::LinkRequest>,
-    life_rx: oneshot::Receiver<Life>,
+    token_rx: oneshot::Receiver<StreamToken>,
 ) -> impl Stream<Item = wire::LinkRequest> {
-    let leaving = Leaving {
+    let outgoing = OutgoingStream {
         shared,
         link,
         opening_rx,
-        life_rx: Some(life_rx),
-        life: Life::default(),
+        token_rx: Some(token_rx),
+        token: StreamToken::default(),
     };
-    futures_util::stream::unfold(leaving, |mut leaving| async move {
-        if leaving.life_rx.is_some()
-            && let Some(opening) = leaving.opening_rx.recv().await
+    futures_util::stream::unfold(outgoing, |mut outgoing| async move {
+        if outgoing.token_rx.is_some()
+            && let Some(opening) = outgoing.opening_rx.recv().await
         {
-            return Some((opening, leaving));
+            return Some((opening, outgoing));
         }
-        if let Some(life_rx) = leaving.life_rx.take() {
-            leaving.life = life_rx.await.ok()?;
+        if let Some(token_rx) = outgoing.token_rx.take() {
+            outgoing.token = token_rx.await.ok()?;
         }
-        let envelopes = leaving.take().await?;
+        let envelopes = outgoing.take().await?;
         let batch = link_request::Kind::Envelopes(wire::Envelopes { envelopes });
-        Some((wire::LinkRequest { kind: Some(batch) }, leaving))
+        Some((wire::LinkRequest { kind: Some(batch) }, outgoing))
     })
 }
 
-impl Leaving {
-    /// What waits, or nothing when nothing came for a while: the ping.
+impl OutgoingStream {
+    /// Takes the next batch from the send queue. After `ping_ms` without envelopes, returns an empty batch as a
+    /// heartbeat.
     async fn take(&self) -> Option<Vec<wire::Envelope>> {
         let idle = Duration::from_millis(self.shared.options.ping_ms);
-        match tokio::time::timeout(idle, self.link.queue.take(&self.life)).await {
+        match tokio::time::timeout(idle, self.link.queue.take(&self.token)).await {
             Ok(Some(batch)) => {
                 if batch.writable {
                     self.shared.inbox().link_writable(self.link.peer.node);
@@ -216,7 +218,7 @@ impl Leaving {
     }
 }
 
-/// A peer calls: judges it, then delivers what it sends.
+/// Serves an incoming stream: authenticates the peer, then delivers its envelopes.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     meter: Arc<Meter>,
@@ -229,28 +231,28 @@ pub(super) async fn serve(
     let (node, incarnation) = (proven.node, proven.incarnation);
     let Some(link) = shared.link(node) else { return };
     if let Err(stale) = shared.admit(node, incarnation) {
-        // A newer run came while this one was proving itself.
+        // A newer incarnation connected during this handshake.
         let _gone = responses.send(Err(Status::permission_denied(stale.to_string()))).await;
         return;
     }
     shared.step(Event::Opened { node, incarnation });
-    let arriving = Arriving::new(incarnation, Arc::clone(&meter));
-    if link.follow(arriving.clone()) {
+    let incoming_stream = IncomingStream::new(incarnation, Arc::clone(&meter));
+    if link.register_incoming(incoming_stream.clone()) {
         shared.inbox().link_reset(node);
     }
-    link.poke.notify_one();
-    let mut joiner = Joiner::default();
+    link.reconnect_now.notify_one();
+    let mut reassembler = Reassembler::default();
     let reason = loop {
         let request = tokio::select! {
             biased;
-            () = arriving.superseded() => break "a newer stream took its place",
+            () = incoming_stream.superseded() => break "a newer stream took its place",
             request = requests.message() => request,
         };
         match request {
             Ok(Some(wire::LinkRequest {
                 kind: Some(link_request::Kind::Envelopes(batch)),
             })) => {
-                if let Err(reason) = deliver(&shared, &link, &arriving, &mut joiner, batch) {
+                if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
                     break reason;
                 }
             }
@@ -265,32 +267,32 @@ pub(super) async fn serve(
         incarnation,
         by_peer,
     });
-    if link.leave(&arriving) {
+    if link.remove_incoming(&incoming_stream) {
         shared.inbox().link_reset(node);
     }
-    link.poke.notify_one();
-    // The other end is told, if it is still there.
+    link.reconnect_now.notify_one();
+    // Tell the peer the reason, if it is still connected.
     let _gone = responses.try_send(Err(Status::aborted(reason)));
 }
 
 fn deliver(
     shared: &Shared,
     link: &Link,
-    arriving: &Arriving,
-    joiner: &mut Joiner,
+    incoming_stream: &IncomingStream,
+    reassembler: &mut Reassembler,
     batch: wire::Envelopes,
 ) -> Result<(), &'static str> {
-    if !link.is_arriving(arriving) {
+    if !link.is_current_incoming(incoming_stream) {
         return Err("a newer stream took its place");
     }
     for piece in batch.envelopes {
-        let Some(envelope) = joiner
+        let Some(envelope) = reassembler
             .join(piece)
             .map_err(|_| "a long payload came in pieces that do not fit")?
         else {
             continue;
         };
-        // Before it is delivered: whoever has seen it finds it counted.
+        // Count before delivering, so that the counters include every envelope that the inbox has seen.
         link.received.fetch_add(1, Ordering::Relaxed);
         let len = envelope.payload.len() as u64;
         link.received_bytes.fetch_add(len, Ordering::Relaxed);
@@ -299,14 +301,14 @@ fn deliver(
     Ok(())
 }
 
-/// Pauses that double, with jitter.
+/// Exponential backoff with jitter.
 #[derive(Debug, Default)]
 struct Backoff {
     tries: u32,
 }
 
 impl Backoff {
-    /// Between half of the pause that is due and the whole of it.
+    /// Returns a random delay between half of the current backoff and all of it.
     fn next(&mut self, min_ms: u64, max_ms: u64, random: u32) -> Duration {
         let due_ms = min_ms.saturating_mul(1 << self.tries.min(16)).min(max_ms);
         self.tries = self.tries.saturating_add(1);

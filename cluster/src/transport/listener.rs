@@ -1,7 +1,7 @@
-//! Accepted connections: bounded while unproven, metered for liveness.
+//! Accepts connections, limits them until they have authenticated, and tracks their activity for liveness.
 //!
-//! A connection that has not finished a handshake may send [`UNPROVEN_LEN_MAX`] bytes within
-//! [`super::Options::handshake_ms`], and only [`UNPROVEN_MAX`] such connections stay open.
+//! A connection must finish a handshake within [`super::Options::handshake_ms`], and may send
+//! [`UNAUTHENTICATED_LEN_MAX`] bytes until then. At most [`UNAUTHENTICATED_MAX`] such connections are open at a time.
 
 use std::io;
 use std::pin::Pin;
@@ -20,11 +20,11 @@ use super::tls::Secured;
 use crate::admission::{Admission, Eviction, Ticket};
 use crate::tls::Credentials;
 
-/// Bytes that a connection may send before it proved itself: a handshake is about 1 KiB.
-const UNPROVEN_LEN_MAX: u64 = 64 << 10;
-/// Connections that may be open and unproven; see [`Admission`].
-const UNPROVEN_MAX: usize = 64;
-/// Pause after a failed accept (out of file descriptors, for one).
+/// How many bytes a connection may send before it has authenticated. A handshake takes about 1 KiB.
+const UNAUTHENTICATED_LEN_MAX: u64 = 64 << 10;
+/// The maximum number of open unauthenticated connections; see [`Admission`].
+const UNAUTHENTICATED_MAX: usize = 64;
+/// The pause after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Milliseconds since the transport's start.
@@ -41,11 +41,11 @@ impl Clock {
     }
 }
 
-/// What is known of one accepted connection. Read by the streams on it.
+/// The state of one accepted connection, shared with the streams on it.
 #[derive(Debug)]
 pub(super) struct Meter {
     clock: Clock,
-    /// When bytes last came.
+    /// When bytes were last received.
     heard_ms: AtomicU64,
     proven: AtomicBool,
     closed_by_peer: AtomicBool,
@@ -56,18 +56,18 @@ impl Meter {
         self.heard_ms.load(Ordering::Relaxed)
     }
 
-    /// Lifts the bounds of an unproven connection.
+    /// Lifts the limits for unauthenticated connections.
     pub(super) fn prove(&self) {
         self.proven.store(true, Ordering::Relaxed);
     }
 
-    /// The peer's host closed the connection; this end did not give it up.
+    /// Whether the connection was closed by the peer's host rather than by this end.
     pub(super) fn closed_by_peer(&self) -> bool {
         self.closed_by_peer.load(Ordering::Relaxed)
     }
 }
 
-/// An accepted connection, as the streams on it know it.
+/// An accepted connection, as passed to the gRPC server.
 pub(super) struct Accepted {
     stream: Secured<Metered>,
     meter: Arc<Meter>,
@@ -77,10 +77,10 @@ pub(super) struct Accepted {
 struct Metered {
     stream: TcpStream,
     meter: Arc<Meter>,
-    unproven: Option<Unproven>,
+    unproven: Option<Unauthenticated>,
 }
 
-struct Unproven {
+struct Unauthenticated {
     deadline: Pin<Box<Sleep>>,
     read: u64,
     eviction: Eviction,
@@ -95,14 +95,14 @@ impl Connected for Accepted {
     }
 }
 
-/// Accepts for as long as it is polled.
+/// Returns an endless stream of accepted connections.
 pub(super) fn accept(
     listener: TcpListener,
     clock: Clock,
     handshake_ms: u64,
     tls: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<Accepted>> {
-    let unproven = Admission::new(UNPROVEN_MAX);
+    let unproven = Admission::new(UNAUTHENTICATED_MAX);
     futures_util::stream::unfold((listener, unproven, tls), move |(listener, unproven, tls)| async move {
         loop {
             let (stream, peer) = match listener.accept().await {
@@ -125,7 +125,7 @@ pub(super) fn accept(
                 closed_by_peer: AtomicBool::new(false),
             });
             let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
-            let unproven_yet = Some(Unproven {
+            let unproven_yet = Some(Unauthenticated {
                 deadline,
                 read: 0,
                 eviction,
@@ -143,7 +143,7 @@ pub(super) fn accept(
 }
 
 impl Metered {
-    fn check_unproven(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    fn check_handshake_limits(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let Some(unproven) = &mut self.unproven else {
             return Ok(());
         };
@@ -151,7 +151,7 @@ impl Metered {
             self.unproven = None;
             return Ok(());
         }
-        if unproven.read > UNPROVEN_LEN_MAX {
+        if unproven.read > UNAUTHENTICATED_LEN_MAX {
             return Err(io::Error::other("the caller sent too much before it proved itself"));
         }
         if unproven.eviction.is_terminated() || Pin::new(&mut unproven.eviction).poll(context).is_ready() {
@@ -171,7 +171,7 @@ impl AsyncRead for Metered {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if let Err(error) = this.check_unproven(context) {
+        if let Err(error) = this.check_handshake_limits(context) {
             return Poll::Ready(Err(error));
         }
         let before = buffer.filled().len();
@@ -202,7 +202,7 @@ impl AsyncRead for Metered {
 impl AsyncWrite for Metered {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         // A caller that does not read must not escape its limits.
-        self.check_unproven(context)?;
+        self.check_handshake_limits(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -219,7 +219,7 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_unproven(context)?;
+        self.check_handshake_limits(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 

@@ -1,8 +1,8 @@
-//! What nodes tell each other of the cluster that each is part of, when they meet.
+//! The views of the cluster that nodes exchange in the handshake.
 //!
-//! Two nodes of one name and one secret need not be of one cluster: one may have lost its disk and know of none, one may
-//! have begun a second cluster, one may have been given up when the others went on without it. Each end says where it
-//! stands, and judges the other by it. What an older build does not say is not judged.
+//! Two nodes with the same cluster name and secret need not belong to the same cluster. One may have lost its disk and
+//! know of no cluster, may have bootstrapped a second cluster, or may have been left out of a forced recovery. So each
+//! end sends its view and compares it with the other's. Fields that an older build does not send are not compared.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,41 +11,42 @@ use arc_swap::ArcSwap;
 
 use crate::NodeId;
 
-/// Where a node stands. What it holds of the cluster may be behind.
+/// A node's view of its cluster. It may be stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipView {
-    /// What its cluster has called itself: the same for good up to the first dot. Empty: it knows of none.
+    /// The cluster's id. The part before the first dot never changes. Empty if the node knows of no cluster.
     pub cluster_id: String,
-    /// The decision by which the cluster went on without a majority; 0: there was none.
+    /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// The cluster's nodes, as far as this one knows.
     pub nodes: BTreeSet<NodeId>,
-    /// It knows all that the cluster has agreed on up to the beginning of its run: whoever is none of `nodes` is a
-    /// stranger.
+    /// The node has applied everything that was committed before it started, so a node that is missing from `nodes` is
+    /// not a member.
     pub is_up_to_date: bool,
 }
 
-/// How another node stands to this one.
+/// How another node's view compares with this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// Of the same cluster, or one of them knows of none.
+    /// Both are in the same cluster, or one of them knows of no cluster.
     Same,
-    /// Of another cluster, which has the same name.
+    /// The other node is in a different cluster with the same name.
     OtherCluster,
-    /// It obeys an earlier decision: it was given up, or was not told that it survives.
+    /// The other node has an older recovery epoch: it was left out of a forced recovery, or was not told that it is a
+    /// survivor.
     OlderEpoch,
-    /// It obeys a later decision: this node is behind.
+    /// The other node has a newer recovery epoch: this node has missed a forced recovery.
     NewerEpoch,
 }
 
 impl MembershipView {
-    /// Whether it counts that node as one of the cluster's; none: it cannot say.
+    /// Whether that node is a member of the cluster; `None` if this view cannot tell.
     pub fn lists(&self, node: NodeId) -> Option<bool> {
         let is_one = self.nodes.contains(&node);
         (!self.cluster_id.is_empty() && (is_one || self.is_up_to_date)).then_some(is_one)
     }
 
-    /// Judges another node.
+    /// Compares another node's cluster id and recovery epoch with this view.
     pub fn relation_to(&self, met: &Introduction) -> Relation {
         let first = |id: &str| id.split('.').next().unwrap_or_default().to_owned();
         if self.cluster_id.is_empty() || met.cluster_id.is_empty() {
@@ -62,17 +63,17 @@ impl MembershipView {
     }
 }
 
-/// A [`MembershipView`] that changes. A clone is the same.
+/// The current [`MembershipView`]. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Membership(Arc<ArcSwap<MembershipView>>);
 
 impl Membership {
-    /// As it is now.
+    /// Returns the current view.
     pub fn view(&self) -> Arc<MembershipView> {
         self.0.load_full()
     }
 
-    /// It is this from now on. True if it was another.
+    /// Replaces the view. Returns whether it changed.
     pub fn set(&self, view: MembershipView) -> bool {
         let changed = *self.0.load_full() != view;
         if changed {
@@ -82,24 +83,24 @@ impl Membership {
     }
 }
 
-/// What a node that proved itself says of itself and of this one.
+/// What an authenticated node reports about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Where its peers reach it, `host:port`; empty: it does not say.
+    /// Where its peers reach it, as `host:port`; empty if not reported.
     pub address: String,
-    /// The first run that had its data directory; 0: it does not say.
+    /// Identifies its data directory: the first incarnation that used it. 0 if not reported.
     pub data_dir_id: u64,
     /// See [`MembershipView::cluster_id`].
     pub cluster_id: String,
-    /// See [`MembershipView::recovery_epoch`]; none: it does not say.
+    /// See [`MembershipView::recovery_epoch`]; `None` if not reported.
     pub recovery_epoch: Option<u64>,
-    /// Whether it counts this node as one of its cluster's; none: it does not say.
+    /// Whether it lists this node as a member of its cluster; `None` if not reported.
     pub lists_us: Option<bool>,
-    /// Its clock when it said so, in milliseconds since 1970; 0: it does not say.
+    /// Its clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
 }
 
@@ -125,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn whoever_obeys_another_decision_is_told_from_whoever_says_nothing() {
+    fn views_are_compared_by_cluster_id_and_reported_epoch() {
         let own = view("id.1.x", 1 << 56);
         for (theirs, side) in [
             (met("", None), Relation::Same),
             (met("id", None), Relation::Same),
             (met("id.1.x", Some(1 << 56)), Relation::Same),
-            // It has not applied yet what the cluster is called since.
+            // The node has not yet applied the entry with the new cluster id.
             (met("id", Some(1 << 56)), Relation::Same),
             (met("id", Some(0)), Relation::OlderEpoch),
             (met("id.2.y", Some(2 << 56)), Relation::NewerEpoch),
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_knows_all_calls_another_a_stranger() {
+    fn only_an_up_to_date_view_denies_membership() {
         let own = view("id", 0);
         assert_eq!((own.lists(1), own.lists(3)), (Some(true), None));
         let current = MembershipView {

@@ -1,6 +1,7 @@
-//! What waits for one link: a bounded queue between all senders and one stream.
+//! The send queue of one link: a bounded queue between all senders and one stream.
 //!
-//! The queue belongs to one *life* of the link at a time. A reset ends the life, and drops what waited.
+//! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token and drops all queued
+//! envelopes.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,12 +14,12 @@ use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError};
 
 /// Bytes of payload after which a batch is closed; no envelope on the wire is longer.
 pub(super) const BATCH_LEN: usize = 1 << 20;
-/// Envelopes in one batch at most.
+/// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
-/// What may wait while there is no link: enough for what is said once at a start.
+/// The queue's limits while the link is down: enough for the one-off messages at startup.
 const CLOSED_BYTES_MAX: usize = 1 << 20;
 const CLOSED_LEN_MAX: usize = 1_024;
-/// Bytes that an envelope counts beside its payload.
+/// The bytes charged for each envelope in addition to its payload.
 const OVERHEAD: usize = 64;
 
 pub(super) struct Queue {
@@ -27,16 +28,16 @@ pub(super) struct Queue {
     state: Mutex<State>,
 }
 
-/// The right to take from the queue until it is reset.
+/// Lets a stream drain the queue until the next reset.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Life {
+pub(super) struct StreamToken {
     number: u64,
-    /// Wakes the stream. Each life has its own, so that a stream left behind steals no wake-up.
+    /// Wakes the stream. Each token has its own, so that a stale stream cannot steal a wake-up.
     filled: Arc<Notify>,
     ended: Arc<Notify>,
 }
 
-impl Life {
+impl StreamToken {
     /// Waits until the queue was reset. For one task at a time.
     pub(super) async fn ended(&self) {
         self.ended.notified().await;
@@ -50,9 +51,9 @@ struct State {
     front_sent: usize,
     /// Payload and overhead of `waiting`.
     bytes: usize,
-    life: Life,
+    token: StreamToken,
     open: bool,
-    /// A send was refused since `writable` was last said.
+    /// A send was refused since `writable` was last reported.
     refusing: bool,
     counters: Counters,
 }
@@ -68,10 +69,10 @@ pub(super) struct Counters {
     pub(super) resets: u64,
 }
 
-/// What the stream takes at once.
+/// The envelopes for one gRPC message.
 pub(super) struct Batch {
     pub(super) envelopes: Vec<wire::Envelope>,
-    /// The queue has room again for those it refused.
+    /// The queue has room again after it refused a send.
     pub(super) writable: bool,
 }
 
@@ -84,7 +85,7 @@ impl Queue {
         }
     }
 
-    /// Takes the envelope, or hands it back. One that is larger than the bound fits into an empty queue.
+    /// Queues the envelope, or returns it in the error. An empty queue also accepts one that exceeds its size limit.
     pub(super) fn push(&self, envelope: Envelope) -> Result<(), SendError> {
         if envelope.payload.len() > PAYLOAD_LEN_MAX {
             return Err(SendError::TooLong(envelope));
@@ -105,59 +106,61 @@ impl Queue {
         state.bytes += len;
         state.waiting.push_back(envelope);
         if empty {
-            state.life.filled.notify_one();
+            state.token.filled.notify_one();
         }
         Ok(())
     }
 
-    /// Begins to let envelopes out, for the life it returns.
-    pub(super) fn open(&self) -> Life {
+    /// Marks the link as open, and returns the token for draining the queue.
+    pub(super) fn open(&self) -> StreamToken {
         let mut state = self.lock();
         state.open = true;
         state.refusing = false;
-        state.life.clone()
+        state.token.clone()
     }
 
-    /// Resets, unless that life has ended already. Says whether it did.
-    pub(super) fn end(&self, life: &Life) -> bool {
-        let current = self.lock().life.number == life.number;
+    /// Resets the queue, unless the token is already stale. Returns whether it did.
+    pub(super) fn end(&self, token: &StreamToken) -> bool {
+        let current = self.lock().token.number == token.number;
         if current {
             self.reset();
         }
         current
     }
 
-    /// Ends the life and drops what waits: it may not be sent after what was lost.
+    /// Invalidates the token and drops all queued envelopes, because they must not be sent after earlier ones were
+    /// lost.
     pub(super) fn reset(&self) {
         let mut state = self.lock();
-        let next = Life {
-            number: state.life.number + 1,
-            ..Life::default()
+        let next = StreamToken {
+            number: state.token.number + 1,
+            ..StreamToken::default()
         };
-        let life = std::mem::replace(&mut state.life, next);
+        let token = std::mem::replace(&mut state.token, next);
         state.open = false;
         state.waiting.clear();
         state.front_sent = 0;
         state.bytes = 0;
         state.counters.resets += 1;
-        life.filled.notify_one();
-        life.ended.notify_one();
+        token.filled.notify_one();
+        token.ended.notify_one();
     }
 
-    /// What waits, up to about [`BATCH_LEN`] bytes. Waits while there is nothing. `None`: that life has ended.
-    pub(super) async fn take(&self, life: &Life) -> Option<Batch> {
+    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty. Returns `None` if the token
+    /// is stale.
+    pub(super) async fn take(&self, token: &StreamToken) -> Option<Batch> {
         loop {
-            match self.try_take(life) {
+            match self.try_take(token) {
                 Taken::Batch(batch) => return Some(batch),
-                Taken::Nothing => life.filled.notified().await,
+                Taken::Nothing => token.filled.notified().await,
                 Taken::Ended => return None,
             }
         }
     }
 
-    fn try_take(&self, life: &Life) -> Taken {
+    fn try_take(&self, token: &StreamToken) -> Taken {
         let mut state = self.lock();
-        if state.life.number != life.number {
+        if state.token.number != token.number {
             return Taken::Ended;
         }
         if state.waiting.is_empty() {
@@ -209,7 +212,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it holds the lock, and the state is whole between any two statements that matter.
+        // Poisoning can be ignored: no code panics while it holds the lock and the state is inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -220,34 +223,34 @@ enum Taken {
     Ended,
 }
 
-/// Puts long payloads together again.
+/// Reassembles fragmented payloads.
 #[derive(Default)]
-pub(super) struct Joiner {
-    begun: Option<Begun>,
+pub(super) struct Reassembler {
+    partial: Option<PartialEnvelope>,
 }
 
-struct Begun {
+struct PartialEnvelope {
     port: u32,
     to: u64,
     payload: Vec<u8>,
     rest: u64,
 }
 
-/// A piece that does not follow from the one before, or announces too much.
+/// A fragment does not continue the previous one, or announces too long a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a long payload came in pieces that do not fit")]
-pub(super) struct Unfitting;
+pub(super) struct InvalidFragment;
 
-impl Joiner {
-    /// A whole envelope, or `None` while pieces are missing.
-    pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, Unfitting> {
+impl Reassembler {
+    /// Adds a fragment. Returns the envelope once it is complete.
+    pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, InvalidFragment> {
         let wire::Envelope {
             port,
             to,
             payload,
             rest,
         } = piece;
-        let Some(begun) = &mut self.begun else {
+        let Some(partial) = &mut self.partial else {
             if rest == 0 {
                 return Ok(Some(Envelope {
                     port: Port(port),
@@ -255,30 +258,30 @@ impl Joiner {
                     payload,
                 }));
             }
-            let total = whole(payload.len(), rest).ok_or(Unfitting)?;
-            let mut begun = Begun {
+            let total = total_len(payload.len(), rest).ok_or(InvalidFragment)?;
+            let mut partial = PartialEnvelope {
                 port,
                 to,
                 payload: Vec::with_capacity(total),
                 rest,
             };
-            begun.payload.extend_from_slice(&payload);
-            self.begun = Some(begun);
+            partial.payload.extend_from_slice(&payload);
+            self.partial = Some(partial);
             return Ok(None);
         };
-        let fits = begun.port == port && begun.to == to && begun.rest.checked_sub(payload.len() as u64) == Some(rest);
+        let fits = partial.port == port && partial.to == to && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
         if !fits || payload.is_empty() {
-            return Err(Unfitting);
+            return Err(InvalidFragment);
         }
-        begun.payload.extend_from_slice(&payload);
-        begun.rest = rest;
+        partial.payload.extend_from_slice(&payload);
+        partial.rest = rest;
         if rest > 0 {
             return Ok(None);
         }
         let payload = self
-            .begun
+            .partial
             .take()
-            .map_or_else(Bytes::new, |begun| Bytes::from(begun.payload));
+            .map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
         Ok(Some(Envelope {
             port: Port(port),
             to,
@@ -287,8 +290,9 @@ impl Joiner {
     }
 }
 
-/// The length of the whole, unless it is more than may be.
-pub(super) fn whole(len: usize, rest: u64) -> Option<usize> {
+/// The total length of a payload whose first fragment has `len` bytes. `None` if that fragment is empty or the total
+/// exceeds [`PAYLOAD_LEN_MAX`].
+pub(super) fn total_len(len: usize, rest: u64) -> Option<usize> {
     usize::try_from(rest)
         .ok()?
         .checked_add(len)

@@ -1,6 +1,6 @@
 //! Snapshots between nodes: each on a connection of its own, in fragments of about a MiB, one part at a time.
 //!
-//! Sources and sinks run on threads that may block; what is between them and the stream is two messages long.
+//! Sources and sinks run on threads that may block. A buffer of two messages connects each of them to its stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,20 +15,20 @@ use warren_proto::transport as wire;
 use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 
 use super::grpc::{Failure, Link, Shared};
-use super::handshake::{self, Caller, HandshakeError, Proven, Purpose};
+use super::handshake::{self, Caller, HandshakeError, Authenticated, Purpose};
 use super::listener::Meter;
-use super::send_queue::{BATCH_LEN, whole};
+use super::send_queue::{BATCH_LEN, total_len};
 use super::{BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, SnapshotError, SnapshotOffer, SnapshotPart};
 use crate::NodeId;
 
-type Tell = Box<dyn FnOnce(Result<(), SnapshotError>) + Send>;
+type DoneCallback = Box<dyn FnOnce(Result<(), SnapshotError>) + Send>;
 type Chunks = Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>;
 
-/// Tells the outcome once, whatever becomes of the task that holds it.
-struct Done(Option<Tell>);
+/// Reports the outcome exactly once, even if the task that holds it is dropped.
+struct Done(Option<DoneCallback>);
 
 impl Done {
-    fn tell(mut self, outcome: Result<(), SnapshotError>) {
+    fn report(mut self, outcome: Result<(), SnapshotError>) {
         if let Some(done) = self.0.take() {
             done(outcome);
         }
@@ -43,7 +43,7 @@ impl Drop for Done {
     }
 }
 
-/// Waits for its turn, then sends.
+/// Spawns a task that waits for a transfer permit and then sends the snapshot.
 pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot) {
     let OutgoingSnapshot {
         group,
@@ -53,12 +53,12 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     } = snapshot;
     let done = Done(Some(done));
     if shared.link(to).is_none() {
-        return done.tell(Err(SnapshotError::NoPeer));
+        return done.report(Err(SnapshotError::NoPeer));
     }
     let bound = shared.options.snapshots_max + shared.options.snapshots_waiting_max;
     if shared.snapshots_waiting.fetch_add(1, Ordering::Relaxed) >= bound {
         shared.snapshots_waiting.fetch_sub(1, Ordering::Relaxed);
-        return done.tell(Err(SnapshotError::Busy));
+        return done.report(Err(SnapshotError::Busy));
     }
     let owned = Arc::clone(shared);
     shared.runtime.spawn(async move {
@@ -72,7 +72,7 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
         if let Err(error) = &outcome {
             tracing::info!(group, %error, "a snapshot was not installed");
         }
-        done.tell(outcome);
+        done.report(outcome);
     });
 }
 
@@ -92,7 +92,7 @@ async fn transfer(
             .send(handshake::first_message::<wire::SnapshotRequest>(&caller))
             .await;
         let mut responses = client.snapshot(ReceiverStream::new(requests_rx)).await?.into_inner();
-        let admit = |proven: &Proven| shared.check_forgotten(proven);
+        let admit = |proven: &Authenticated| shared.check_forgotten(proven);
         handshake::call(caller, &requests_tx, &mut responses, admit).await?;
         Ok::<_, HandshakeError>(responses)
     };
@@ -117,7 +117,7 @@ async fn transfer(
     loop {
         let before = moved.load(Ordering::Relaxed);
         tokio::select! {
-            // A source that failed is why the peer gives up, so it is looked at first.
+            // Poll the source first: if it failed, that is the cause of the peer's error.
             biased;
             outcome = &mut source, if !fed => match outcome {
                 Ok(Ok(())) => fed = true,
@@ -148,7 +148,8 @@ fn failed(name: String, failure: Failure) -> SnapshotError {
     }
 }
 
-/// Runs on a thread that may block. When the stream is gone it stops; the stream's side knows why.
+/// Encodes and sends the parts, on a thread that may block. Returns `Ok` early if the stream has closed, because
+/// `transfer` reports that error.
 fn feed(
     header: wire::SnapshotHeader,
     chunks: Chunks,
@@ -201,7 +202,7 @@ fn feed(
     Ok(())
 }
 
-/// A peer sends a snapshot: judges it, then hands the parts to the inbox's sink.
+/// Serves an incoming snapshot: authenticates the peer, then passes the parts to the inbox's sink.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     meter: Arc<Meter>,
@@ -221,11 +222,11 @@ pub(super) async fn serve(
     let response = installed.map(|()| wire::SnapshotResponse {
         kind: Some(snapshot_response::Kind::Installed(true)),
     });
-    // Whoever has gone needs no answer.
+    // Fails only if the peer has disconnected.
     let _gone = responses.send(response).await;
 }
 
-/// What the thread with the sink is handed.
+/// The input for the thread that runs the sink.
 enum Step {
     Part(Bytes),
     End(SnapshotEnd),
@@ -248,7 +249,7 @@ async fn receive(
     let (steps_tx, steps_rx) = mpsc::channel(2);
     let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx));
     let passed = pass(requests, &steps_tx, stall).await;
-    // Without an end, the sink is dropped.
+    // If `End` was not sent, this makes the thread drop the sink.
     drop(steps_tx);
     let sunk = sink
         .await
@@ -278,18 +279,18 @@ async fn pass(
             None => return Err(Status::aborted("it ended early")),
         };
         let wire::Fragment { data, rest } = fragment;
-        let unfitting = || Status::invalid_argument("a part came in fragments that do not fit");
+        let invalid_fragment = || Status::invalid_argument("a part came in fragments that do not fit");
         let part = match begun.take() {
             None if rest == 0 => data,
             None => {
-                let mut part = Vec::with_capacity(whole(data.len(), rest).ok_or_else(unfitting)?);
+                let mut part = Vec::with_capacity(total_len(data.len(), rest).ok_or_else(invalid_fragment)?);
                 part.extend_from_slice(&data);
                 begun = Some((part, rest));
                 continue;
             }
             Some((mut part, due)) => {
                 if data.is_empty() || due.checked_sub(data.len() as u64) != Some(rest) {
-                    return Err(unfitting());
+                    return Err(invalid_fragment());
                 }
                 part.extend_from_slice(&data);
                 if rest > 0 {
@@ -300,7 +301,7 @@ async fn pass(
             }
         };
         if steps.send(Step::Part(part)).await.is_err() {
-            // The sink refused; it says why.
+            // The sink has failed, and its thread returns the error.
             return Ok(());
         }
     }

@@ -1,4 +1,4 @@
-//! Whole nodes' transports on the loopback, in one process or, where one must die or freeze, in a child.
+//! Tests of complete transports over loopback. A node that must be killed or suspended runs in a child process.
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -15,7 +15,7 @@ mod snapshots;
 mod tls;
 
 const DEADLINE: Duration = Duration::from_secs(20);
-/// So long that no test sees it pass.
+/// A timeout that never expires during a test.
 const NEVER_MS: u64 = 600_000;
 
 /// What an inbox saw.
@@ -26,12 +26,12 @@ enum Seen {
     Reset(NodeId),
     Writable(NodeId),
     Forgotten(String),
-    Sunk(Sunk),
+    SinkEvent(SinkEvent),
 }
 
 /// What a sink saw.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Sunk {
+enum SinkEvent {
     Begun(NodeId, GroupId),
     State(usize),
     Entries(Vec<u64>),
@@ -39,12 +39,12 @@ enum Sunk {
     Aborted,
 }
 
-/// Keeps all that it is told. Also answers calls.
+/// Records all calls to an inbox and its sinks.
 #[derive(Default)]
 struct Recorder {
     seen: Mutex<Vec<Seen>>,
     changed: Condvar,
-    /// Deliveries wait while somebody holds this.
+    /// Deliveries block while a test holds this lock.
     gate: Mutex<()>,
     /// Sinks refuse a state chunk of this length.
     poison_len: usize,
@@ -56,7 +56,7 @@ impl Recorder {
         self.changed.notify_all();
     }
 
-    /// Waits until the condition holds of all that was seen, and returns that.
+    /// Waits until the recorded events satisfy the condition, and returns them.
     fn wait(&self, what: &str, holds: impl Fn(&[Seen]) -> bool) -> Vec<Seen> {
         let seen = self.seen.lock().expect("no panic");
         let (seen, timeout) = self
@@ -105,14 +105,14 @@ impl Inbox for RecorderInbox {
         if offer.message == "unwanted" {
             return Err(Refused("not wanted here".to_owned()));
         }
-        self.0.note(Seen::Sunk(Sunk::Begun(from, offer.group)));
+        self.0.note(Seen::SinkEvent(SinkEvent::Begun(from, offer.group)));
         Ok(Box::new(snapshots::RecorderSink::new(Arc::clone(&self.0))))
     }
 }
 
-struct Clerk;
+struct TestAdminHandler;
 
-impl AdminHandler for Clerk {
+impl AdminHandler for TestAdminHandler {
     fn call(&self, call: String, answer: AdminAnswer) {
         std::thread::spawn(move || match call.as_str() {
             "count" => {
@@ -153,8 +153,8 @@ fn peer(node: NodeId, address: SocketAddr) -> Peer {
     }
 }
 
-/// An address where nobody listens yet: of a port that the system gives to nobody who does not ask for it, and that
-/// another process of these tests hardly asks for.
+/// Returns an unused address. Its port is below the ephemeral range and depends on the process id, so that concurrent
+/// test processes rarely collide.
 fn free() -> SocketAddr {
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| {
         let process = u16::try_from(std::process::id() % 100).expect("below 100");
@@ -175,7 +175,7 @@ fn start(identity: Identity, listen: SocketAddr, peers: Vec<Peer>, options: Opti
         ..Recorder::default()
     });
     let inbox = Arc::new(RecorderInbox(Arc::clone(&recorder)));
-    let handle = GrpcTransport::start(identity, listen, peers, options, inbox, Arc::new(Clerk)).expect("started");
+    let handle = GrpcTransport::start(identity, listen, peers, options, inbox, Arc::new(TestAdminHandler)).expect("started");
     (handle, recorder)
 }
 
@@ -186,7 +186,7 @@ fn patient() -> Options {
     }
 }
 
-/// Two nodes that know each other, n1 and n2, both of run 1.
+/// Two connected nodes, n1 and n2, both with incarnation 1.
 fn pair(options: Options) -> [(Handle, Arc<Recorder>, SocketAddr); 2] {
     let (at1, at2) = (free(), free());
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options.clone());
@@ -269,11 +269,11 @@ fn what_is_sent_before_the_link_opens_arrives() {
 }
 
 #[test]
-fn a_restarted_peer_is_a_new_run() {
+fn a_restarted_peer_is_a_new_incarnation() {
     let [(h1, r1, at1), (h2, _r2, at2)] = pair(patient());
     h2.shutdown();
     r1.wait_for(&dead(2, 1));
-    h1.transport().send(2, envelope(1, 10)).expect("little"); // For a run that has ended: never delivered.
+    h1.transport().send(2, envelope(1, 10)).expect("little"); // For the dead incarnation: never delivered.
     let (h2, r2) = start(identity(2, 5, "s"), at2, vec![peer(1, at1)], patient());
     let seen = r1.wait_for(&up(2, 5));
     r1.wait("a link to the new run", |seen| {
@@ -291,7 +291,7 @@ fn a_restarted_peer_is_a_new_run() {
 }
 
 #[test]
-fn a_run_that_is_over_is_refused() {
+fn a_stale_incarnation_is_refused() {
     let (at1, at2, at3) = (free(), free(), free());
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let (_new, _) = start(identity(2, 9, "s"), at2, vec![peer(1, at1)], patient());
@@ -305,7 +305,7 @@ fn a_run_that_is_over_is_refused() {
     assert_eq!(h1.transport().peers(), [(2, PeerState::Up { incarnation: 9 })]);
 }
 
-/// Waits until the node tells of a refusal.
+/// Waits until the node reports a refusal that contains `text`.
 fn wait_refusal(handle: &Handle, text: &str) {
     let start = Instant::now();
     while !handle
@@ -373,13 +373,13 @@ fn unknown_peers_and_payloads_too_long_are_handed_back() {
     assert!(matches!(h1.transport().send(2, long), Err(SendError::TooLong(_))));
 }
 
-/// A node in a process of its own, n2 of run 1, whose peer is n1.
+/// Node n2, with incarnation 1 and the peer n1, in a child process.
 struct Process(Child);
 
 impl Process {
-    /// Holds the two addresses in the process of the node, and is not set in that of the tests.
+    /// The environment variable with the two addresses. Only set in the child process.
     const ADDRESSES: &str = "WARREN_TEST_NODE";
-    /// The test whose first line is [`Process::is_this`].
+    /// The test whose first line is [`Process::run_if_child`].
     const ENTRY: &str = "transport::tests::a_killed_process_is_dead_without_having_been_silent";
 
     fn start(listen: SocketAddr, peer: SocketAddr) -> Self {
@@ -392,8 +392,8 @@ impl Process {
         Self(child.expect("a child"))
     }
 
-    /// In the process of the node: runs it until the test that started it ends, and says so.
-    fn is_this() -> bool {
+    /// In the child process, runs the node until the parent test ends and returns true. Otherwise returns false.
+    fn run_if_child() -> bool {
         let Ok(addresses) = std::env::var(Self::ADDRESSES) else {
             return false;
         };
@@ -428,7 +428,7 @@ impl Drop for Process {
 
 #[test]
 fn a_killed_process_is_dead_without_having_been_silent() {
-    if Process::is_this() {
+    if Process::run_if_child() {
         return;
     }
     let (at1, at2) = (free(), free());
@@ -441,7 +441,7 @@ fn a_killed_process_is_dead_without_having_been_silent() {
 }
 
 #[test]
-fn a_frozen_process_is_silent_until_it_goes_on() {
+fn a_suspended_process_is_unreachable_until_it_resumes() {
     let (at1, at2) = (free(), free());
     let options = Options {
         unreachable_after_ms: 400,
@@ -453,7 +453,7 @@ fn a_frozen_process_is_silent_until_it_goes_on() {
     process.signal("-STOP");
     let seen = r1.wait_for(&silent(2, 1));
     let frozen_at = seen.len();
-    // It does not answer on the link either, which is given up.
+    // Keep-alive pings time out too, so both streams are closed.
     r1.wait("both streams to break", |seen| {
         seen[frozen_at..].iter().filter(|seen| **seen == Seen::Reset(2)).count() == 2
     });
@@ -465,7 +465,7 @@ fn a_frozen_process_is_silent_until_it_goes_on() {
 }
 
 #[test]
-fn peers_come_and_go_while_others_are_talked_to() {
+fn adding_and_removing_a_peer_leaves_other_links_open() {
     let [(h1, r1, at1), (_h2, r2, at2)] = pair(patient());
     let at3 = free();
     let (_h3, r3) = start(identity(3, 1, "s"), at3, vec![peer(1, at1)], patient());
@@ -474,7 +474,7 @@ fn peers_come_and_go_while_others_are_talked_to() {
     r3.wait_for(&Seen::Writable(1));
     h1.transport().send(3, envelope(7, 10)).expect("room");
     r3.wait_for(&Seen::Envelope(1, envelope(7, 10)));
-    // It is removed for good, and told so; the others' links are as they were.
+    // n3 is permanently removed and told so. The link to n2 is not affected.
     h1.transport().set_forgotten(BTreeMap::from([(3, 1)]));
     h1.transport().set_peers(vec![peer(2, at2)]);
     r1.wait_for(&silent(3, 1));
@@ -502,7 +502,7 @@ fn peers_come_and_go_while_others_are_talked_to() {
 }
 
 #[test]
-fn whoever_did_not_prove_itself_tells_nobody_that_it_was_forgotten() {
+fn an_unauthenticated_node_cannot_report_a_removal() {
     let (at1, at2) = (free(), free());
     let (h1, _r1) = start(identity(1, 1, "other"), at1, vec![peer(2, at2)], patient());
     h1.transport().set_forgotten(BTreeMap::from([(2, 1)]));

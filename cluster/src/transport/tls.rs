@@ -1,6 +1,6 @@
-//! Mutual TLS beneath the links: who calls and who is called show each other certificates of the cluster's authority.
+//! Mutual TLS for links: both ends present a certificate from the cluster's CA.
 //!
-//! It is an addition to the cluster secret, not instead of it: the handshake of `handshake.rs` follows all the same.
+//! TLS does not replace the cluster secret: the handshake in `handshake.rs` still follows.
 
 use std::future::Future;
 use std::io;
@@ -18,7 +18,7 @@ use tower_service::Service;
 
 use crate::tls::Credentials;
 
-/// Makes connections to nodes that must prove who they are.
+/// Opens TLS connections to nodes and verifies their certificates.
 #[derive(Clone)]
 pub(super) struct Connector(pub(super) Credentials);
 
@@ -38,7 +38,7 @@ impl Service<Uri> for Connector {
 
 async fn connect(credentials: Credentials, uri: Uri) -> io::Result<TokioIo<client::TlsStream<TcpStream>>> {
     let invalid = |text: &'static str| io::Error::new(io::ErrorKind::InvalidInput, text);
-    // Of an address of IP version 6 the brackets belong to the notation, not to the name.
+    // The brackets around an IPv6 address are URI syntax, not part of the host.
     let host = uri.host().ok_or_else(|| invalid("an address without a host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let port = uri.port_u16().ok_or_else(|| invalid("an address without a port"))?;
@@ -72,7 +72,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
         }
     }
 
-    /// The stream once it is ready for use.
+    /// Completes the TLS handshake if necessary, and returns the stream.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
         if let Self::Handshake(accept) = self {
             match ready!(Pin::new(&mut **accept).poll(context)) {
@@ -92,7 +92,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
     }
 }
 
-/// What both kinds of connection are.
+/// A plain or a TLS connection.
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
@@ -117,7 +117,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Secured<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Nothing was said yet, so nothing needs an end.
+        // Without a completed handshake, there is no TLS session to shut down.
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Open(stream) => Pin::new(&mut **stream).poll_shutdown(context),

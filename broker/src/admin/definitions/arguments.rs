@@ -1,4 +1,5 @@
-//! Field tables and message properties as plain JSON, and tables back. What JSON has no type for comes back as what it is nearest to.
+//! Converts field tables and message properties to plain JSON, and JSON to tables. Types that JSON lacks become the
+//! closest type in a round trip.
 
 use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};

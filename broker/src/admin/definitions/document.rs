@@ -1,5 +1,5 @@
-//! Reading a document as RabbitMQ does: of a key that stands twice the first one counts, a byte order mark is passed over,
-//! and an empty text is an empty document.
+//! Parses a document as RabbitMQ does: the first of duplicate keys wins, a byte order mark is skipped, and empty input
+//! is an empty document.
 
 use std::fmt;
 
@@ -11,21 +11,21 @@ pub(super) fn read(text: &str) -> serde_json::Result<Value> {
     if text.is_empty() {
         return Ok(Value::Object(Map::new()));
     }
-    crate::json::read::<FirstCounts>(text).map(|FirstCounts(value)| value)
+    crate::json::read::<FirstKeyWins>(text).map(|FirstKeyWins(value)| value)
 }
 
-/// A value in whose objects the first of several fields with one name counts.
-struct FirstCounts(Value);
+/// A JSON value in whose objects the first of duplicate keys wins.
+struct FirstKeyWins(Value);
 
-impl<'de> Deserialize<'de> for FirstCounts {
+impl<'de> Deserialize<'de> for FirstKeyWins {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(FirstCountsVisitor).map(Self)
+        deserializer.deserialize_any(FirstKeyWinsVisitor).map(Self)
     }
 }
 
-struct FirstCountsVisitor;
+struct FirstKeyWinsVisitor;
 
-impl<'de> Visitor<'de> for FirstCountsVisitor {
+impl<'de> Visitor<'de> for FirstKeyWinsVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -62,7 +62,7 @@ impl<'de> Visitor<'de> for FirstCountsVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut array = Vec::new();
-        while let Some(FirstCounts(item)) = items.next_element()? {
+        while let Some(FirstKeyWins(item)) = items.next_element()? {
             array.push(item);
         }
         Ok(Value::Array(array))
@@ -70,7 +70,7 @@ impl<'de> Visitor<'de> for FirstCountsVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut object = Map::new();
-        while let Some((name, FirstCounts(value))) = fields.next_entry::<String, _>()? {
+        while let Some((name, FirstKeyWins(value))) = fields.next_entry::<String, _>()? {
             object.entry(name).or_insert(value);
         }
         Ok(Value::Object(object))

@@ -1,4 +1,4 @@
-//! One entry of a document: its fields, each read as what it must be, and faults that name the entry.
+//! One entry of a document: typed access to its fields, with errors that identify the entry.
 
 use serde_json::{Map, Value};
 
@@ -76,13 +76,13 @@ impl<'a> Entry<'a> {
         match self.fields.get(key) {
             None | Some(Value::Null) => Ok(Map::new()),
             Some(Value::Object(fields)) => Ok(fields.clone()),
-            // An empty field table of some tools.
+            // Some tools write an empty field table as `[]`.
             Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
             Some(other) => self.fault(format_args!("{key} must be an object, not {other}")),
         }
     }
 
-    /// A list of texts, or one text with commas.
+    /// Accepts a list of strings, or one comma-separated string.
     pub(super) fn tags(&self, fields: &Map<String, Value>) -> Checked<Vec<String>> {
         let wrong = |value: &Value| self.fault(format_args!("tags must be a list of texts, not {value}"));
         match fields.get("tags") {

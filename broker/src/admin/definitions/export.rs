@@ -1,15 +1,15 @@
-//! The document of what there is. Exclusive queues, and exchanges that every vhost has, are not in it.
+//! Exports definitions. Exclusive queues and predeclared exchanges are left out.
 
 use serde_json::{Map, Value, json};
 
 use super::arguments::to_json;
 use crate::metadata::{Access, Binding, Exchange, Picture, Policy, Queue, Vhost};
 
-/// The version of RabbitMQ whose form it is.
+/// The RabbitMQ version whose format the export has.
 const FORMAT_VERSION: &str = crate::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
-/// Everything.
+/// The definitions of the whole cluster.
 pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
     let vhosts: Vec<&str> = picture.vhosts().map(|vhost| vhost.name.as_str()).collect();
     let all = |of: fn(&Picture, &str) -> Vec<Value>| -> Vec<Value> {
@@ -52,7 +52,7 @@ pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
     })
 }
 
-/// What one vhost holds, to be put into any vhost.
+/// The definitions of one vhost, which can be imported into any vhost.
 pub(super) fn vhost(picture: &Picture, vhost: &str) -> Value {
     let known = picture.vhost(vhost);
     let limits = known.map(|vhost| &vhost.limits.0);
@@ -144,7 +144,7 @@ fn topic_permissions(picture: &Picture) -> Vec<Value> {
     rows
 }
 
-/// Operators' policies and a vhost's limits are parameters here.
+/// The format represents operator policies and vhost limits as parameters.
 fn parameters(picture: &Picture, vhost: &str) -> Vec<Value> {
     let own = picture
         .parameters()

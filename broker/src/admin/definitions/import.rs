@@ -1,7 +1,8 @@
-//! What a document asks for: every entry is checked before anything is done.
+//! Plans an import: every entry is validated before anything is changed.
 //!
-//! A document is taken as RabbitMQ takes it, and more of it where RabbitMQ stops half-way: entries that cannot be carried out
-//! because an export leaves out what they point to, or because nothing here would obey them, are named in the plan's notes.
+//! A document is interpreted as in RabbitMQ, but the import continues in some cases where RabbitMQ aborts half-way.
+//! Entries that refer to objects that exports omit, and entries that have no effect here, are listed in the plan's
+//! notes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +19,21 @@ mod accounts;
 mod settings;
 mod topology;
 
-/// Where the document goes.
+/// The destination and the defaults of an import.
 pub(in crate::admin) struct Target<'a> {
-    /// For what names no vhost.
+    /// The vhost for entries that specify none.
     pub(super) vhost: Option<&'a str>,
     pub(super) home: Run,
     pub(super) members: &'a [NodeId],
     pub(super) group_size: usize,
-    /// Of queues that name no type, where their vhost has no default.
+    /// The queue type to use if neither the entry nor its vhost specifies one.
     pub(super) default_queue_type: Kind,
-    /// The user and the vhost that a new cluster begins with, if the document is the first thing that happens to it.
+    /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a First>,
 }
 
-/// The user and the vhost that a new cluster begins with unless definitions say otherwise. Until they are imported the user
-/// has no password.
+/// A new cluster's default user and vhost, which definitions can replace. The user has no password until the
+/// definitions are imported.
 #[derive(Clone, Debug)]
 pub struct First {
     pub user: String,
@@ -40,38 +41,38 @@ pub struct First {
     pub vhost: String,
 }
 
-/// What an import is to do.
+/// The changes that an import will make.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Stages one after the other; in a stage no change needs another.
+    /// Stages run in order. The changes within a stage are independent of each other.
     pub(super) stages: BTreeMap<Stage, Vec<Staged>>,
-    /// What was left out or has no effect, in words.
+    /// Notes for the operator about entries that were skipped or have no effect.
     pub(super) notes: Vec<String>,
 }
 
-/// See the module.
+/// Builds a [`Plan`] from a document.
 struct Importer<'a> {
-    /// The metadata as they are before the entries' own changes.
+    /// The metadata before the document's entries are applied.
     picture: &'a Picture,
     target: &'a Target<'a>,
-    /// What is there or will be, vhosts with the type of queues that name none.
+    /// Existing and planned vhosts, each with its default queue type.
     vhosts: BTreeMap<String, String>,
     users: BTreeSet<String>,
     queues: BTreeMap<(String, String), Kind>,
     exchanges: BTreeMap<(String, String), exchange::Kind>,
-    /// By vhost.
+    /// The document's limits and their entry's label, by vhost.
     limits: BTreeMap<String, (String, Limits)>,
-    /// By vhost.
+    /// The number of queues to create, by vhost.
     new_queues: BTreeMap<String, u64>,
-    /// How many bindings there are of what is not there.
-    loose_bindings: BTreeMap<String, u64>,
-    /// See `accounts`.
-    is_old: bool,
+    /// The number of skipped bindings, by missing queue or exchange.
+    dangling_bindings: BTreeMap<String, u64>,
+    /// Whether the document comes from RabbitMQ before 3.6.
+    is_before_3_6: bool,
     placer: BulkPlacer,
     plan: Plan,
 }
 
-/// The changes that `document` asks for, or the first entry that does not do.
+/// The changes that `document` asks for, or an error for the first invalid entry.
 pub(super) fn plan(picture: &Picture, document: &Value, target: &Target<'_>) -> Checked<Plan> {
     let Value::Object(document) = document else {
         return Err("the definitions are no JSON object".to_owned());
@@ -91,8 +92,8 @@ pub(super) fn plan(picture: &Picture, document: &Value, target: &Target<'_>) -> 
         exchanges: BTreeMap::new(),
         limits: BTreeMap::new(),
         new_queues: BTreeMap::new(),
-        loose_bindings: BTreeMap::new(),
-        is_old: accounts::is_old(document),
+        dangling_bindings: BTreeMap::new(),
+        is_before_3_6: accounts::is_before_3_6(document),
         placer: BulkPlacer::new(begun.clone()),
         plan: Plan::default(),
     };
@@ -125,13 +126,13 @@ impl<'a> Importer<'a> {
                 Some(_) => return Err(format!("{section} must be a list")),
             };
             for (at, entry) in entries.iter().enumerate() {
-                // RabbitMQ passes over what is no object.
+                // RabbitMQ skips entries that are not objects.
                 if let Value::Object(fields) = entry {
                     take(self, &Entry { section, at, fields })?;
                 }
             }
         }
-        let loose = std::mem::take(&mut self.loose_bindings);
+        let loose = std::mem::take(&mut self.dangling_bindings);
         self.plan.notes.extend(loose.into_iter().map(|(missing, count)| {
             let bindings = if count == 1 { "binding" } else { "bindings" };
             format!("{count} {bindings} left out: no {missing}")
@@ -139,12 +140,12 @@ impl<'a> Importer<'a> {
         Ok(())
     }
 
-    fn stage(&mut self, stage: Stage, entry: &Entry<'_>, change: Change, may_be_there: bool) {
+    fn stage(&mut self, stage: Stage, entry: &Entry<'_>, change: Change, may_exist: bool) {
         let entry = entry.label();
         self.plan.stages.entry(stage).or_default().push(Staged {
             change,
             entry,
-            may_be_there,
+            may_exist,
         });
     }
 

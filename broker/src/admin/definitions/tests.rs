@@ -10,7 +10,7 @@ const HOME: Run = Run {
     incarnation: 1,
 };
 
-/// The metadata of a new cluster, and what happens to them.
+/// A new cluster's metadata machine, to which tests apply changes.
 struct World {
     machine: MetadataMachine,
     index: u64,
@@ -162,7 +162,7 @@ fn document() -> Value {
 }
 
 #[test]
-fn what_was_exported_makes_the_same_again() {
+fn export_and_import_round_trip() {
     let mut world = World::new();
     assert!(world.import(&document(), None) > 10);
     let queue = world.picture().queue("v", "q").expect("it was imported");
@@ -186,7 +186,7 @@ fn what_was_exported_makes_the_same_again() {
     let mut other = World::new();
     other.import(&exported, None);
     assert_eq!(export::cluster(other.picture(), "name"), exported);
-    // Once more there is nothing to change but what cannot be compared.
+    // A second import only repeats the changes that are not compared with the existing state.
     let again = other.plan(&exported, None).expect("every entry does");
     assert!(
         again.iter().all(|change| matches!(
@@ -221,7 +221,7 @@ fn one_vhost_moves_into_another() {
 }
 
 #[test]
-fn what_is_there_stays() {
+fn existing_objects_are_kept() {
     let mut world = World::new();
     world.import(&document(), None);
     let before = world.picture().queue("v", "q").expect("it was imported").group;

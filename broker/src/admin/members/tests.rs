@@ -49,7 +49,7 @@ fn leaders_are_spread_and_the_shortest_queues_go() {
 }
 
 #[test]
-fn only_replicas_on_nodes_that_may_lead_come_into_question() {
+fn only_replicas_on_eligible_nodes_become_leaders() {
     let mut queues = vec![led(1, 1, &[1], 1), led(2, 1, &[1, 4], 1), led(3, 1, &[1, 2], 1)];
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 1), (3, 2)]);
@@ -63,7 +63,7 @@ fn a_node_that_drains_leads_nothing_that_others_can_lead() {
 }
 
 #[test]
-fn what_is_even_stays_as_it_is() {
+fn balanced_leaders_do_not_move() {
     let mut queues: Vec<Led> = (1..=3).map(|group| led(group, group, &[1, 2, 3], 1)).collect();
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 2), (3, 3)]);

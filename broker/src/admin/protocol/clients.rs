@@ -39,21 +39,21 @@ pub struct ConnectionRow {
     /// `{0,9,1}`.
     pub protocol: String,
     pub auth_mechanism: String,
-    /// Whether it came by TLS; the next four say how, and are empty without.
+    /// Whether the connection uses TLS. If not, the next four fields are empty.
     pub ssl: bool,
     /// `tlsv1.2` or `tlsv1.3`.
     pub ssl_protocol: String,
-    /// `ecdhe_rsa`, `ecdhe_ecdsa`, or `any` where the cipher suite does not say.
+    /// `ecdhe_rsa`, `ecdhe_ecdsa`, or `any` if the cipher suite does not specify it.
     pub ssl_key_exchange: String,
-    /// As `aes_256_gcm`.
+    /// For example `aes_256_gcm`.
     pub ssl_cipher: String,
     pub ssl_hash: String,
-    /// Of the client's certificate, if it showed one: its name as RFC 4514 writes it.
+    /// The subject of the client's certificate, if it presented one, in RFC 4514 format.
     pub peer_cert_subject: String,
     pub peer_cert_issuer: String,
     /// `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub peer_cert_validity: String,
-    /// Of heartbeats, in seconds.
+    /// The heartbeat timeout, in seconds.
     pub timeout: u64,
     pub frame_max: u64,
     pub channel_max: u64,
@@ -65,7 +65,7 @@ pub struct ConnectionRow {
     pub send_oct: u64,
     pub send_cnt: u64,
     pub send_pend: u64,
-    /// What the node holds in memory for the client, in bytes.
+    /// Memory that the node uses for this connection, in bytes.
     pub memory: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Requests for what RabbitMQ's tools do not show, and their rows. The console shows them too.
+//! Diagnostic requests that RabbitMQ's tools do not have, and their rows. The console uses them too.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use serde_json::{Map, Value};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "about", rename_all = "snake_case")]
 pub enum InspectCall {
-    /// An [`EventRow`] for each thing that happened in the cluster lately, the oldest first.
+    /// An [`EventRow`] for each recent cluster event, oldest first.
     Events,
-    /// A [`FindingRow`] for each reason why the queue's messages move or do not, the most serious first.
+    /// [`FindingRow`]s that explain why messages are or are not being delivered, the most serious first.
     Queue { vhost: String, queue: String },
-    /// A [`SettingRow`] for each setting that the queue obeys.
+    /// A [`SettingRow`] for each of the queue's effective settings.
     Settings { vhost: String, queue: String },
-    /// One [`BrowsedRow`]: messages of the queue, which stay as they are.
+    /// One [`BrowsedRow`] with messages of the queue. The queue is not changed.
     Browse {
         vhost: String,
         queue: String,
         scan: Scan,
-        /// Messages that are shown at most.
+        /// Maximum number of messages to return.
         count: u64,
-        /// Bytes that are shown of each body.
+        /// Maximum number of bytes to return of each body.
         body_max: u64,
     },
-    /// One [`DeadLettersRow`]: the queue's dead letters by where they come from.
+    /// One [`DeadLettersRow`]: the queue's dead letters, grouped by origin.
     DeadLetters { vhost: String, queue: String, scan: Scan },
-    /// One [`NodeLossRow`]: what would become of the queues without that node.
+    /// One [`NodeLossRow`]: how losing that node would affect the queues.
     NodeLoss { node: String },
     /// A [`RouteRow`] for each queue that a message with this key and these headers would go to. Nothing is published.
     Route {
@@ -36,50 +36,50 @@ pub enum InspectCall {
         routing_key: String,
         headers: Map<String, Value>,
     },
-    /// A [`ReplayRow`] for each replay of messages that is under way, or ended lately.
+    /// A [`ReplayRow`] for each running or recently finished replay.
     Replays,
-    /// No rows. The replay ends with the message that it is at.
+    /// No rows. The replay stops after its current message.
     StopReplay { id: u32 },
 }
 
-/// Which messages of a queue are looked at. What takes longer than a second ends early, and says where to go on.
+/// Selects the messages to scan. A scan stops after a second and returns the position to continue from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scan {
     /// The number of the first message; in a stream its offset.
     pub from: Option<u64>,
-    /// So many messages before the end, if no first one is named.
+    /// Starts this many messages before the end, unless `from` is set.
     pub last: Option<u64>,
     /// Skips messages published before this time, in milliseconds since 1970. Transient queues record no times and ignore it.
     pub since: u64,
     /// Reads samples of the arriving messages instead of the stored messages. `from` is then a sample number; without it, the
     /// answer only says which number comes next.
     pub tail: bool,
-    /// Words that all are in a message: in its exchange, routing key, properties, headers or body, in any case.
+    /// Case-insensitive search terms. Each must occur in the exchange, routing key, properties, headers or body.
     pub search: String,
-    /// Only dead letters from there.
+    /// Matches only dead letters with this origin.
     pub origin: Option<Origin>,
 }
 
-/// Where dead letters come from: the queue in which they died first, and why.
+/// The origin of dead letters: the queue that first dead-lettered them, and why.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Origin {
-    /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that never died.
+    /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that were never dead-lettered.
     pub reason: String,
     pub queue: String,
     /// The exchange that they were published to.
     pub exchange: String,
 }
 
-/// A part of a queue's messages.
+/// One page of a queue's messages.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BrowsedRow {
     pub messages: Vec<MessageRow>,
-    /// Messages that were looked at.
+    /// The number of messages scanned.
     pub scanned: u64,
-    /// Where to go on; `None` at the end of the queue.
+    /// The position to continue from; `None` at the end of the queue.
     pub next: Option<u64>,
 }
 
@@ -89,11 +89,11 @@ pub struct BrowsedRow {
 pub struct MessageRow {
     /// Its number in the queue; in a stream its offset.
     pub number: u64,
-    /// The same for messages that nothing tells apart.
+    /// A hash of exchange, routing key, published properties and body.
     pub digest: String,
     /// `ready`, `unacked` or `delayed`.
     pub state: String,
-    /// Who has it, if it is unacked.
+    /// The tag of the consumer that holds it, if it is unacked.
     pub consumer: String,
     /// How often it was delivered before.
     pub deliveries: u64,
@@ -103,13 +103,13 @@ pub struct MessageRow {
     pub routing_key: String,
     pub properties: Map<String, Value>,
     pub payload_bytes: u64,
-    /// The beginning of the body, as far as it was asked for.
+    /// The body, truncated to the requested length.
     pub payload: String,
-    /// `string`, or `base64` if the body is no text.
+    /// `string`, or `base64` if the body is not UTF-8.
     pub payload_encoding: String,
 }
 
-/// A part of a queue's messages by where they come from.
+/// One page of a queue's messages, grouped by origin.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeadLettersRow {
@@ -118,7 +118,7 @@ pub struct DeadLettersRow {
     pub next: Option<u64>,
 }
 
-/// What would become of the queues if a node died. The names are those of the first hundred.
+/// How losing a node would affect the queues. Each list names at most a hundred queues.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeLossRow {
@@ -126,9 +126,9 @@ pub struct NodeLossRow {
     pub unaffected: u64,
     /// Queues that would elect another leader at once.
     pub moving: u64,
-    /// The nodes that could lead these, each with their number.
+    /// The nodes that could take over these queues, each with the number of queues it could lead.
     pub successors: BTreeMap<String, u64>,
-    /// Queues that would stand still until a majority of their replicas is back.
+    /// Queues that would be unavailable until a majority of their replicas is back.
     pub stopping: u64,
     pub stopping_queues: Vec<ResourceRow>,
     /// Queues that are not durable and live on that node only: they would be lost.
@@ -151,41 +151,41 @@ pub struct ResourceRow {
 #[serde(default)]
 pub struct RouteRow {
     pub queue: String,
-    /// Why it would not be there at once: `delayed` by an exchange, or kept as its `history`; else empty.
+    /// `delayed` or `history` if an exchange would keep the message in its hidden queue; otherwise empty.
     pub through: String,
 }
 
-/// How far a replay is.
+/// The state of a replay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplayState {
     #[default]
     Running,
     Done,
-    /// Somebody has stopped it.
+    /// An operator has stopped it.
     Stopped,
     Failed,
     /// Its node has died or cannot be reached.
     Interrupted,
 }
 
-/// Messages that are moved from one queue to others.
+/// The progress of a replay, which moves messages from one queue to others.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplayRow {
     pub id: u32,
-    /// The node that does it.
+    /// The node that runs the replay.
     pub node: String,
     pub vhost: String,
     pub queue: String,
-    /// Where the messages go, in words.
+    /// A description of the destination.
     pub target: String,
     pub state: ReplayState,
     /// Messages that the queue had at the beginning.
     pub total: u64,
     pub looked_at: u64,
     pub moved: u64,
-    /// Messages that were chosen and stay, because their target does not exist.
+    /// Selected messages that stay in the queue because their target does not exist.
     pub left: u64,
     /// Why it failed, or why messages stay.
     pub reason: String,
@@ -201,20 +201,21 @@ pub struct ReplayRow {
 pub struct DeadLetterGroup {
     pub origin: Origin,
     pub count: u64,
-    /// Of the first and the last death, in seconds since 1970.
+    /// The earliest and the latest time of first dead-lettering, in seconds since 1970.
     pub oldest: u64,
     pub newest: u64,
-    /// The routing keys of the first few.
+    /// The first few distinct routing keys.
     pub routing_keys: Vec<String>,
 }
 
-/// Something that happened.
+/// A cluster event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventRow {
     /// In milliseconds since 1970.
     pub at: u64,
-    /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `drain`, `revive`, `member`, `policy`, `vhost` or `user`.
+    /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `consumers_lost`, `drain`, `revive`, `member`, `policy`,
+    /// `vhost` or `user`.
     pub kind: String,
     pub text: String,
 }
@@ -223,7 +224,7 @@ pub struct EventRow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// Messages do not move until somebody does something.
+    /// Messages are stuck until somebody intervenes.
     Problem,
     /// Messages move slower than they could, or publishers are held back.
     Warning,
@@ -231,7 +232,7 @@ pub enum Severity {
     Info,
 }
 
-/// One thing to know about a queue.
+/// One result of a queue's diagnosis.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FindingRow {
@@ -241,22 +242,22 @@ pub struct FindingRow {
     pub advice: String,
 }
 
-/// One setting of a queue, and who has set it.
+/// One effective setting of a queue, and its source.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingRow {
-    /// As policies spell it.
+    /// The setting's policy key.
     pub name: String,
     pub value: Value,
     /// `argument`, `policy`, `operator policy` or `default`.
     pub source: String,
-    /// Of the policy.
+    /// The policy's name, if the source is a policy.
     pub policy: String,
-    /// What the other sources say, which does not count.
+    /// The overridden values from other sources.
     pub overruled: Vec<OverruledRow>,
 }
 
-/// A value that does not count, because another source wins.
+/// A value that another source overrides.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OverruledRow {

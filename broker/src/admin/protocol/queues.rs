@@ -13,11 +13,11 @@ pub enum Which {
     Online,
     /// Those without one.
     Offline,
-    /// Those that are led from the node that is asked.
+    /// Those whose leader is on the node that is called.
     Local,
 }
 
-/// Columns without a value are empty texts.
+/// Columns without a value are empty strings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueueRow {
@@ -31,7 +31,7 @@ pub struct QueueRow {
     pub policy: String,
     pub operator_policy: String,
     pub effective_policy_definition: Map<String, Value>,
-    /// Which group or transient queue it is: `<node.id>`.
+    /// Identifies the group or transient queue: `<node.id>`.
     pub pid: String,
     /// The connection that an exclusive queue belongs to.
     pub owner_pid: String,
@@ -40,11 +40,11 @@ pub struct QueueRow {
     pub exclusive_consumer_tag: String,
     pub messages_ready: u64,
     pub messages_unacknowledged: u64,
-    /// What came back and rests before it is ready again.
+    /// Requeued messages that wait for their retry delay.
     pub messages_delayed: u64,
     /// Dead letters on their way to their exchange.
     pub messages_dlx: u64,
-    /// The sum of the four.
+    /// The sum of the four counts above.
     pub messages: u64,
     /// Messages that survive a restart of their node: all messages of a durable queue, whatever their delivery mode.
     pub messages_persistent: u64,
@@ -88,7 +88,7 @@ pub struct QueueRow {
 
 impl QueueRow {
     /// Columns that come from the metadata. For the others the leaders must be asked.
-    const OF_METADATA: [&str; 11] = [
+    const METADATA_COLUMNS: [&str; 11] = [
         "name",
         "durable",
         "auto_delete",
@@ -102,7 +102,7 @@ impl QueueRow {
         "members",
     ];
     /// Columns for which a leader has to go through its messages.
-    const IN_DETAIL: [&str; 6] = [
+    const DETAIL_COLUMNS: [&str; 6] = [
         "messages_ram",
         "messages_ready_ram",
         "messages_unacknowledged_ram",
@@ -115,7 +115,7 @@ impl QueueRow {
     pub fn asks_leaders(columns: &[String]) -> bool {
         columns
             .iter()
-            .any(|column| !Self::OF_METADATA.contains(&column.as_str()))
+            .any(|column| !Self::METADATA_COLUMNS.contains(&column.as_str()))
     }
 
     /// Fills in the columns about mirrors.
@@ -136,6 +136,6 @@ impl QueueRow {
 
     /// Whether the leaders have to go through their messages for these columns.
     pub fn asks_in_detail(columns: &[String]) -> bool {
-        columns.iter().any(|column| Self::IN_DETAIL.contains(&column.as_str()))
+        columns.iter().any(|column| Self::DETAIL_COLUMNS.contains(&column.as_str()))
     }
 }

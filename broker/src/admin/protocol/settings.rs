@@ -1,4 +1,4 @@
-//! Rows of what operators set.
+//! Rows of policies, limits, topic permissions, parameters and imports.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub struct UserLimitsRow {
     pub limits: String,
 }
 
-/// Of a vhost's users, or of a user's vhosts.
+/// One user's topic permissions for one exchange.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopicPermissionRow {
@@ -54,8 +54,8 @@ pub struct ParameterRow {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImportedRow {
-    /// Entries that were made or changed.
+    /// The number of changes submitted.
     pub changed: u64,
-    /// What was left out or has no effect, each in a sentence.
+    /// Notes about entries that were skipped or have no effect.
     pub notes: Vec<String>,
 }

@@ -65,7 +65,7 @@ fn columns_are_rabbitmqctls() {
         assert!(columns.iter().any(|column| column == name), "{name}");
     }
     assert_eq!(ReplicaRow::columns()[..3], ["Node Name", "Raft State", "Membership"]);
-    // All that rabbitmqctl has.
+    // All of rabbitmqctl's columns.
     let all = "arguments auto_delete consumer_capacity consumer_utilisation consumers disk_reads disk_writes durable \
         effective_policy_definition exclusive exclusive_consumer_pid exclusive_consumer_tag head_message_timestamp leader \
         members memory message_bytes message_bytes_persistent message_bytes_ram message_bytes_ready \

@@ -1,4 +1,4 @@
-//! Content headers and properties: round trip, the glance, replaced headers, nonsense.
+//! Content headers and properties: round trips, `glance`, replaced headers, garbage input.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! A second opinion: the codec of the `amq-protocol` crate must read what this one writes, and the other way round.
+//! Differential tests: the `amq-protocol` crate must read what this codec writes, and vice versa.
 //!
 //! The pairs below are matched by field name, so two fields of one type in the wrong order are found too.
 
@@ -14,7 +14,7 @@ use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::method::strategies;
 use crate::amqp::{Method, ShortStr, Table, Value, put_method};
 
-/// What the other crate has for a field's type.
+/// Converts a field to the other crate's type.
 trait Theirs {
     type Type;
     fn theirs(&self) -> Self::Type;
@@ -88,7 +88,7 @@ impl Theirs for Value {
     }
 }
 
-/// `Ours = Class module Theirs { their_field: our_field, ... }`; that every method is here the compiler sees to.
+/// `Ours = Class module Theirs { their_field: our_field, ... }`. The compiler checks that no method is missing.
 macro_rules! pairs {
     ($($ours:ident = $class:ident $module:ident $theirs:ident { $($their_field:ident: $field:ident),* $(,)? };)*) => {
         fn their_method(method: &Method) -> AMQPClass {
@@ -215,7 +215,7 @@ pairs! {
     TxRollbackOk = Tx tx RollbackOk {};
 }
 
-/// The other crate keeps tables as maps and compares floats as numbers: no name twice, no NaN.
+/// The other crate stores tables as maps and compares floats numerically, so duplicate names and NaNs are removed.
 fn plain_value(value: &mut Value) {
     match value {
         Value::F32(float) if float.is_nan() => *float = 0.0,
@@ -232,7 +232,7 @@ fn plain(table: &mut Table) {
     table.0.iter_mut().for_each(|(_, value)| plain_value(value));
 }
 
-/// The method as the other crate can hold it.
+/// Normalises a method so that the other crate can represent it.
 fn plain_method(mut method: Method) -> Method {
     match &mut method {
         Method::ConnectionStart {
@@ -250,7 +250,7 @@ fn plain_method(mut method: Method) -> Method {
         | Method::QueueBind { arguments: table, .. }
         | Method::QueueUnbind { arguments: table, .. }
         | Method::BasicConsume { arguments: table, .. } => plain(table),
-        // Reserved arguments to the other crate, which reads over them and writes their defaults.
+        // The other crate treats these arguments as reserved: it skips them and writes their defaults.
         Method::BasicQos { prefetch_size, .. } => *prefetch_size = 0,
         Method::AccessRequestOk { ticket } => *ticket = 1,
         _ => {}

@@ -1,4 +1,4 @@
-//! Frames: split anywhere, too large, badly ended, nonsense.
+//! Frames: arbitrary splits, oversized frames, bad end octets, garbage input.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
@@ -77,7 +77,7 @@ fn a_stream_split_at_any_byte_gives_the_same_frames() {
         assert_eq!(frames, expected, "split at {split}");
     }
 
-    // One byte at a time, each frame coming with its last byte and not before.
+    // Feed one byte at a time: each frame is decoded when its last byte arrives, not earlier.
     let mut buffer = BytesMut::new();
     let mut frames = Vec::new();
     for &byte in &stream {
@@ -98,7 +98,7 @@ fn payloads_are_slices_of_the_buffer() {
 
 #[test]
 fn size_is_judged_before_the_payload_comes() {
-    // As much as the limit itself passes, which is eight bytes of grace.
+    // A payload of exactly `frame_max` is accepted, eight bytes more than specified.
     check_decode(b"\x03\x00\x01\x00\x00\x10\x00", Ok(None));
     check_decode(
         b"\x03\x00\x01\x00\x00\x10\x01",
@@ -131,7 +131,7 @@ fn kind_is_judged_by_the_first_byte() {
 }
 
 #[test]
-fn the_end_octet_must_end() {
+fn a_wrong_end_octet_is_refused() {
     check_decode(
         b"\x08\x00\x00\x00\x00\x00\x00\xce",
         Ok(Some(Frame {
@@ -195,7 +195,7 @@ proptest! {
         let at = at.index(buffer.len());
         buffer[at] = byte;
         if let Ok(Some(frame)) = decode(&mut buffer, FRAME_MAX) {
-            // Whatever it says, it says it without a panic.
+            // Any result is fine, as long as it does not panic.
             let _ = crate::amqp::Method::decode(&frame.payload);
         }
     }

@@ -42,7 +42,7 @@ impl Generate for Bytes {
     }
 }
 
-/// A value of every type that has no parts.
+/// A value of any scalar type.
 fn scalar() -> BoxedStrategy<Value> {
     prop_oneof![
         any::<bool>().prop_map(Value::Bool),

@@ -1,4 +1,4 @@
-//! Methods: every one of the list goes out and comes back; known bytes; what is no method.
+//! Methods: round trips of all of them, known encodings, invalid payloads.
 
 use std::collections::BTreeSet;
 
@@ -150,7 +150,7 @@ fn known_methods_have_known_bytes() {
         },
         b"\x00\x3c\x00\x3c\x01c\x00\x00\x00\x00\x00\x00\x00\x07\x01\x00\x01q",
     );
-    // What the server sends to refuse publishes: `multiple` is bit 0, `requeue` is bit 1.
+    // A negative confirm from the server: `multiple` is bit 0, `requeue` is bit 1.
     check_bytes(
         &Method::BasicNack {
             delivery_tag: 3,

@@ -14,7 +14,7 @@ use crate::amqp::{Method, ShortStr};
 
 const FRAME_MAX: u32 = 8192;
 
-/// Writes everything out as a socket would that takes `takes` bytes at a time, offered `slices` slices.
+/// Drains the output like a socket that accepts `takes` bytes per write, from at most `slices` slices.
 fn drain(output: &mut Output, slices: usize, takes: usize) -> BytesMut {
     let mut written = BytesMut::new();
     while !output.is_empty() {
@@ -65,7 +65,7 @@ fn take_message(frames: &mut impl Iterator<Item = Frame>) -> (u16, Method, Bytes
     (first.channel, method, header.properties, body)
 }
 
-/// Bodies around every size at which something changes: empty, copied or shared, one frame or more.
+/// Bodies around each boundary size: empty, copied or shared, one frame or more.
 fn any_body() -> impl Strategy<Value = Bytes> {
     let payload_max = FRAME_MAX as usize - frame::FRAME_OVERHEAD;
     let len = prop_oneof![
@@ -111,7 +111,7 @@ proptest! {
                     put_content(&mut output, channel, &properties, &body, max);
                 }
             }
-            // The encoders without a Method must say what the Method says.
+            // The specialised encoders must produce the same bytes as encoding the `Method`.
             crate::amqp::put_method(&mut flat, channel, method);
             put_content(&mut flat, channel, &properties, &body, max);
         }
@@ -141,7 +141,7 @@ fn deliver_method() -> impl Strategy<Value = (ShortStr, u64, bool, ShortStr, Sho
 proptest! {
     // `any_method` seldom picks these three, and they are the hot path.
     #[test]
-    fn hot_encoders_say_what_methods_say(
+    fn hot_path_encoders_match_method_encoding(
         (tag, delivery_tag, redelivered, exchange, routing_key) in deliver_method(), count in any::<u32>(), body in any_body(),
     ) {
         let properties = b"\x10\x00\x02";
@@ -213,7 +213,7 @@ fn an_empty_body_has_no_body_frame() {
 }
 
 #[test]
-fn a_frame_max_of_nothing_still_makes_frames() {
+fn a_frame_max_of_zero_still_makes_frames() {
     let mut out = BytesMut::new();
     put_content(&mut out, 1, b"\0\0", &Bytes::from(vec![0; 5_000]), 0);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! What fuzzing starts from: streams a client or this broker really sends.
+//! The seed corpus for fuzzing: streams that a client or this broker really sends.
 //!
 //! The files are made from the values below; `UPDATE_EXPECT=1 cargo test` rewrites them.
 
@@ -141,7 +141,7 @@ fn publishes(out: &mut BytesMut) {
     );
 }
 
-/// Each method with zero for every argument, which is a valid one for all of them.
+/// Each method with all arguments zeroed, which is valid for every type.
 fn every_method(out: &mut BytesMut) {
     for (class, method, name) in ALL {
         let mut payload = BytesMut::from(&class.to_be_bytes()[..]);
@@ -177,7 +177,7 @@ fn check(name: &str, fill: impl FnOnce(&mut BytesMut)) {
 }
 
 #[test]
-fn seeds_are_what_they_are_made_from() {
+fn seed_files_are_up_to_date() {
     check("seed-handshake", handshake);
     check("seed-declarations", declarations);
     check("seed-publishes", publishes);

@@ -94,7 +94,7 @@ fn nesting_is_bounded() {
     }
 }
 
-/// What may come is followed down on any thread's stack, whatever is done with it.
+/// Operations on the deepest accepted table must fit on any thread's stack.
 #[test]
 fn the_deepest_tables_need_little_stack() {
     let work = || {
@@ -111,7 +111,7 @@ fn the_deepest_tables_need_little_stack() {
     small.expect("a thread starts").join().expect("the stack suffices");
 }
 
-/// A frame of nothing but opening tables must not use up the stack.
+/// A frame that consists only of nested tables must not overflow the stack.
 #[test]
 fn nesting_is_refused_without_following_it_down() {
     let mut bytes = vec![];
@@ -140,7 +140,7 @@ fn comparing_deep_tables_takes_no_time() {
 }
 
 #[test]
-fn lengths_are_not_believed() {
+fn lengths_are_validated() {
     for bytes in [
         &b"\xff\xff\xff\xff"[..],
         b"\x00\x00\x00\x08\x01kS\xff\xff\xff\xffx",
@@ -156,7 +156,7 @@ fn lengths_are_not_believed() {
             "{bytes:?}"
         );
     }
-    // A value may not reach past the table it is in, though there are bytes.
+    // A value must not extend past the end of its table, even if the buffer has more bytes.
     let past = Bytes::from_static(b"\x00\x00\x00\x03\x01kt\x01");
     assert_eq!(Table::decode(&past), Err(Error::Truncated));
     assert_eq!(
@@ -225,8 +225,8 @@ proptest! {
     }
 
     #[test]
-    fn order_is_no_difference(table in Table::strategy(), other in Table::strategy(), seed in any::<u64>()) {
-        // Fields of one name keep their places among each other.
+    fn equality_ignores_field_order(table in Table::strategy(), other in Table::strategy(), seed in any::<u64>()) {
+        // Fields with the same name keep their relative order.
         let mut shuffled = table.clone();
         let state = std::hash::RandomState::new();
         shuffled.0.sort_by_cached_key(|(name, _)| state.hash_one((seed, name)));

@@ -1,5 +1,5 @@
-//! The operator's command line: calls a node and shows its answer. What a line means, and how an answer looks, is
-//! `warren_broker::ctl`'s.
+//! The IO of the command-line tool: calls a node and prints its answer. Parsing and formatting are in
+//! `warren_broker::ctl`.
 
 use std::{
     ffi::OsString,
@@ -23,14 +23,14 @@ use warren_cluster::transport::{AdminError, Secret, admin_call};
 
 mod order;
 
-/// Between two calls of a command that waits for something.
+/// The pause between retries of a command that waits for something.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a listener's port.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
-    // Whoever closed the pipe does not want the rest.
+    // A write error is ignored: the reader has closed the pipe.
     let _closed = if status == 0 {
         show(&text)
     } else {
@@ -86,7 +86,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
                 invocation.set_node(node.address());
                 reached = Some(node);
             }
-            // A node without a process joins here: see below.
+            // The local node is not running, so the tool joins on its behalf below.
             Err(Failure::Unreachable(_)) if invocation.joins().is_some() && !invocation.names_node() => {}
             Err(failure) => match invocation.judge(Err(failure)) {
                 Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => return Err(exit),
@@ -109,11 +109,11 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     }
     let exit = match reached {
         Some(reached) => runtime.block_on(order::carry_out(&invocation, &reached)),
-        None => runtime.block_on(converse(&invocation)),
+        None => runtime.block_on(call_with_retries(&invocation)),
     };
     if let Request::ForgetClusterNode { node, .. } = invocation.request()
         && exit.status == status::TEMPORARY
-        && runtime.block_on(order::let_leave(&invocation, node)).is_ok()
+        && runtime.block_on(order::ask_to_leave(&invocation, node)).is_ok()
     {
         return Ok(Exit {
             status: 0,
@@ -158,7 +158,7 @@ fn show(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-async fn converse(invocation: &Invocation) -> Exit {
+async fn call_with_retries(invocation: &Invocation) -> Exit {
     let deadline = Instant::now() + invocation.timeout;
     // Scripts take any output as a sign that the node runs, so the banner comes after the connection.
     let mut banner = invocation.banner();
@@ -170,7 +170,7 @@ async fn converse(invocation: &Invocation) -> Exit {
         let outcome = timeout_at(deadline, ask(invocation, &mut node, &mut banner))
             .await
             .unwrap_or(Err(Failure::TimedOut))
-            .and_then(|rows| keep(invocation, rows));
+            .and_then(|rows| save_join_answer(invocation, rows));
         if let (Ok(rows), Some(node)) = (&outcome, &node) {
             let failed = unreachable(&invocation.ports_to_connect(rows, node)).await;
             if !failed.is_empty() {
@@ -194,13 +194,13 @@ async fn converse(invocation: &Invocation) -> Exit {
     }
 }
 
-/// Waits until a node's process has ended, be it of this machine or of another one.
+/// Waits until a node's process, local or remote, has exited.
 async fn await_end(invocation: &Invocation, node: &str, ending: &ProcessRow, deadline: Instant, exit: Exit) -> Exit {
     let question = Request::Node(NodeCall::Process);
     loop {
         if !ending.is_here() {
             let answer = timeout_at(deadline, call(invocation, node, &question, &mut None)).await;
-            // Another one may have begun in its place.
+            // A new process may already answer at the same address.
             let row = answer
                 .ok()
                 .and_then(Result::ok)
@@ -240,15 +240,15 @@ async fn ask(
 async fn unreachable(addresses: &[String]) -> Vec<String> {
     let mut failed = Vec::new();
     for address in addresses {
-        if !matches!(timeout(CONNECT, TcpStream::connect(address)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_))) {
             failed.push(address.clone());
         }
     }
     failed
 }
 
-/// Keeps what the cluster has answered to a node that joins it.
-fn keep(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Result<Vec<serde_json::Value>, Failure> {
+/// After a join request, stores the cluster's answer in the joining node's data directory.
+fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Result<Vec<serde_json::Value>, Failure> {
     let (Some(config), Request::JoinCluster { directory, .. }) = (invocation.joins(), invocation.request()) else {
         return Ok(rows);
     };

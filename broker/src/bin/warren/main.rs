@@ -1,7 +1,7 @@
 //! One program that is the server, the operator's command line and the load generator.
 //!
-//! The name it is called by decides, else its first argument: `warrenctl list_queues` through a link of that name is
-//! `warren ctl list_queues`. Links with the names of RabbitMQ's tools work as well.
+//! The program name selects which one runs, or else the first argument: `warrenctl list_queues` through a link of that
+//! name equals `warren ctl list_queues`. Links with the names of RabbitMQ's tools work as well.
 
 use std::{env, ffi::OsString, path::Path, process::ExitCode};
 
@@ -11,7 +11,7 @@ mod ctl;
 mod perf;
 mod server;
 
-/// Backlogs come and go: what they took goes back to the system in the background, which glibc's allocator does not do.
+/// Unlike glibc's allocator, jemalloc returns the memory of drained backlogs to the system in the background.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         Some("perf") => Some("warren-perf"),
         _ => None,
     };
-    // Each program's help and errors call it by this name.
+    // Help and error messages show this as the program's name.
     if let Some(program) = program {
         args.splice(..2, [program.into()]);
     }

@@ -1,4 +1,4 @@
-//! The load generator's process; what it does is `warren_broker::perf`'s.
+//! The entry point of the load generator, which is implemented in `warren_broker::perf`.
 
 use std::{
     ffi::OsString,
@@ -12,7 +12,7 @@ use clap::Parser;
 use tokio::runtime::{Builder, Runtime};
 use warren_broker::perf::{self, Error, Options};
 
-/// As clap ends when it does not understand the command line.
+/// The exit status that clap uses for an invalid command line.
 const USAGE: u8 = 2;
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
@@ -38,7 +38,7 @@ fn measure(args: Vec<OsString>) -> Result<(), Error> {
     show(report.to_string().as_bytes())
 }
 
-/// One thread costs least: nothing is ever woken on another.
+/// For one thread, the current-thread runtime is cheapest: it has no cross-thread wake-ups.
 fn runtime(threads: u32) -> io::Result<Runtime> {
     if threads == 1 {
         Builder::new_current_thread().enable_all().build()

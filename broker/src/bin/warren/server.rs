@@ -58,7 +58,7 @@ pub(super) fn main() -> ExitCode {
     let error = match ended {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(next)) => next.enter().into(),
-        // Whoever has ordered it is told, and may order something else.
+        // Keep the process alive, so that the operator who started the node gets the error and can react.
         Err(error) if Stage::is_awaited() && !is_stopped => {
             let failed = Some(format!("the node cannot start: {error:#}"));
             tracing::error!(

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::erlang::Expr;
 use crate::admin::protocol::{NodeCall, Request};
 
-/// What the expressions ask of a node, if they are known: any number of declarations, or one setting.
+/// The request for these expressions, if they are supported: any number of declarations, or one setting.
 pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
     if let [expression] = expressions
         && let Some(call) = setting(expression)
@@ -114,7 +114,7 @@ fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
     }
 }
 
-/// The virtual host and the name in `{resource, <<"vhost">>, kind, <<"name">>}` or in a call that makes that.
+/// The virtual host and the name in `{resource, <<"vhost">>, kind, <<"name">>}` or in a call of `rabbit_misc:r`.
 fn resource<'a>(expression: &'a Expr, kind: &str) -> Option<(&'a str, &'a str)> {
     let parts = match expression {
         Expr::Tuple(parts) if parts.first()?.as_text() == Some("resource") => &parts[1..],

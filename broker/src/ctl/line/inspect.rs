@@ -1,4 +1,4 @@
-//! Commands that RabbitMQ does not have: why, what if, and where to.
+//! Diagnostic commands that RabbitMQ does not have.
 
 use clap::Subcommand;
 

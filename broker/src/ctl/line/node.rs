@@ -1,4 +1,4 @@
-//! Commands about one node: stopping and starting it, what it may use, what it tells about itself.
+//! Commands about one node: stopping and starting, resource limits, and reports.
 
 use clap::Subcommand;
 

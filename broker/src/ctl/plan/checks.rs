@@ -204,7 +204,7 @@ const SUITES: [Suite; 9] = [
     ),
 ];
 
-/// Known without a call.
+/// A plan that prints `text` without calling a node.
 fn text(text: String) -> Plan {
     Plan {
         show: Show::Text(text),

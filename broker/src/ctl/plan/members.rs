@@ -1,11 +1,10 @@
-//! The plans of the commands about nodes, replicas and leaders, which are rabbitmqctl's, rabbitmq-queues' and
-//! rabbitmq-upgrade's.
+//! Plans of the commands about nodes, replicas and leaders, from rabbitmqctl, rabbitmq-queues and rabbitmq-upgrade.
 
 use super::super::line::{GrowthWord, KindWord, Membership, MembershipWord};
 use super::{AWAIT_TIMEOUT_S, Exit, Plan};
 use crate::admin::protocol::{BalanceRow, Growth, MoveRow, QueueKind, Request};
 
-/// The plan for one of these commands, in the virtual host that the line named.
+/// The plan for one of these commands, in the given virtual host.
 pub(super) fn plan(command: Membership, vhost: String) -> Result<Plan, Exit> {
     Ok(match command {
         Membership::AddMember {

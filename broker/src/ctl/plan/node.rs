@@ -4,7 +4,7 @@ use super::{AWAIT_TIMEOUT_S, Exit, Plan, Show, TIMEOUT_S, usage};
 use crate::admin::protocol::{NodeCall, Request, UnresponsiveRow, status};
 use crate::ctl::line::Node;
 
-/// The plan for one of these commands, in the virtual host that the line named.
+/// The plan for one of these commands, in the given virtual host.
 pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
     Ok(match command {
         Node::Stop {
@@ -144,7 +144,7 @@ fn disk_limit(words: &[String]) -> Result<Plan, Exit> {
     let (order, shown) = match words {
         [word] if word == "mem_relative" => return Err(usage("not enough arguments.".to_owned())),
         [size] => {
-            // RabbitMQ takes a number below 0 for none.
+            // RabbitMQ treats a negative number as no limit.
             let none = size.parse::<i64>().is_ok_and(|number| number < 0);
             let bytes = if none { Some(0) } else { bytes(size) };
             let bytes = bytes.ok_or_else(|| bad("Bad argument."))?;
@@ -164,7 +164,7 @@ fn disk_limit(words: &[String]) -> Result<Plan, Exit> {
     ))
 }
 
-/// A value that does not do, which rabbitmqctl tells from a line that means nothing.
+/// The error for an invalid value. As in rabbitmqctl, its exit status differs from that of a usage error.
 fn bad(text: &str) -> Exit {
     Exit {
         status: status::DATA,
@@ -172,15 +172,15 @@ fn bad(text: &str) -> Exit {
     }
 }
 
-/// Of a number with or without a point.
+/// Parses an integer or a decimal number into thousandths.
 fn thousandths(text: &str) -> Option<i64> {
     let number = text.parse::<f64>().ok().filter(|number| number.abs() < 1e9)?;
     #[expect(clippy::cast_possible_truncation, reason = "less than 10^12")]
     Some((number * 1_000.0).round() as i64)
 }
 
-/// A size with RabbitMQ's units, in capitals or not: `k`, `kiB`, `M`, `MiB`, ... are powers of 1,024, `kB`, `MB`, ... of
-/// 1,000.
+/// Parses a size with RabbitMQ's units, ignoring case: `k`, `kiB`, `M`, `MiB`, ... are powers of 1,024; `kB`, `MB`, ...
+/// are powers of 1,000.
 fn bytes(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();

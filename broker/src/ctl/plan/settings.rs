@@ -1,4 +1,4 @@
-//! Plans of the commands that set, clear and list what queues, users and connections are to obey.
+//! Plans of the commands for policies, limits, topic permissions, parameters, definitions and closing connections.
 
 use super::{Plan, Show};
 use crate::admin::protocol::{ParameterRow, PolicyRow, Request, TopicPermissionRow, UserLimitsRow, VhostLimitsRow};
@@ -17,7 +17,7 @@ fn limits(request: Request, banner: String) -> Plan {
     }
 }
 
-/// A file as banners name it.
+/// Describes a file or a standard stream for a banner.
 fn named_file(file: Option<&str>, standard: &str) -> String {
     match file {
         Some(file) => format!("a file at \"{file}\""),
@@ -60,7 +60,7 @@ fn protect(vhost: String, protected: bool) -> Request {
     }
 }
 
-/// `named` is the virtual host if the line names one.
+/// `named` is the virtual host from the command line, if any.
 pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit> {
     let vhost = named.clone().unwrap_or_else(|| "/".to_owned());
     Ok(match setting {
@@ -293,7 +293,7 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
                 banner,
             );
             Plan {
-                // What goes to standard output is the document alone.
+                // No banner if the document goes to standard output.
                 banner: plan.banner.filter(|_| file.is_some()),
                 show: Show::Document { file },
                 ..plan

@@ -1,11 +1,11 @@
-//! Lines about one node: what they ask for, and what is shown.
+//! Commands about one node: their requests and their output.
 
 use serde_json::{Value, json};
 
 use super::{check, parse, shown};
 use crate::ctl::{Exit, Failure, Next};
 
-/// What a line asks the node for.
+/// Asserts that the command line produces this request.
 #[track_caller]
 fn asks(line: &[&str], expected: &Value) {
     let invocation = match parse(line, &[]) {
@@ -107,7 +107,7 @@ fn lines_become_calls() {
 }
 
 #[test]
-fn values_that_do_not_do_are_told_from_lines_that_mean_nothing() {
+fn invalid_values_differ_from_usage_errors() {
     for (line, status, text) in [
         (&["set_vm_memory_high_watermark", "bogus"][..], 65, "Bad argument."),
         (&["set_vm_memory_high_watermark", "40%"], 65, "Bad argument."),
@@ -210,7 +210,7 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         ("b", "10.0.0.2:7101"),
         ("10.0.0.9:7101", "10.0.0.9:7101"),
         ("x=10.0.0.9:7101", "10.0.0.9:7101"),
-        // As in RabbitMQ: a host. Its port is that of this node.
+        // As in RabbitMQ, the name contains the host. The port is the same as this node's.
         ("rabbit@mq9", "mq9:7109"),
     ] {
         let line = ["-c", "file.toml", "join_cluster", existing];
@@ -218,7 +218,7 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         assert!(invocation.is_order() && invocation.joins().is_some());
         assert_eq!(invocation.node, address, "{existing}");
         assert_eq!(invocation.own_address(), "127.0.0.1:7109");
-        // The node's process is there, and joins itself.
+        // The node's process is running, so it performs the join itself.
         invocation.set_node("127.0.0.1:7109");
         assert!(invocation.is_order() && invocation.joins().is_none());
         assert_eq!(invocation.node, "127.0.0.1:7109");

@@ -1,4 +1,4 @@
-//! What `warrenctl` can ask of a node and RabbitMQ's API cannot.
+//! Endpoints for `warrenctl` features that RabbitMQ's API lacks.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(in crate::management) async fn events(api: Rc<Api>, _: Call) -> Answered {
     ask(&api, InspectCall::Events).await
 }
 
-/// The names of the queue in the path, or 404.
+/// The virtual host and name of the queue in the path, or 404.
 fn named(api: &Api, call: &Call) -> Result<(String, String), Answer> {
     let queue = queues::known(&api.admin.picture(), call)?;
     Ok((queue.vhost.to_string(), queue.name.to_string()))
@@ -37,7 +37,7 @@ pub(in crate::management) async fn settings(api: Rc<Api>, call: Call) -> Answere
     ask(&api, InspectCall::Settings { vhost, queue }).await
 }
 
-/// What would become of the queues without a node.
+/// Reports how the loss of a node would affect the queues.
 pub(in crate::management) async fn node_loss(api: Rc<Api>, call: Call) -> Answered {
     let node = call.name("node").to_owned();
     let rows = api
@@ -56,7 +56,7 @@ async fn set_drained(api: &Api, call: &Call, draining: bool) -> Answered {
     Ok(Answer::done())
 }
 
-/// The node gives up its leaders and its clients, and takes no new ones.
+/// Drains a node: it transfers its leaderships, disconnects its clients and accepts no new ones.
 pub(in crate::management) async fn drain(api: Rc<Api>, call: Call) -> Answered {
     set_drained(&api, &call, true).await
 }
@@ -65,7 +65,7 @@ pub(in crate::management) async fn revive(api: Rc<Api>, call: Call) -> Answered 
     set_drained(&api, &call, false).await
 }
 
-/// Has another replica lead a queue.
+/// Transfers a queue's leadership to another replica.
 pub(in crate::management) async fn lead(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, queue) = named(&api, &call)?;
     let fields = call.fields()?;
@@ -74,11 +74,11 @@ pub(in crate::management) async fn lead(api: Rc<Api>, call: Call) -> Answered {
     api.admin
         .perform(Request::TransferLeadership { vhost, queue, node })
         .await?;
-    api.look_again().await;
+    api.invalidate_caches().await;
     Ok(Answer::done())
 }
 
-/// Where a message with the routing key and the headers of the body would go.
+/// Shows where a message with the given routing key and headers would be routed.
 pub(in crate::management) async fn route(api: Rc<Api>, call: Call) -> Answered {
     let fields = call.fields()?;
     let inspect = InspectCall::Route {
@@ -90,7 +90,7 @@ pub(in crate::management) async fn route(api: Rc<Api>, call: Call) -> Answered {
     ask(&api, inspect).await
 }
 
-/// What the user may do, by virtual host: the expressions over names.
+/// The user's permission patterns, by virtual host.
 pub(in crate::management) async fn rights(api: Rc<Api>, call: Call) -> Answered {
     let (user, picture) = (user_of(&call)?, api.admin.picture());
     let row = |vhost: &Arc<Vhost>| {

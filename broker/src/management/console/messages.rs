@@ -1,4 +1,4 @@
-//! Looking at the messages of a queue, and at where its dead letters come from.
+//! Browses a queue's messages and shows where its dead letters come from.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use crate::management::{Api, queues};
 use crate::metadata::{Access, Destination, Picture, Queue};
 
 const COUNT: u64 = 50;
-/// How many of a dead-letter queue's sources are named.
+/// How many source queues are listed for a dead-letter queue.
 const SOURCES_MAX: usize = 4;
 const BODY_MAX: u64 = 64 << 10;
 
@@ -85,8 +85,8 @@ pub(in crate::management) async fn origins(api: Rc<Api>, call: Call) -> Answered
     ask(&api, inspect).await
 }
 
-/// The queues that get the dead letters of `queue`. Those that die without a routing key of their own keep theirs, so that
-/// all that the exchange leads to counts.
+/// The queues that receive the dead letters of `queue`. Without a dead-letter routing key, messages keep their own, so
+/// every queue bound to the dead-letter exchange counts.
 fn targets(picture: &Picture, queue: &Queue) -> Vec<Arc<Queue>> {
     let Some(exchange) = &queue.settings.dead_letter_exchange else {
         return Vec::new();
@@ -111,7 +111,7 @@ fn targets(picture: &Picture, queue: &Queue) -> Vec<Arc<Queue>> {
     found.collect()
 }
 
-/// The queues that dead letters go to, each with those that they come from.
+/// Lists the dead-letter queues, each with its source queues.
 pub(in crate::management) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Answered {
     let (user, picture) = (user_of(&call)?, api.admin.picture());
     let seen = picture.vhosts().filter(|vhost| may_see(user, &vhost.name, &picture));

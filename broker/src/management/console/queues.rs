@@ -1,8 +1,9 @@
 //! The console's list of queues, which stays fast with many thousands of them.
 //!
-//! A snapshot holds a short row for each queue, built from the metadata and the leaders' statistics. All requests share it, so
-//! the cost of collecting does not depend on the number of open pages. A large snapshot is refreshed in the background while
-//! requests are answered from the previous one. Searching, sorting and counting happen here; only one page of rows is sent.
+//! A snapshot holds a short row for each queue, built from the metadata and the leaders' statistics. All requests share
+//! it, so the cost of collecting does not depend on the number of open pages. A large snapshot is refreshed in the
+//! background while requests are answered from the previous one. Searching, sorting and counting happen here; only one
+//! page of rows is sent.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -24,12 +25,13 @@ use crate::management::{Api, list};
 use crate::metadata::{Binding, Destination, Kind, Picture, Queue};
 use crate::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
-/// Rows of one answer.
+/// The maximum number of rows in a response.
 const COUNT_MAX: usize = 500;
 const COUNT: usize = 100;
-/// Responses that are cached with a snapshot.
+/// How many responses are cached per snapshot.
 const RESPONSES_MAX: usize = 16;
-/// Up to this many queues, collecting is cheap: a request waits for a new snapshot if the last is older than [`SMALL_AGE`].
+/// Up to this many queues, collecting is cheap: a request waits for a new snapshot if the last is older than
+/// [`SMALL_AGE`].
 const SMALL: usize = 500;
 const SMALL_AGE: Duration = Duration::from_secs(1);
 /// A larger snapshot is refreshed at this age, just under the console's polling interval.
@@ -38,21 +40,21 @@ const AGE_MIN: Duration = Duration::from_millis(4_500);
 const AGE_COST: u32 = 10;
 /// An older snapshot is not served.
 const AGE_MAX: Duration = Duration::from_secs(30);
-/// The time in which a queue that grows has grown.
+/// The window over which a queue's growth is measured.
 const GROWTH: Option<Span> = Some(Span { age_s: 60, incr_s: 60 });
-/// Messages that a queue gets in that time without counting as growing.
+/// A queue counts as growing if it gains at least this many ready messages in that window.
 const GROWTH_MIN: i64 = 20;
-/// The curve beside a queue: five minutes.
+/// The time range of a queue's sparkline: five minutes.
 const CURVE: Option<Span> = Some(Span { age_s: 300, incr_s: 10 });
 
-/// Why a queue needs somebody's attention.
+/// Why a queue needs an operator's attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attention {
     /// It has no leader.
     Unavailable = 1,
-    /// Messages wait, and nobody consumes.
+    /// It has ready messages but no consumers.
     NoConsumers = 2,
-    /// Messages wait, and the consumers got none in the last seconds.
+    /// It has ready messages and consumers, but delivered nothing in the last sample interval.
     Stuck = 4,
     Growing = 8,
     /// More than 80 % of its limit is used.
@@ -72,20 +74,20 @@ impl Attention {
     ];
 }
 
-/// One queue.
+/// One queue's row in the snapshot.
 #[derive(Clone, Debug)]
 struct Line {
     queue: Arc<Queue>,
-    /// The node that leads; empty if none does.
+    /// The leader's node name, or empty if there is no leader.
     leader: Rc<str>,
     figures: Lengths,
     bytes: u64,
     consumers: u64,
     rate_in: f64,
     rate_out: f64,
-    /// By how many ready messages it has grown within [`GROWTH`].
+    /// The change in the number of ready messages over [`GROWTH`].
     growth: i64,
-    /// Sum of [`Attention`]s.
+    /// A bit set of [`Attention`] flags.
     attention: u8,
 }
 
@@ -189,8 +191,8 @@ impl Line {
     }
 }
 
-/// The rows of all queues, in the order of virtual hosts and names.
-struct Lines {
+/// The rows of all queues, sorted by virtual host and name.
+struct Snapshot {
     lines: Vec<Line>,
     /// When collecting began.
     made: Instant,
@@ -206,7 +208,7 @@ struct Lines {
 /// The query, and the virtual hosts that the user may see.
 type ResponseKey = (Vec<(String, String)>, Vec<String>);
 
-impl Lines {
+impl Snapshot {
     fn is_older_than(&self, age: Duration) -> bool {
         self.made.elapsed() > age.max((self.cost * AGE_COST).min(AGE_MAX / 2))
     }
@@ -215,22 +217,22 @@ impl Lines {
 /// See the module.
 #[derive(Default)]
 pub(in crate::management) struct Table {
-    lines: RefCell<Option<Rc<Lines>>>,
+    lines: RefCell<Option<Rc<Snapshot>>>,
     is_renewing: Cell<bool>,
     /// Counts invalidations, so that a snapshot begun before one is not stored.
     generation: Cell<u64>,
-    /// Held while somebody waits for the first rows.
+    /// Held while a request collects a missing or expired snapshot, so that concurrent requests share the result.
     first: Mutex<()>,
 }
 
 impl Table {
-    /// What was just changed shows in the next answer.
+    /// Discards the snapshot, so that the next response reflects a change just made.
     pub(in crate::management) fn forget(&self) {
         self.lines.borrow_mut().take();
         self.generation.set(self.generation.get() + 1);
     }
 
-    fn known(&self) -> Option<Rc<Lines>> {
+    fn known(&self) -> Option<Rc<Snapshot>> {
         let known = self.lines.borrow().clone();
         known.filter(|known| match known.lines.len() <= SMALL {
             true => !known.is_older_than(SMALL_AGE),
@@ -239,7 +241,7 @@ impl Table {
     }
 }
 
-async fn renew(api: &Api) -> Rc<Lines> {
+async fn renew(api: &Api) -> Rc<Snapshot> {
     let (made, collected_at) = (Instant::now(), clock::wall_ms());
     let generation = api.queue_table.generation.get();
     let spans = Spans {
@@ -271,7 +273,7 @@ async fn renew(api: &Api) -> Rc<Lines> {
             lines.push(Line::new(queue, leader, row, &down));
         }
     }
-    let lines = Rc::new(Lines {
+    let lines = Rc::new(Snapshot {
         lines,
         made,
         collected_at,
@@ -285,7 +287,7 @@ async fn renew(api: &Api) -> Rc<Lines> {
     lines
 }
 
-async fn lines(api: &Rc<Api>) -> Rc<Lines> {
+async fn lines(api: &Rc<Api>) -> Rc<Snapshot> {
     let table = &api.queue_table;
     let Some(known) = table.known() else {
         let _first = table.first.lock().await;
@@ -391,7 +393,7 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     Ok(answer)
 }
 
-async fn add_curves(api: &Api, all: &Lines, shown: &[&Line], items: &mut [Value]) {
+async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Value]) {
     let mut curves = all.curves.lock().await;
     let groups = shown.iter().map(|line| line.queue.group);
     let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();

@@ -1,15 +1,15 @@
-//! Moves messages out of a queue of dead letters: back to where they died, to another queue, or nowhere.
+//! Moves messages from a dead-letter queue back to their original queue or to another queue, or discards them.
 //!
 //! ```text
 //!   queue ── delivery ──▶ chosen? ── publish ──▶ target
 //!     ▲                      │no                   │
 //!     │                      ▼                     ▼
-//!     └── given back ◀── kept until the end     confirm ── acknowledge ──▶ gone from the queue
+//!     └── requeued ◀──── held until the end     confirm ── acknowledge ──▶ gone from the queue
 //! ```
 //!
-//! A message leaves its queue only after a majority has its copy. If this node dies in between, the message is in both
-//! queues: nothing is lost, and at worst a few messages come twice. The user of the request does all of it, with that
-//! user's permissions.
+//! A message is acked only after a majority has its copy. If this node crashes in between, the message is in both
+//! queues: nothing is lost, and at worst a few messages are duplicated. The replay runs with the permissions of the
+//! requesting user.
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -23,36 +23,36 @@ use crate::amqp::{Fault, Method, Properties, ReplyCode, Table};
 use crate::clock;
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
-use crate::management::client::{Client, Confirm, Got, short};
+use crate::management::client::{Client, Confirm, Received, short};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
 
-/// Copies that wait for their confirm.
+/// The limit for unconfirmed copies.
 const UNCONFIRMED_MAX: usize = 256;
-/// Messages that were not chosen and wait for the end, so that the queue does not hand them out again.
+/// The limit for skipped messages. They stay unacked until the end, so that the queue does not redeliver them.
 const KEPT_MAX: u64 = 500_000;
 /// The replay ends if no delivery arrives for this long. Longer than a leader election.
 const IDLE: Duration = Duration::from_secs(15);
 const CATCH_UP: Duration = Duration::from_millis(20);
 const CONSUMER_TAG: &str = "console-replay";
-/// How often the progress is noted.
+/// The interval between progress reports.
 const PROGRESS: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Target {
-    /// The queue in which each died first.
+    /// The queue that first dead-lettered the message.
     Origin,
     Queue(String),
-    /// They are deleted.
+    /// The messages are discarded.
     Nowhere,
 }
 
-/// What is to be moved, and how.
+/// Which messages to move, where to, and how fast.
 #[derive(Clone, Debug)]
-struct Order {
+struct Plan {
     scan: Scan,
     words: Vec<String>,
-    /// How many messages of each digest; all that fit if it is `None`.
+    /// How many messages remain to be moved for each digest. `None` selects all that match the filter.
     chosen: Option<HashMap<String, u64>>,
     target: Target,
     limit: u64,
@@ -60,7 +60,7 @@ struct Order {
     pace: Option<Duration>,
 }
 
-impl Order {
+impl Plan {
     fn read(fields: &Fields) -> Result<Self, Answer> {
         let natural = |key: &str| match fields.integer(key)? {
             None => Ok(None),
@@ -114,8 +114,8 @@ impl Order {
         })
     }
 
-    /// Whether this message is to be moved. One that was chosen counts as moved from then on.
-    fn takes(&mut self, got: &Got) -> bool {
+    /// Whether to move this message. If it was selected by digest, decrements that digest's count.
+    fn takes(&mut self, got: &Received) -> bool {
         let contents = Contents {
             exchange: &got.exchange,
             routing_key: &got.routing_key,
@@ -135,7 +135,7 @@ impl Order {
         }
     }
 
-    /// Whether all that were chosen are on their way.
+    /// Whether the limit is reached or all selected messages have been found.
     fn is_done(&self) -> bool {
         self.limit == 0
             || self
@@ -144,8 +144,8 @@ impl Order {
                 .is_some_and(|chosen| chosen.values().all(|left| *left == 0))
     }
 
-    /// The queue that a message is to go to; empty: nowhere.
-    fn queue_for(&self, got: &Got) -> String {
+    /// The message's target queue, or empty if it has none.
+    fn queue_for(&self, got: &Received) -> String {
         match &self.target {
             Target::Nowhere => String::new(),
             Target::Queue(name) => name.clone(),
@@ -158,7 +158,8 @@ impl Order {
     }
 }
 
-/// The copy goes to one queue only, and is published by the one who replays it.
+/// The properties of the copy: without `CC` and `BCC`, so that it goes to one queue only, and without delivery counts.
+/// `user_id` is kept only if it names the replaying user, who publishes the copy.
 fn copied(properties: &Properties, user: &str) -> Properties {
     let mut properties = properties.clone();
     properties.headers = properties.headers.map(|mut headers: Table| {
@@ -171,13 +172,13 @@ fn copied(properties: &Properties, user: &str) -> Properties {
     properties
 }
 
-/// Begins a replay, which goes on after the answer.
+/// Starts a replay in the background and responds with its id.
 pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let picture = api.admin.picture();
     let queue = queues::known(&picture, &call)?;
     let fields = call.fields()?;
-    let order = Order::read(&fields)?;
-    if let Target::Queue(name) = &order.target {
+    let plan = Plan::read(&fields)?;
+    if let Target::Queue(name) = &plan.target {
         let missing = || Answer::missing(format!("queue_not_found: {name}"));
         let target = picture.queue(&queue.vhost, name).ok_or_else(missing)?;
         if target.group == queue.group {
@@ -199,7 +200,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         return Err(Answer::unavailable("the queue did not answer"));
     };
     let mut target = api.client(&call, &vhost).await?;
-    target.begin_confirms().await?;
+    target.enable_confirms().await?;
     let consume = Method::BasicConsume {
         queue: short(&name)?,
         consumer_tag: CONSUMER_TAG.into(),
@@ -215,7 +216,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         node: api.admin.own_name().to_owned(),
         vhost,
         queue: name,
-        target: match &order.target {
+        target: match &plan.target {
             Target::Origin => "the original queues".to_owned(),
             Target::Queue(name) => name.clone(),
             Target::Nowhere => "nowhere".to_owned(),
@@ -231,7 +232,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         let mut replay = Replay {
             api: api.clone(),
             user: call.login.map(|login| login.user.name.to_string()).unwrap_or_default(),
-            order,
+            plan,
             row,
             noted: Instant::now(),
             source: client,
@@ -243,7 +244,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         let outcome = replay.run().await;
         let row = replay.end(outcome).await;
         api.admin.note_replay(&row);
-        api.look_again().await;
+        api.invalidate_caches().await;
     });
     Ok(Answer::json(&json!({"id": id})).with_status(202))
 }
@@ -251,13 +252,13 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
 struct Replay {
     api: Rc<Api>,
     user: String,
-    order: Order,
+    plan: Plan,
     row: ReplayRow,
     noted: Instant,
-    /// Where the messages come from. It is read only when there is room for one more, so that the rest waits in the queue.
+    /// The consuming connection. It is read only while the confirm window has room, so the backlog stays in the queue.
     source: Client,
     target: Client,
-    /// The delivery that each copy without a confirm was made of, by the copy's number.
+    /// Maps the publish sequence number of each unconfirmed copy to the original's delivery tag.
     unconfirmed: BTreeMap<u64, u64>,
     published: u64,
     /// Messages that were not moved and are held until the end.
@@ -267,32 +268,32 @@ struct Replay {
 impl Replay {
     async fn run(&mut self) -> Result<(), Fault> {
         let mut next = Instant::now();
-        while self.row.looked_at < self.row.total && !self.order.is_done() {
+        while self.row.looked_at < self.row.total && !self.plan.is_done() {
             if self.kept == KEPT_MAX {
                 self.row.reason = format!("A replay skips at most {KEPT_MAX} messages");
                 self.row.state = ReplayState::Stopped;
                 break;
             }
-            if !self.source.has_news(IDLE).await {
+            if !self.source.has_input(IDLE).await {
                 self.row.reason = "The queue delivered no more messages".to_owned();
                 self.row.state = ReplayState::Stopped;
                 break;
             }
             let got = self.source.delivery().await?;
             self.row.looked_at += 1;
-            if self.order.takes(&got) {
-                if let Some(pace) = self.order.pace {
+            if self.plan.takes(&got) {
+                if let Some(pace) = self.plan.pace {
                     sleep_until(next).await;
                     // Timers are coarser than a fast pace, so the replay may catch up on a short delay.
                     next = (next + pace).max(Instant::now() - CATCH_UP);
                 }
-                self.order.limit -= 1;
+                self.plan.limit -= 1;
                 self.pass_on(got).await?;
             } else {
                 self.kept += 1;
             }
             while self.unconfirmed.len() >= UNCONFIRMED_MAX
-                || (!self.unconfirmed.is_empty() && self.target.has_news(Duration::ZERO).await)
+                || (!self.unconfirmed.is_empty() && self.target.has_input(Duration::ZERO).await)
             {
                 self.settle().await?;
             }
@@ -310,14 +311,14 @@ impl Replay {
         Ok(())
     }
 
-    async fn pass_on(&mut self, got: Got) -> Result<(), Fault> {
-        let queue = self.order.queue_for(&got);
-        if self.order.target == Target::Nowhere {
+    async fn pass_on(&mut self, got: Received) -> Result<(), Fault> {
+        let queue = self.plan.queue_for(&got);
+        if self.plan.target == Target::Nowhere {
             self.row.moved += 1;
             return self.source.acknowledge([got.delivery_tag]).await;
         }
         if self.api.admin.view().queue(&self.row.vhost, &queue).is_none() {
-            // It stays where it is.
+            // The message stays in the source queue.
             self.row.left += 1;
             self.row.reason = match queue.as_str() {
                 "" => "Some messages have no original queue".to_owned(),
@@ -332,16 +333,16 @@ impl Replay {
         self.target.publish_only("", &queue, &properties, &got.body).await
     }
 
-    /// Waits for news of the copies, and removes the messages whose copies are safe.
+    /// Waits for the next confirm and acks the originals of the confirmed copies.
     async fn settle(&mut self) -> Result<(), Fault> {
         let refused = |text: &str| Err(Fault::new(ReplyCode::PreconditionFailed, text));
         let safe: Vec<u64> = match self.target.confirm().await? {
-            Confirm::Taken { number, multiple: true } => {
+            Confirm::Acked { number, multiple: true } => {
                 let later = self.unconfirmed.split_off(&(number + 1));
                 std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
             }
-            Confirm::Taken { number, .. } => self.unconfirmed.remove(&number).into_iter().collect(),
-            Confirm::Refused => return refused("The target refuses messages: it may be full"),
+            Confirm::Acked { number, .. } => self.unconfirmed.remove(&number).into_iter().collect(),
+            Confirm::Nacked => return refused("The target refuses messages: it may be full"),
             Confirm::Returned => return refused("The target was deleted meanwhile"),
         };
         self.row.moved += safe.len() as u64;
@@ -362,8 +363,8 @@ impl Replay {
     }
 }
 
-/// Requeues the messages that were not moved. Closing the channel alone would count as a failed delivery of each, and repeated
-/// replays would push them over the queue's delivery limit. A nack does not count.
+/// Requeues the messages that were not moved. Closing the channel alone would count as a failed delivery of each, and
+/// repeated replays would push them over the queue's delivery limit. A nack does not count.
 async fn release(mut source: Client) -> Result<(), Fault> {
     let cancel = Method::BasicCancel {
         consumer_tag: CONSUMER_TAG.into(),
@@ -410,21 +411,21 @@ mod tests {
 
     use super::*;
 
-    fn order(body: Value) -> Result<Order, Answer> {
+    fn plan(body: Value) -> Result<Plan, Answer> {
         let fields = match body {
             Value::Object(fields) => fields,
             _ => Map::new(),
         };
-        Order::read(&Fields(fields))
+        Plan::read(&Fields(fields))
     }
 
-    fn message(body: &'static [u8], queue: &str) -> Got {
+    fn message(body: &'static [u8], queue: &str) -> Received {
         let mut headers = Table::new();
         headers.insert(
             "x-first-death-queue",
             crate::amqp::Value::LongStr(queue.to_owned().into()),
         );
-        Got {
+        Received {
             delivery_tag: 1,
             redelivered: false,
             exchange: "e".to_owned(),
@@ -439,20 +440,20 @@ mod tests {
     }
 
     #[test]
-    fn wrong_orders_name_what_is_wrong() {
+    fn invalid_requests_are_refused_with_a_reason() {
         for (body, reason) in [
             (json!({}), "to must be origin, queue or nowhere, not ''"),
             (json!({"to": "queue"}), "[{key_missing,queue}]"),
             (json!({"to": "origin", "limit": 0}), "limit must be positive, not 0"),
         ] {
-            let answer = order(body).expect_err("it is wrong");
+            let answer = plan(body).expect_err("it is wrong");
             let body: Value = serde_json::from_slice(&answer.body).expect("an error is JSON");
             assert_eq!(body["reason"], reason);
         }
     }
 
     #[test]
-    fn of_equal_messages_as_many_are_taken_as_were_chosen() {
+    fn each_digest_selects_one_of_several_identical_messages() {
         let (one, other) = (message(b"1", "orders"), message(b"2", "orders"));
         let digest = Contents {
             exchange: &one.exchange,
@@ -461,10 +462,10 @@ mod tests {
             body: &one.body,
         }
         .digest();
-        let mut order = order(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
-        let taken = [&one, &other, &one, &one].map(|got| order.takes(got));
+        let mut plan = plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
+        let taken = [&one, &other, &one, &one].map(|got| plan.takes(got));
         assert_eq!(taken, [true, false, true, false]);
-        assert!(order.is_done());
-        assert_eq!(order.queue_for(&one), "orders");
+        assert!(plan.is_done());
+        assert_eq!(plan.queue_for(&one), "orders");
     }
 }

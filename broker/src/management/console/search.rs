@@ -1,4 +1,4 @@
-//! Finds anything that has a name.
+//! Searches objects of all kinds by name.
 
 use std::rc::Rc;
 
@@ -9,10 +9,10 @@ use crate::management::access::{is_administrator, is_monitor, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::request::Call;
 
-/// Names of each kind.
+/// The maximum number of results per kind.
 const COUNT_MAX: usize = 8;
 
-/// The best first: those that begin with the text.
+/// The names that contain `text`, prefix matches first.
 fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<(&'a str, &'a str)> {
     let (mut first, mut others) = (Vec::new(), Vec::new());
     for (vhost, name) in names {

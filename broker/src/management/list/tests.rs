@@ -14,7 +14,7 @@ fn ask(query: &str) -> (u16, String) {
         query: parameters(query),
         body: Bytes::new(),
         login: None,
-        outlet: crate::management::body::Outlet::default(),
+        outlet: crate::management::body::ChunkSink::default(),
     };
     let items = vec![("Apple", 3), ("banana", 10), ("cherry", 0)];
     let row = |(name, len): &(&str, u64)| match len {

@@ -1,4 +1,4 @@
-//! The metrics by family, as `/metrics/detailed` asks for them: name, type, meaning, and where the figure comes from.
+//! The metrics, grouped into the families of `/metrics/detailed`: name, type, help text and source of the value.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::statistics::{
     ChannelGauges, DeadLettered, Delivered, ExchangeMessages, Messages, QueueReport, Totals, Traffic,
 };
 
-/// Metrics of the same objects that are asked for together.
+/// Metrics for one kind of object that are selected together.
 pub(super) struct Family<T: 'static> {
     pub(super) name: &'static str,
     pub(super) metrics: &'static [Metric<T>],
@@ -25,36 +25,36 @@ pub(super) struct Metric<T> {
 }
 
 enum Read<T> {
-    Whole(fn(&T) -> u64),
-    /// Of one object: those of many do not add up.
-    Part(fn(&T) -> f64),
+    Integer(fn(&T) -> u64),
+    /// Only meaningful per object: the values cannot be summed.
+    Float(fn(&T) -> f64),
 }
 
 impl<T> Metric<T> {
     pub(super) fn read(&self, object: &T) -> Number {
         match self.read {
-            Read::Whole(read) => Number::Whole(read(object)),
-            Read::Part(read) => Number::Part(read(object)),
+            Read::Integer(read) => Number::Integer(read(object)),
+            Read::Float(read) => Number::Float(read(object)),
         }
     }
 
     pub(super) fn has_sum(&self) -> bool {
-        matches!(self.read, Read::Whole(_))
+        matches!(self.read, Read::Integer(_))
     }
 }
 
 const fn counter<T>(name: &'static str, help: &'static str, read: fn(&T) -> u64) -> Metric<T> {
-    let (of, read) = (Type::Counter, Read::Whole(read));
+    let (of, read) = (Type::Counter, Read::Integer(read));
     Metric { name, of, help, read }
 }
 
 const fn gauge<T>(name: &'static str, help: &'static str, read: fn(&T) -> u64) -> Metric<T> {
-    let (of, read) = (Type::Gauge, Read::Whole(read));
+    let (of, read) = (Type::Gauge, Read::Integer(read));
     Metric { name, of, help, read }
 }
 
 const fn part<T>(name: &'static str, help: &'static str, read: fn(&T) -> f64) -> Metric<T> {
-    let (of, read) = (Type::Gauge, Read::Part(read));
+    let (of, read) = (Type::Gauge, Read::Float(read));
     Metric { name, of, help, read }
 }
 
@@ -141,7 +141,7 @@ pub(super) const NODE: &[Family<Node>] = &[
     },
 ];
 
-/// With `vhost` and `queue`. Whichever of the first three is asked for, `queue_info` comes with it.
+/// Labels: `vhost` and `queue`. Requesting any of the first three families also returns `queue_info`.
 pub(super) const QUEUES: &[Family<QueueReport>] = &[
     Family {
         name: "queue_coarse_metrics",
@@ -273,7 +273,7 @@ fn bytes(queue: &QueueReport) -> u64 {
     queue.gauges.message_bytes_ready + queue.gauges.message_bytes_unacknowledged
 }
 
-/// With `queue_vhost` and `queue`.
+/// Labels: `queue_vhost` and `queue`.
 pub(super) const PUBLISHED: &[Family<QueueReport>] = &[Family {
     name: "channel_queue_exchange_metrics",
     metrics: &[counter(
@@ -283,7 +283,7 @@ pub(super) const PUBLISHED: &[Family<QueueReport>] = &[Family {
     )],
 }];
 
-/// A replica's place in its log.
+/// A replica's term, log indexes and commit latency.
 pub(super) struct Raft {
     term: u64,
     last_index: u64,
@@ -317,7 +317,7 @@ impl Raft {
     }
 }
 
-/// With `vhost` and `queue`, or with `ra_system` for the metadata.
+/// Labels: `vhost` and `queue`, or `ra_system` for the metadata group.
 pub(super) const RAFT: &[Family<Raft>] = &[Family {
     name: "ra_metrics",
     metrics: &[
@@ -357,7 +357,7 @@ pub(super) const RAFT: &[Family<Raft>] = &[Family {
     ],
 }];
 
-/// With `vhost` and `exchange`.
+/// Labels: `vhost` and `exchange`.
 pub(super) const EXCHANGES: &[Family<ExchangeMessages>] = &[Family {
     name: "exchange_metrics",
     metrics: &[
@@ -386,7 +386,7 @@ pub(super) const EXCHANGES: &[Family<ExchangeMessages>] = &[Family {
 
 pub(super) type Channel = (Messages, ChannelGauges);
 
-/// With `channel`.
+/// Label: `channel`.
 pub(super) const CHANNELS: &[Family<Channel>] = &[
     Family {
         name: "channel_metrics",
@@ -493,10 +493,10 @@ pub(super) const CHANNELS: &[Family<Channel>] = &[
     },
 ];
 
-/// With the number of its channels.
+/// A connection's traffic and channel count.
 pub(super) type Connection = (Traffic, u64);
 
-/// With `channel`, which names the connection.
+/// Label: `channel`, which here identifies the connection.
 pub(super) const CONNECTIONS: &[Family<Connection>] = &[
     Family {
         name: "connection_coarse_metrics",
@@ -525,7 +525,7 @@ pub(super) const CONNECTIONS: &[Family<Connection>] = &[
     },
 ];
 
-/// With `protocol` and `queue_type`.
+/// Labels: `protocol` and `queue_type`.
 pub(super) const DELIVERED: &[Metric<Delivered>] = &[
     counter(
         "global_messages_delivered_total",
@@ -569,7 +569,7 @@ pub(super) const DELIVERED: &[Metric<Delivered>] = &[
     ),
 ];
 
-/// With `queue_type` and `dead_letter_strategy`.
+/// Labels: `queue_type` and `dead_letter_strategy`.
 pub(super) const DEAD_LETTERED: &[Metric<DeadLettered>] = &[
     counter(
         "global_messages_dead_lettered_maxlen_total",

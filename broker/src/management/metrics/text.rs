@@ -1,10 +1,10 @@
-//! Prometheus' text format, version 0.0.4. It is sent in pieces, so that many queues do not take much memory.
+//! Prometheus' text format, version 0.0.4. Output is streamed in chunks, so that many queues do not take much memory.
 
 use std::fmt::{self, Write as _};
 
-use crate::management::body::{Outlet, PIECE};
+use crate::management::body::{ChunkSink, CHUNK_LEN};
 
-/// What a metric may be.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Type {
     Counter,
@@ -24,38 +24,38 @@ impl Type {
     }
 }
 
-/// What a series may be worth.
+/// The value of a series.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Number {
-    Whole(u64),
-    Part(f64),
+    Integer(u64),
+    Float(f64),
 }
 
 impl fmt::Display for Number {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Whole(number) => number.fmt(out),
-            Self::Part(number) => number.fmt(out),
+            Self::Integer(number) => number.fmt(out),
+            Self::Float(number) => number.fmt(out),
         }
     }
 }
 
-/// A text under way to its reader.
+/// A streaming writer for the text format.
 pub(super) struct Text {
-    /// What stands before every name.
+    /// The default prefix of metric names.
     prefix: &'static str,
-    /// Of the present metric, with the prefix.
+    /// The current metric's name, including its prefix.
     name: String,
     written: String,
-    outlet: Outlet,
+    outlet: ChunkSink,
 }
 
 impl Text {
-    pub(super) fn new(prefix: &'static str, outlet: Outlet) -> Self {
+    pub(super) fn new(prefix: &'static str, outlet: ChunkSink) -> Self {
         Self {
             prefix,
             name: String::new(),
-            written: String::with_capacity(PIECE + 1_024),
+            written: String::with_capacity(CHUNK_LEN + 1_024),
             outlet,
         }
     }
@@ -65,7 +65,7 @@ impl Text {
         self.metric_with(self.prefix, name, of, help);
     }
 
-    /// The same for a name with another prefix.
+    /// Like [`Self::metric`], with a different prefix.
     pub(super) fn metric_with(&mut self, prefix: &str, name: &str, of: Type, help: &str) {
         self.name.clear();
         self.name.push_str(prefix);
@@ -77,12 +77,12 @@ impl Text {
         );
     }
 
-    /// One series; `labels` are as [`labels`] writes them.
+    /// Writes one series. `labels` must be formatted by [`labels`].
     pub(super) fn series(&mut self, labels: &str, value: Number) {
         self.series_of("", labels, value);
     }
 
-    /// The same with something after the metric's name.
+    /// Like [`Self::series`], with a suffix such as `_bucket` after the metric's name.
     pub(super) fn series_of(&mut self, suffix: &str, labels: &str, value: Number) {
         self.written.push_str(&self.name);
         self.written.push_str(suffix);
@@ -92,22 +92,22 @@ impl Text {
             self.written.push('}');
         }
         // Most values are 0, and formatting takes longer than the rest of the line.
-        if matches!(value, Number::Whole(0) | Number::Part(0.0)) {
+        if matches!(value, Number::Integer(0) | Number::Float(0.0)) {
             self.written.push_str(" 0\n");
         } else {
             add(&mut self.written, format_args!(" {value}\n"));
         }
     }
 
-    /// Sends what is written, if it is enough for a piece.
+    /// Sends the buffered text if it fills a chunk.
     pub(super) async fn pass_on(&mut self) {
-        if self.written.len() >= PIECE {
-            let next = String::with_capacity(PIECE + 1_024);
+        if self.written.len() >= CHUNK_LEN {
+            let next = String::with_capacity(CHUNK_LEN + 1_024);
             self.outlet.pass_on(std::mem::replace(&mut self.written, next)).await;
         }
     }
 
-    /// What has not been sent yet.
+    /// Returns the unsent remainder.
     pub(super) fn end(self) -> Vec<u8> {
         self.written.into_bytes()
     }
@@ -148,12 +148,12 @@ mod tests {
 
     #[test]
     fn text_is_what_prometheus_reads() {
-        let mut text = Text::new("rabbitmq_", Outlet::default());
+        let mut text = Text::new("rabbitmq_", ChunkSink::default());
         text.metric("queue_messages", Type::Gauge, "All messages");
-        text.series(&labels([("vhost", "/"), ("queue", "a\"b\\c\nd")]), Number::Whole(3));
-        text.series("", Number::Part(0.5));
+        text.series(&labels([("vhost", "/"), ("queue", "a\"b\\c\nd")]), Number::Integer(3));
+        text.series("", Number::Float(0.5));
         text.metric_with("", "up", Type::Untyped, "Whether");
-        text.series_of("_sum", "", Number::Part(2.0));
+        text.series_of("_sum", "", Number::Float(2.0));
         let expected = "# TYPE rabbitmq_queue_messages gauge\n# HELP rabbitmq_queue_messages All messages\n\
             rabbitmq_queue_messages{vhost=\"/\",queue=\"a\\\"b\\\\c\\nd\"} 3\nrabbitmq_queue_messages 0.5\n\
             # TYPE up untyped\n# HELP up Whether\nup_sum 2\n";

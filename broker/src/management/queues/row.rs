@@ -9,7 +9,7 @@ use warren_cluster::NodeId;
 
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
-use crate::management::figures::Led;
+use crate::management::figures::LeaderStats;
 use crate::management::list::Columns;
 use crate::management::objects::utc;
 use crate::management::request::Call;
@@ -17,12 +17,13 @@ use crate::management::{Api, connections};
 use crate::metadata::{Policy, Queue};
 use crate::statistics::{Messages, QueueRow, Reading};
 
-/// What all rows of a response have in common.
+/// The context shared by all rows of a response.
 pub(super) struct Format {
     names: BTreeMap<NodeId, String>,
     running: Vec<String>,
     extent: Extent,
-    /// Whether absent texts are null or left out. RabbitMQ leaves them out of lists, and rabbitmqadmin 1 relies on that.
+    /// Whether absent texts are null or left out. RabbitMQ leaves them out of lists, and rabbitmqadmin 1 relies on
+    /// that.
     has_nulls: bool,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Row<'a> {
     /// Top-level fields outside these columns are skipped.
     pub(super) columns: Columns,
     pub(super) queue: &'a Queue,
-    pub(super) led: Option<Cow<'a, Led>>,
+    pub(super) led: Option<Cow<'a, LeaderStats>>,
     /// Empty if the replicas were not asked.
     pub(super) replicas: &'a [Replica],
 }
@@ -143,7 +144,7 @@ impl Row<'_> {
         let leader = self.led.as_ref().map(|led| format.name(led.node));
         let state = match leader {
             None if 2 * crashed > members.len() => "crashed",
-            // Even with a leader: that of an idle queue does not step down when it loses its quorum.
+            // This applies even with a leader, because an idle queue's leader does not step down on quorum loss.
             _ if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
             Some(_) => "running",
             None => "down",

@@ -4,7 +4,7 @@ use crate::exchange::tests::table;
 use crate::metadata::check_new_queue;
 use crate::metadata::{DeclareQueue, Placement};
 
-/// What a client is told that declares a new queue `q` with these arguments; nothing if it may.
+/// Checks the error for declaring a new queue `q` with these arguments. `expected` is empty if they are valid.
 #[track_caller]
 fn check<'a>(kind: Kind, fields: impl IntoIterator<Item = &'a str>, expected: &str) {
     let refused = validate(kind, "q", "/", &table(fields))
@@ -27,7 +27,7 @@ fn check_term(key: &str, value: &str, term: &str) {
 
 const CLASSIC_ONLY: [&str; 2] = ["x-queue-version", "x-queue-mode"];
 
-/// As a RabbitMQ 4.3.6 answered.
+/// The expected texts are from RabbitMQ 4.3.6.
 #[test]
 fn values() {
     check_term("x-message-ttl", "0", "");
@@ -67,7 +67,7 @@ fn values() {
     check_term("foo", "-1", "");
 }
 
-/// As a RabbitMQ 4.3.6 answered.
+/// The expected texts are from RabbitMQ 4.3.6.
 #[test]
 fn values_of_streams() {
     let term = |key: &str, value: &str, term: &str| {
@@ -131,7 +131,7 @@ fn largest_expiry() {
 }
 
 #[test]
-fn texts_of_their_own() {
+fn special_error_texts() {
     check(
         Kind::Classic,
         ["x-dead-letter-exchange=1", "x-expires=0"],
@@ -147,7 +147,7 @@ fn texts_of_their_own() {
         ["x-queue-mode=lazy"],
         "invalid arg 'x-queue-mode' for queue 'q' in vhost '/' of queue type rabbit_quorum_queue",
     );
-    // That the type does not know an argument comes before what its value should be, but after other values.
+    // An unsupported argument is reported before its own invalid value, but after invalid values of other arguments.
     check(
         Kind::Classic,
         ["x-dead-letter-strategy=foo"],
@@ -210,7 +210,7 @@ fn meanings() {
     assert_eq!(dead.dead_letter_routing_key, Some("k".into()));
 }
 
-/// What a client is told that declares `q` with the second arguments while it has the first.
+/// Checks the error for redeclaring `q` with the arguments `received` while it has `current`.
 #[track_caller]
 fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) {
     let (current, received) = (table(current.iter().copied()), table(received.iter().copied()));
@@ -222,7 +222,7 @@ fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) 
     assert_eq!(refused.strip_prefix("inequivalent arg ").unwrap_or(&refused), expected);
 }
 
-/// As a RabbitMQ 4.3.6 answered.
+/// The expected texts are from RabbitMQ 4.3.6.
 #[test]
 fn equivalence() {
     let ttl = ["x-message-ttl=100"];
@@ -345,7 +345,7 @@ fn quorum_queues_have_one_shape() {
     check(false, false, false, "x-max-length=-1", text);
 }
 
-/// A queue that was declared with a longer key ended every node that led it: its messages die with their own keys.
+/// An overlong key must not crash the queue's leader. Messages are dead-lettered with their original keys instead.
 #[test]
 fn a_routing_key_of_dead_letters_is_one_that_messages_can_have() {
     let field = |len: usize| format!("x-dead-letter-routing-key={}", "k".repeat(len));

@@ -1,4 +1,4 @@
-//! Changes as the log holds them.
+//! The encoding of changes in the log.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,7 +20,7 @@ use crate::amqp::Table;
 use crate::auth::{Algorithm, PasswordHash};
 
 impl Change {
-    /// The command as an entry's payload holds it. Several may follow one another in one payload.
+    /// Encodes the command for an entry's payload, which may hold several commands in a row.
     pub fn encode(&self, request: Request) -> Bytes {
         let request = proto::Request {
             node: request.node,
@@ -356,7 +356,7 @@ pub(in crate::metadata) fn run(wire: Option<proto::NodeIncarnation>) -> Result<R
     })
 }
 
-/// What says nothing was written before there was anything to say.
+/// A missing version (0) was written before versions existed, and means the first one.
 pub(in crate::metadata) fn version(wire: u32) -> u16 {
     u16::try_from(wire).unwrap_or(u16::MAX).max(version::FIRST)
 }

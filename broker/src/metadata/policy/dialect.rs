@@ -1,12 +1,12 @@
-//! What the pattern of a policy means, which depends on the version of entries that the cluster has agreed on.
+//! The regex dialect of policy patterns, which depends on the cluster's entry version.
 //!
-//! Which policy applies to a queue is replicated state, so nodes of all builds must read a pattern alike. Up to version 4
-//! it was an expression of the crate `regex`, which has no look-around and matches characters. RabbitMQ's are PCRE, and
-//! match bytes. When the version is raised, all policies are compiled anew.
+//! Which policy applies to a queue is replicated state, so nodes of all builds must read a pattern alike. Up to version
+//! 4 it was an expression of the crate `regex`, which has no look-around and matches characters. RabbitMQ's are PCRE,
+//! and match bytes. When the version is raised, all policies are compiled anew.
 
 use crate::pattern::Pattern;
 
-/// The version of entries from which on patterns are PCRE.
+/// From this entry version on, patterns are PCRE.
 const PCRE_SINCE: u16 = 5;
 
 /// Larger compiled expressions are refused, so that a policy cannot exhaust memory.
@@ -21,17 +21,17 @@ pub(in crate::metadata) enum Dialect {
     Pcre,
 }
 
-/// A pattern that can be matched.
+/// A compiled pattern.
 #[derive(Clone)]
 pub(super) enum Compiled {
     Characters(regex::Regex),
     Pcre(Pattern),
-    /// It is no regular expression, and matches nothing.
+    /// Not a valid regular expression. It matches nothing.
     Invalid,
 }
 
 impl Dialect {
-    /// That of a cluster that has agreed on that version of entries.
+    /// The dialect for this entry version.
     pub(in crate::metadata) fn of(version: u16) -> Self {
         if version < PCRE_SINCE {
             Self::Characters

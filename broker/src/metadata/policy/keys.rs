@@ -8,15 +8,15 @@ use crate::metadata::arguments::{Kind, age_ms};
 
 type Check = fn(&Value) -> bool;
 
-/// A key, what its value must be, what a wrong one is said not to be, and whether operators may set it.
+/// A key's name, the check for its value, its description in error texts, and whether operator policies may set it.
 struct Key(&'static str, Check, &'static str, bool);
 
 const RETRY_TYPE: &str = "delayed-retry-type";
 const RETRY_MIN: &str = "delayed-retry-min";
 const RETRY_MAX: &str = "delayed-retry-max";
 
-/// Those of RabbitMQ 4.3 and of its plugins, and those of mirrored queues, which older ones had. Some have no effect here:
-/// see [`is_without_effect`], and the size of a stream's filters.
+/// The keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older versions. Some have no effect here: those
+/// of [`is_without_effect`], and a stream's filter size.
 const KEYS: &[Key] = &[
     Key("alternate-exchange", text, "alternate exchange name", false),
     Key("consumer-timeout", natural, "consumer timeout", false),
@@ -139,7 +139,7 @@ const NOT_FOR_STREAM: &[&str] = &[
     "target-group-size",
 ];
 
-/// Whether a queue of that type passes over a policy with this key.
+/// Whether a queue of that type ignores a policy with this key.
 pub(super) fn is_unsupported(key: &str, kind: Kind) -> bool {
     match kind {
         Kind::Classic => NOT_FOR_CLASSIC.contains(&key),
@@ -148,8 +148,7 @@ pub(super) fn is_unsupported(key: &str, kind: Kind) -> bool {
     }
 }
 
-/// Whether operators who set the key for what it does elsewhere should know that it does nothing here: mirrors, federation
-/// and sharding.
+/// Whether operators should be warned that the key has no effect here: mirroring, federation and sharding.
 pub fn is_without_effect(key: &str) -> bool {
     let others = ["queue-master-locator", "routing-key", "shards-per-node"];
     key.starts_with("ha-") || key.starts_with("federation-") || others.contains(&key)
@@ -160,7 +159,7 @@ pub fn is_operators(key: &str) -> bool {
     KEYS.iter().any(|Key(name, _, _, operators)| *name == key && *operators)
 }
 
-/// What is wrong with a definition, naming the key.
+/// Validates a definition. The error names the offending key.
 pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), String> {
     if definition.is_empty() {
         return Err("no policy provided".to_owned());
@@ -225,7 +224,7 @@ fn text(value: &Value) -> bool {
     value.is_string()
 }
 
-/// As long as a message's can be.
+/// A string within the length limit for routing keys.
 fn routing_key(value: &Value) -> bool {
     value.as_str().is_some_and(|key| key.len() <= LEN_MAX)
 }

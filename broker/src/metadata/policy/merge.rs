@@ -1,4 +1,4 @@
-//! Policy with operator policy, and both with arguments: who wins.
+//! Precedence between user policy, operator policy and arguments.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::metadata::arguments::{
 };
 use crate::name::ExchangeName;
 
-/// What both say together. Of a limit the narrower one holds; of what an operator may set beside, his word.
+/// Merges the two definitions. For limits the stricter value wins, for other keys the operator's.
 pub(super) fn definitions(mut user: Definition, operator: Definition) -> Definition {
     for (key, value) in operator {
         let merged = match user.get(&key) {
@@ -41,7 +41,7 @@ fn stricter(key: &str, user: &Value, operator: &Value) -> Value {
     Value::from(number)
 }
 
-/// Below 0 means no limit, and gives way.
+/// The stricter of two limits, where a negative one means no limit.
 fn least_limit(one: i64, other: i64) -> i64 {
     match (one < 0, other < 0) {
         (false, false) => one.min(other),
@@ -50,11 +50,11 @@ fn least_limit(one: i64, other: i64) -> i64 {
     }
 }
 
-/// What a queue obeys that was declared with `settings`, which are what `arguments` mean.
+/// Merges a policy definition into `settings`, which were parsed from `arguments`.
 ///
-/// Of numeric limits the least holds. Of where and how dead letters go, of times of consumers, of each part of the delayed
-/// retry and of the leader's place, the queue's own arguments win; of what a full queue does too, but with a quorum queue the
-/// policy wins, and so it does in all that bounds a stream.
+/// For numeric limits the lower value wins. The queue's arguments win for dead-lettering, consumer timeouts, each part
+/// of the delayed retry, and the leader locator. They also win for overflow, except in quorum queues. For a stream's
+/// limits the policy wins.
 pub(super) fn settings(mut settings: Arguments, kind: Kind, arguments: &Table, definition: &Definition) -> Arguments {
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
     let text = |key: &str| definition.get(key).and_then(Value::as_str);

@@ -74,7 +74,7 @@ fn settings(kind: Kind, arguments: &[&'static str], policy: Value) -> Arguments 
 }
 
 #[test]
-fn the_least_of_limits_holds() {
+fn the_lower_limit_wins() {
     for kind in [Kind::Classic, Kind::Quorum] {
         let policy = json!({"max-length": 4, "max-length-bytes": 4, "message-ttl": 4, "expires": 4});
         let keys = ["x-max-length", "x-max-length-bytes", "x-message-ttl", "x-expires"];
@@ -96,7 +96,7 @@ fn the_least_of_limits_holds() {
 }
 
 #[test]
-fn in_what_bounds_a_stream_the_policy_wins() {
+fn the_policy_wins_for_stream_limits() {
     let policy =
         json!({"max-age": "1h", "max-length-bytes": 50, "stream-max-segment-size-bytes": 7, "initial-cluster-size": 5});
     let of = |arguments: &[&'static str]| {
@@ -149,7 +149,7 @@ fn each_part_of_the_delayed_retry_is_the_queues_own_or_the_policys() {
 }
 
 #[test]
-fn of_dead_letters_the_queues_own_word_holds() {
+fn arguments_win_for_dead_lettering() {
     let policy =
         json!({"dead-letter-exchange": "x", "dead-letter-routing-key": "k", "dead-letter-strategy": "at-least-once"});
     let bare = settings(Kind::Quorum, &[], policy.clone());
@@ -168,7 +168,7 @@ fn of_dead_letters_the_queues_own_word_holds() {
 }
 
 #[test]
-fn of_overflow_the_type_decides_who_wins() {
+fn overflow_precedence_depends_on_the_queue_type() {
     let policy = json!({"overflow": "reject-publish"});
     for kind in [Kind::Classic, Kind::Quorum] {
         assert_eq!(settings(kind, &[], policy.clone()).overflow, Overflow::RejectPublish);
@@ -182,7 +182,7 @@ fn of_overflow_the_type_decides_who_wins() {
 }
 
 #[test]
-fn a_delivery_limit_that_is_none_gives_way() {
+fn any_delivery_limit_wins_over_unlimited() {
     for (own, policy, expected) in [
         (None, 3, Some(3)),
         (None, -1, None),

@@ -10,7 +10,7 @@ fn delayed(name: &str) -> Change {
     Change::DeclareExchange(declare)
 }
 
-/// The names of the queues that a message with that delay gets to now; those that hold it back in brackets.
+/// The names of the queues that a message with this delay is routed to. Hidden queues are in brackets.
 fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<String> {
     let mut headers = Table::new();
     if let Some(delay) = delay {
@@ -54,7 +54,7 @@ fn a_delayed_exchange_holds_back_what_has_a_delay() {
     check_delays(&node, &["later"]);
 }
 
-/// No name leads to what holds the messages of these exchanges, which are all that there are.
+/// Checks that exactly these exchanges have hidden queues, and that those cannot be looked up by name.
 fn check_delays(node: &Node, exchanges: &[&str]) {
     let picture = node.picture();
     let hidden = picture.all_queues().filter(|queue| queue.is_hidden());
@@ -68,14 +68,14 @@ fn check_delays(node: &Node, exchanges: &[&str]) {
 }
 
 #[test]
-fn what_an_exchange_delays_is_placed_and_goes_with_it() {
+fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     let mut node = Node::bootstrapped();
     let effects = node.apply(&delayed("later"));
     let declared = |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay());
     assert!(effects.iter().any(declared));
     let group = node.picture().exchange("/", "later").expect("declared").id;
 
-    // Nobody deletes it by itself, and it moves like any queue.
+    // The hidden queue cannot be deleted on its own, but moves like any queue.
     node.apply(&Change::DeleteQueue { group });
     check_delays(&node, &["later"]);
     node.apply(&Change::PlaceQueue {
@@ -94,7 +94,7 @@ fn what_an_exchange_delays_is_placed_and_goes_with_it() {
     let placed = node.restored().picture().queue_by_group(group).expect("placed").clone();
     assert_eq!((placed.replicas(), placed.preferred_leader()), (&[2, 3][..], 3));
 
-    // A queue of the same name is another thing.
+    // A client's queue with the same name is a separate queue.
     node.apply(&Change::DeclareQueue(declare("later")));
     let queue = node.picture().queue("/", "later").expect("declared").group;
     assert_ne!(queue, group);

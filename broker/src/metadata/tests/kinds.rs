@@ -1,9 +1,9 @@
-//! Exchange types whose routes depend on where a message is published, or that keep some: `x-local-random` and
+//! Exchange types whose routes depend on where a message is published, or that store messages: `x-local-random` and
 //! `x-recent-history`.
 
 use super::*;
 
-/// The names of the queues that a message gets to that is published at `node`; what holds a history in brackets.
+/// The names of the queues that a message published at `node` is routed to. History queues are in brackets.
 fn routed(picture: &Picture, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
     let arrival = Arrival {
         headers: Some(headers),

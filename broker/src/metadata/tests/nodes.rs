@@ -1,4 +1,4 @@
-//! Nodes that join, are forgotten, and are lost together.
+//! Joining, forgetting nodes, and forced recovery.
 
 use super::*;
 use crate::metadata::SURVIVORS_MAX;
@@ -24,7 +24,7 @@ fn up(node: u64, incarnation: u64, name: &str, address: &str, directory: u64) ->
     }
 }
 
-/// Nodes 1 to `count` run, each on the directory of its first run, 10.
+/// A cluster of the live nodes 1 to `count`, each with incarnation and data directory id 10.
 fn cluster(count: u64) -> Node {
     let mut node = Node::bootstrapped();
     for id in 1..=count {
@@ -43,26 +43,26 @@ fn on(replicas: &[u64]) -> DeclareQueue {
 }
 
 #[test]
-fn a_node_joins_once_and_is_told_from_others() {
+fn joining_is_idempotent_and_refuses_conflicts() {
     let mut node = cluster(2);
     assert_eq!(node.picture().membership_epoch(), 0);
     let effects = node.apply(&join(3, "n3", "h:3", 20));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
     let joined = node.picture().node(3).expect("it joined").joined;
     assert!(joined > 0 && node.picture().membership_epoch() == joined);
-    // It asks again, perhaps after it had lost its word of the first time.
+    // The node asks again, perhaps because it lost the first reply.
     assert!(node.apply(&join(3, "n3", "h:3", 20)).len() == 1, "only the answer");
     assert_eq!(node.picture().node(3).expect("it joined").joined, joined);
     node.apply(&join(3, "n3", "h:3", 21));
     let again = node.picture().node(3).expect("it joined").clone();
     assert!(again.joined > joined && again.directory == 21 && !again.live);
-    // One that never ran gets no queue.
+    // A node that never started gets no replicas.
     assert_eq!(place(node.picture(), 1, &[1, 2], &[], 3), [1, 2]);
     node.apply(&up(3, 22, "n3", "h:3", 21));
     assert_eq!(place(node.picture(), 1, &[1, 2, 3], &[], 3), [1, 2, 3]);
     let here = node.picture().node(3).expect("it joined").clone();
     assert!(here.live && here.joined == again.joined && here.first_group == again.first_group);
-    // What comes back without its disk is no new node.
+    // A member that returns without its disk is not a new node.
     assert!(node.apply(&join(3, "n3", "h:3", 30)).len() == 1, "only the answer");
     assert!(matches!(node.refused(&join(4, "n3", "h:4", 1)), Refusal::NodeExists(_)));
     assert!(matches!(
@@ -73,7 +73,7 @@ fn a_node_joins_once_and_is_told_from_others() {
 }
 
 #[test]
-fn what_is_forgotten_is_the_directory() {
+fn forgetting_a_node_bans_its_data_directory() {
     let mut node = cluster(3);
     node.apply(&Change::DeclareQueue(on(&[1, 3])));
     let forget = Change::NodeForgotten { node: 3 };
@@ -90,7 +90,7 @@ fn what_is_forgotten_is_the_directory() {
     node.apply(&Change::NodeDown { run: run(3, 12) });
     node.apply(&forget);
     assert!(node.picture().is_gone(3) && node.picture().node(3).is_none());
-    // It never was, for all that comes from it.
+    // Announcements and join requests with the forgotten directory have no effect.
     node.apply(&up(3, 50, "n3", "h:3", 10));
     assert!(node.picture().is_gone(3));
     assert!(matches!(
@@ -99,7 +99,7 @@ fn what_is_forgotten_is_the_directory() {
     ));
     let members = [1, 2, 3];
     assert_eq!(place(node.picture(), 1, &[1, 2], &members, 3), [1, 2]);
-    // With another directory it is another node, and the first one stays away.
+    // With a new directory it is a new node. The old directory stays banned.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&up(3, 60, "n3", "h:3", 60));
     assert!(!node.picture().is_gone(3) && node.picture().is_forgotten(3, 12) && !node.picture().is_forgotten(3, 60));
@@ -132,7 +132,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     assert!(matches!(node.refused(&place(&[3])), Refusal::Malformed(_)));
     let nowhere = Change::DeclareQueue(on(&[3]));
     assert!(matches!(node.refused(&nowhere), Refusal::Malformed(_)));
-    // Builds of before did, and apply what was agreed on with them.
+    // Entries of older versions still place replicas there, as older builds did.
     let before = Meta {
         index: 1_000,
         term: 1,
@@ -149,7 +149,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
 }
 
 #[test]
-fn a_node_that_comes_back_is_where_it_says() {
+fn a_rejoining_node_can_change_its_address() {
     let mut node = cluster(2);
     node.apply(&join(3, "n3", "h:3", 20));
     node.apply(&up(3, 21, "n3", "h:3", 20));
@@ -163,14 +163,14 @@ fn a_node_that_comes_back_is_where_it_says() {
         (moved.address.as_str(), moved.joined, moved.run),
         ("h:9", before.joined, before.run)
     );
-    // Not where another one is.
+    // It cannot take another node's address.
     let taken = node.refused(&join(3, "n3", "h:1", 30));
     assert!(matches!(taken, Refusal::AddressInUse(..)));
     assert_eq!(node.restored().picture().node(3).expect("it joined").address, "h:9");
 }
 
 #[test]
-fn a_word_of_a_forgotten_node_that_comes_late_changes_nothing() {
+fn late_commands_of_a_forgotten_node_change_nothing() {
     let mut node = cluster(3);
     node.apply(&Change::NodeDown { run: run(3, 10) });
     node.apply(&Change::NodeForgotten { node: 3 });
@@ -186,7 +186,7 @@ fn a_word_of_a_forgotten_node_that_comes_late_changes_nothing() {
 }
 
 #[test]
-fn a_cluster_that_goes_on_is_called_so_and_counted() {
+fn the_cluster_id_counts_forced_recoveries() {
     use crate::metadata::{nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
     let (first, placement_epoch) = recovered_cluster_id("abc", 7);
     assert_eq!(
@@ -238,11 +238,11 @@ fn survivors_go_on_with_the_queues_that_are_left() {
     assert_eq!(picture.nodes().map(|(id, _)| id).collect::<Vec<_>>(), [4, 5]);
     assert!((1..=3).all(|gone| picture.is_gone(gone) && picture.is_forgotten(gone, 99)));
     let queue = |name: &str| picture.queue("/", name).expect("none is deleted").clone();
-    // Its majority is left: it leaves the others as ever.
+    // This queue still has its quorum, so an ordinary move removes the lost replica.
     let moves = queue("145");
     assert_eq!((moves.wanted(), moves.recovery_epoch()), (&[4, 5][..], 0));
     assert!(moves.moves().is_some());
-    // It goes on with one of three.
+    // This queue is recovered from one of its three replicas.
     let left = queue("234");
     assert_eq!(
         (left.replicas(), left.founders(), left.preferred_leader()),
@@ -273,13 +273,13 @@ fn survivors_go_on_with_the_queues_that_are_left() {
             .placement,
         left.placement
     );
-    // Asked for again, nothing is left to do.
+    // Repeating the recovery changes nothing.
     assert!(
         node.apply(&force_recovery(&[4, 5], "third")).len() == 1,
         "only the answer"
     );
     assert_eq!(node.picture().cluster_id(), "second");
-    // What the queue moved to later does not undo it.
+    // A later move does not undo the recovery.
     let group = left.group;
     node.apply(&Change::PlaceQueue {
         group,

@@ -1,4 +1,4 @@
-//! Queues of sessions that ended are found, asked for one at a time, and again until they are gone.
+//! The sweep finds exclusive queues of ended sessions and retries their deletion, one request per session at a time.
 
 use std::cell::RefCell;
 
@@ -19,7 +19,7 @@ fn declare_exclusive(name: &str, owner: SessionId) -> Change {
 }
 
 #[test]
-fn queues_of_ended_sessions_are_asked_for_until_they_are_gone() {
+fn deleting_orphaned_queues_is_retried() {
     let mut node = Node::bootstrapped();
     for (name, id) in [("a", 1), ("b", 2), ("c", 2)] {
         node.apply(&declare_exclusive(name, session(id)));

@@ -66,7 +66,7 @@ fn a_queue_moves_without_becoming_another() {
     assert_eq!((moving.founders(), moving.preferred_leader()), (&[1, 2, 3][..], 4));
     let first = moving.moves().expect("it moves");
 
-    // Another leader is no other move, another set of replicas is.
+    // Changing the leader does not start a new move. Changing the replicas does.
     node.apply(&place(&[5, 4, 3], 5));
     assert_eq!(check(&node, &[1, 2, 3, 4, 5], &[5, 4, 3]).moves(), Some(first));
     node.apply(&place(&[1, 4], 0));
@@ -87,7 +87,7 @@ fn a_queue_moves_without_becoming_another() {
         placement_epoch: second,
     });
     assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
-    // What only adds has nobody to leave.
+    // A placement that only adds replicas is not a move.
     node.apply(&place(&[1, 2, 4], 1));
     let grown = check(&node, &[1, 2, 4], &[1, 2, 4]);
     assert_eq!((grown.moves(), grown.founders()), (None, &[1, 2, 3][..]));

@@ -1,4 +1,4 @@
-//! Random changes: whatever is asked for, the picture stays whole.
+//! Property tests: the picture stays consistent under random changes.
 
 use proptest::prelude::*;
 
@@ -158,12 +158,12 @@ fn any_change() -> impl Strategy<Value = Change> {
         8 => any_exchange(),
         16 => any_bind().prop_map(Change::Bind),
         8 => any_bind().prop_map(Change::Unbind),
-        // An index into the queues that there are, made a group when it is applied.
+        // An index into the existing queues, which `resolve` turns into a group id.
         4 => (0..8u64).prop_map(|group| Change::DeleteQueue { group }),
         2 => (0..8u64, 1..4u64, 0..2u64).prop_map(|(group, node, more)| {
             Change::PlaceQueue { group, replicas: (node..=node + more).collect(), leader: node }
         }),
-        // Of the latest decision on that queue.
+        // `resolve` fills in the queue's latest placement epoch.
         2 => (0..8u64).prop_map(|group| Change::QueueMoved { group, placement_epoch: 0 }),
         1 => (1..4u64, any::<bool>()).prop_map(|(node, draining)| Change::DrainNode { node, draining }),
         1 => (0..8u64, 1..4u64).prop_map(|(group, entry)| Change::SkipEntry { group, entry }),
@@ -386,7 +386,7 @@ fn check_invariants(node: &Node) {
     }
 }
 
-/// A queue obeys the policies that there are.
+/// A queue's settings match the current policies.
 fn check_policies(picture: &Picture, queue: &Queue) {
     let policies = picture.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
     assert!(policies.is_same(&queue.policies));
@@ -399,7 +399,7 @@ fn check_policies(picture: &Picture, queue: &Queue) {
     );
 }
 
-/// The routes that were told of one by one are those of the bindings that there are.
+/// The incrementally updated routes equal those built from the current bindings.
 fn check_routes(picture: &Picture, space: &view::Space, exchange: &Exchange) {
     let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
     for binding in space.outgoing(&exchange.name) {
@@ -459,7 +459,7 @@ proptest! {
             if refused {
                 prop_assert_eq!(effects.len(), 1, "a refused change has no effects");
                 let mut after = node.machine.clone();
-                // That it was asked for is all that is known of it.
+                // A refused change only records its request id.
                 after.picture.requests = requests::Requests::default();
                 let mut unchanged = MetadataMachine::new();
                 unchanged.restore(&bytes).expect("a snapshot can be restored");

@@ -39,7 +39,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     );
     node.apply(&up(3, version::LATEST));
 
-    // Proposed before the second began another run.
+    // Proposed before the second node restarted.
     for nodes in [&[run(1, 1), run(2, 2)][..], &[run(1, 1)], &[]] {
         assert_eq!(node.refused(&raise(nodes)), Refusal::NodesChanged);
         assert_eq!(node.picture().version(), version::FIRST);

@@ -1,8 +1,8 @@
 //! Compares what this node knows about its cluster with what other nodes say when they connect.
 //!
 //! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the nodes from its
-//! configuration if they have no data either. So nodes introduce themselves on every new link ([`Introduction`]), and this
-//! module decides what follows:
+//! configuration if they have no data either. So nodes introduce themselves on every new link ([`Introduction`]), and
+//! this module decides what follows:
 //!
 //! ```text
 //! this node has ...           the other node lists it           the other node does not list it
@@ -23,14 +23,14 @@ use warren_cluster::transport::{Introduction, MembershipView, Peer, PeerState, R
 use super::MetadataReplica;
 use crate::metadata::{Picture, Vhost, predeclared, recovery_epoch_of};
 
-/// Ticks after which a node without data stops if no node lists it. Until then it may have been told so by a node that has
-/// not yet applied the command that added it.
+/// Ticks after which a node without data stops if no node lists it. Until then it may have been told so by a node that
+/// has not yet applied the command that added it.
 const UNLISTED_TICKS: u32 = 100;
 /// Maximum number of nodes whose introductions are kept.
 const INTRODUCTIONS_MAX: usize = 256;
 
-/// Why this node cannot be a member of the cluster that exists. Only an operator can solve it. Each variant has the name of
-/// the node that reported the cluster.
+/// Why this node cannot be a member of the cluster that exists. Only an operator can solve it. Each variant has the
+/// name of the node that reported the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// This node has no data, and the cluster does not list it.
@@ -71,12 +71,12 @@ struct Clusterless {
     may_bootstrap: bool,
     /// See [`GroupCore::may_have_lost_log`](warren_cluster::group::GroupCore::may_have_lost_log).
     may_have_lost_log: bool,
-    /// That of its metadata replica.
+    /// The recovery epoch of its metadata replica.
     recovery_epoch: u64,
 }
 
 impl Clusterless {
-    /// What follows if a member of a cluster does not list this node.
+    /// The conflict, if any, when a member of a cluster does not list this node.
     fn unlisted_by(&self, other: &Introduction) -> Option<Conflict> {
         if self.may_bootstrap {
             return Some(Conflict::NotAMember(other.name.clone()));
@@ -88,8 +88,8 @@ impl Clusterless {
     }
 }
 
-/// Whether the other node knows of a later forced recovery than this node's metadata replica. A replica that may have lost
-/// its log has missed nothing: it learns the epoch when the leader sends it the data.
+/// Whether the other node knows of a later forced recovery than this node's metadata replica. A replica that may have
+/// lost its log has missed nothing: it learns the epoch when the leader sends it the data.
 fn missed_recovery(other: &Introduction, may_have_lost_log: bool, recovery_epoch: u64) -> bool {
     !may_have_lost_log && other.recovery_epoch > Some(recovery_epoch)
 }
@@ -100,8 +100,8 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
-    /// Has the links tell other nodes what this replica knows now. If that has changed, compares it with all introductions
-    /// again.
+    /// Has the links tell other nodes what this replica knows now. If that has changed, compares it with all
+    /// introductions again.
     pub(super) fn publish_membership(&mut self) {
         let picture = self.setup.client.view().picture();
         // Nodes of older builds do not tell a node that rejoins the epoch. The cluster id contains it.
@@ -251,8 +251,8 @@ impl MetadataReplica {
     }
 }
 
-/// Whether a node that was removed from the cluster has joined it again with a new data directory, and this node's metadata
-/// do not show that yet.
+/// Whether a node that was removed from the cluster has joined it again with a new data directory, and this node's
+/// metadata do not show that yet.
 pub(super) fn has_rejoined(picture: &Picture, other: &Introduction) -> bool {
     other.lists_us == Some(true) && picture.is_gone(other.node) && !picture.is_forgotten(other.node, other.data_dir_id)
 }

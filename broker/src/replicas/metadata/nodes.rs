@@ -1,5 +1,5 @@
-//! What this replica does about the cluster's nodes: it tells the transport who they are and where, gives each of them a
-//! replica of the metadata, and raises the entry version once all of them support the next one.
+//! What this replica does about the cluster's nodes: it tells the transport who they are and where, gives each of them
+//! a replica of the metadata, and raises the entry version once all of them support the next one.
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Role, TargetMembers};
@@ -60,8 +60,8 @@ impl MetadataReplica {
         let has_joined = |node| picture.node(node).is_some_and(|known| known.joined > 0);
         let mut peers = self.setup.peers.clone();
         peers.retain(|peer| {
-            // The first nodes of a cluster reach each other at the addresses of their configuration. The address of a node
-            // that joined later is in the metadata, and such a node learned the addresses of the others only once.
+            // The first nodes of a cluster reach each other at the addresses of their configuration. The address of a
+            // node that joined later is in the metadata, and such a node learned the addresses of the others only once.
             let has_newer_address = picture.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
             let is_back = |introduction| has_rejoined(&picture, introduction);
             let is_removed = picture.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);
@@ -85,7 +85,7 @@ impl MetadataReplica {
         transport.set_peers(peers);
     }
 
-    /// Brings the metadata's group to all nodes of the cluster, if this replica leads it. Nodes that are down are not
+    /// Extends the metadata's group to all nodes of the cluster, if this replica leads it. Nodes that are down are not
     /// added yet: the group would wait for them, and others could not leave meanwhile.
     pub(super) fn reconfigure(&mut self) {
         if self.role != Role::Leader {

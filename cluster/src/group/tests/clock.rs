@@ -1,4 +1,4 @@
-//! Clocks of leaders that differ, jump, and were wrong once.
+//! Tests with leader clocks that are skewed, jump, or were wrong in the past.
 
 use super::super::clock::Clock;
 use super::single::Single;
@@ -8,7 +8,7 @@ use crate::version::Versions;
 const HOUR: u64 = 3_600_000;
 
 proptest! {
-    /// Whatever the node's clock does, the group's time follows what passes of it, and does not go back.
+    /// However the node's clock jumps, the group's time advances with it and never goes back.
     #[test]
     fn time_goes_on(start in 0..1_u64 << 42, stamp in 0..1_u64 << 42, steps in prop::collection::vec((any::<bool>(), 0..HOUR), 1..50)) {
         let mut clock = Clock::new(start, stamp);
@@ -31,7 +31,7 @@ proptest! {
 }
 
 proptest! {
-    /// A deadline comes when it was said to come, and not before.
+    /// A deadline expires at the predicted local time, and not earlier.
     #[test]
     fn what_is_due_comes_when_it_was_foretold(now in 0..1_u64 << 42, ahead in 0..HOUR, wait in 0..100 * HOUR) {
         let clock = Clock::new(now, now + ahead);
@@ -39,7 +39,7 @@ proptest! {
         let comes = clock.local_time_ms(due);
         prop_assert!(clock.at(comes).time_ms() >= due);
         prop_assert!(wait == 0 || clock.at(comes - 2).time_ms() < due, "it came earlier");
-        // Foretold once more on the way, it is the same moment, or nearly.
+        // A second prediction, made halfway, gives almost the same time.
         let again = clock.at(now + (comes - now) / 2).local_time_ms(due);
         prop_assert!(again.abs_diff(comes) <= 2, "{again}, not {comes}");
     }

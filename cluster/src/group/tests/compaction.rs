@@ -1,4 +1,4 @@
-//! What a process that ended left to be removed.
+//! Tests that freed entries are still removed after a restart.
 
 use super::single::Single;
 use super::*;
@@ -25,7 +25,7 @@ fn useless(alone: &Single) -> Vec<u64> {
 }
 
 impl Single {
-    /// Proposes one value, and goes on until nothing is left to do, or a snapshot was stored: whether it was.
+    /// Proposes one value, and runs until the group is idle or has stored a snapshot. Returns whether it stored one.
     fn propose_until_stored(&mut self, value: u64) -> bool {
         let stored_at = |store: &MemoryStore| {
             store
@@ -50,7 +50,7 @@ fn what_is_freed_when_a_snapshot_is_stored_is_removed_by_the_next_process_too() 
         let mut alone = Single::open(&store, &Versions::default());
         alone.lead();
         for number in 0..200 {
-            // A new message, and the end of one that is in the log no more, but for its own entry.
+            // Add a live entry, and free an old one in the compacted part of the log.
             for value in [2 * number, 2 * (number / gap) + 1] {
                 if alone.propose_until_stored(value) {
                     // The process ends at once.
@@ -61,7 +61,7 @@ fn what_is_freed_when_a_snapshot_is_stored_is_removed_by_the_next_process_too() 
                 }
             }
         }
-        // What the last but one freed goes with the last.
+        // Entries freed in one round are removed in the next.
         alone.propose(1);
         alone.propose(1);
         assert_eq!(useless(&alone), [], "with a gap of {gap}");

@@ -1,4 +1,4 @@
-//! Survivors that go on without the majority.
+//! Tests of forced recovery.
 
 use super::*;
 use crate::group::forced_recovery;
@@ -150,7 +150,7 @@ fn a_decision_that_is_known_is_not_taken_again() {
         "what does not run is read to its end"
     );
     lose_for_good(&mut world, &[1, 2, 3]);
-    // Written while it does not run.
+    // An offline recovery.
     store
         .write(&forced_recovery::recovery_writes(&state, GROUP, &[2], ERA), true)
         .expect("a healthy store");
@@ -162,7 +162,7 @@ fn a_decision_that_is_known_is_not_taken_again() {
     }
     assert_eq!(world.members_of(2), [2]);
     assert!(holds(&world, 2, &[2, 4]));
-    // A decision of before, or the same one again, changes nothing.
+    // An older or repeated recovery changes nothing.
     let core = world.replicas.get_mut(&2).and_then(|replica| replica.core.as_mut());
     core.expect("it is open").force_recovery(&[2, 3], ERA);
     world.poll(2);
@@ -172,7 +172,7 @@ fn a_decision_that_is_known_is_not_taken_again() {
 #[test]
 fn those_that_run_on_are_not_heard() {
     let mut world = led_with(&[2, 4]);
-    // Node 1 is cut off, and goes on alone; 2 and 3 run on unheard, in later terms and with more entries.
+    // Node 1 is partitioned and recovered alone. Nodes 2 and 3 continue, with later terms and more entries.
     world.event(2, Event::PeerDown(1));
     world.event(3, Event::PeerDown(1));
     world.event(2, Event::Campaign);
@@ -196,7 +196,7 @@ fn those_that_run_on_are_not_heard() {
         }
     }
     let term = world.replicas[&1].core.as_ref().expect("it is open").status().term;
-    // They are heard again, and none has been told.
+    // The partition heals, and nodes 2 and 3 do not know of the recovery.
     for node in NODES {
         for peer in NODES {
             world.event(node, Event::PeerUp(peer));
@@ -223,7 +223,7 @@ fn one_that_was_given_up_and_comes_back_keeps_no_promise_of_before() {
     world.event(3, Event::PeerDown(1));
     world.crash(1);
     lose_for_good(&mut world, &[2]);
-    // Node 3 was removed, and had promised much; the group goes on with node 1.
+    // Node 3 was removed and left a tombstone with promises. The group is recovered with node 1.
     let before = world.replicas.get_mut(&3).expect("a known node");
     let mut writes = before
         .core
@@ -257,7 +257,7 @@ fn one_that_was_given_up_and_comes_back_keeps_no_promise_of_before() {
         (0, ERA, false)
     );
     assert!(holds(&world, 3, &[2, 4]));
-    // It votes: without it nothing is agreed on.
+    // Node 3 must take part, because nothing commits without it.
     assert!(world.propose(6));
     world.settle();
     assert!(world.confirmed.contains(&6));
@@ -275,7 +275,7 @@ fn one_that_lost_its_disk_learns_of_the_decision_from_whoever_obeys_it() {
         }
         world.settle();
     }
-    // It is told of three members and of no decision, as on its first day.
+    // Node 2 restarts with its initial configuration: three members and no recovery epoch.
     world.crash(2);
     world.replicas.get_mut(&2).expect("a known node").store = Arc::new(MemoryStore::new());
     world.event(1, Event::PeerDown(2));
@@ -313,7 +313,7 @@ fn a_survivor_that_lost_its_disk_since_does_not_go_on_alone_once_more() {
     assert!(world.propose(6));
     world.settle();
     assert!(world.confirmed.contains(&6));
-    // It loses its disk, begins with what it was told on its first day, and then hears of the decision.
+    // Node 1 loses its disk, restarts with its initial configuration, and then learns of the recovery.
     world.crash(1);
     world.replicas.get_mut(&1).expect("a known node").store = Arc::new(MemoryStore::new());
     world.event(4, Event::PeerDown(1));

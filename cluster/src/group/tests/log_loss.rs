@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A group on three new disks, which cannot know that there was none before.
+/// A group on three empty disks, whose replicas cannot rule out log loss.
 fn new_group(seed: u64) -> World {
     let mut world = World::new(seed);
     world.packets.clear();
@@ -14,7 +14,7 @@ fn new_group(seed: u64) -> World {
 impl World {
     fn lose_disk(&mut self, node: NodeId) {
         self.crash(node);
-        // No link delivers what an ended run had sent after the first word of the next.
+        // A link never delivers messages of an old incarnation after those of a new one.
         self.packets.retain(|(from, ..)| *from != node);
         let replica = self.replicas.get_mut(&node).expect("a known node");
         replica.store = Arc::new(MemoryStore::new());
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// The others of three.
+    /// The two followers.
     fn followers(&self) -> [NodeId; 2] {
         let others: Vec<NodeId> = NODES.into_iter().filter(|node| *node != self.leader()).collect();
         [others[0], others[1]]
@@ -169,7 +169,7 @@ fn a_pair_finds_itself_again_though_one_was_told_of_three() {
     assert!(world.confirmed.contains(&8));
 }
 
-/// A group of which nothing is stored anywhere, whose replicas wait for somebody who knows better.
+/// A new group whose replicas have a bootstrap delay.
 fn patient_group(seed: u64) -> World {
     let mut world = World::new(seed);
     world.packets.clear();
@@ -243,7 +243,7 @@ fn begun_group() -> World {
 fn one_that_waits_and_began_once_more_is_brought_up_by_whoever_leads() {
     let mut world = begun_group();
     world.lose_disk(3);
-    // Whoever leads by the time it is there has never heard of it.
+    // By the time node 3 is back, the leader has never received its report.
     for node in [1, 2] {
         world.crash(node);
         world.open(node);
@@ -259,7 +259,7 @@ fn one_that_waits_and_began_once_more_is_brought_up_by_whoever_leads() {
         world.write(3);
     }
     world.crash(3);
-    // Nobody was there to hear what it said.
+    // Its reports were lost.
     world.packets.clear();
     world.open(3);
     assert!(world.members_of(3).is_empty());
@@ -281,7 +281,7 @@ fn one_that_waits_and_began_once_more_is_brought_up_by_whoever_leads() {
 fn who_began_the_group_and_lost_it_is_brought_up_by_those_who_joined() {
     let mut world = begun_group();
     world.become_of(&[1, 2, 3, 4, 5, 6, 7]);
-    // All that it began with lose their disks; the others are a majority.
+    // All initial voters lose their disks; the other members are a majority.
     world.bootstrap_after_ticks = 10;
     for node in NODES {
         world.lose_disk(node);
@@ -292,7 +292,7 @@ fn who_began_the_group_and_lost_it_is_brought_up_by_those_who_joined() {
     for node in NODES {
         world.open(node);
     }
-    // Some of those who joined meet one of them, and it tells the others, which nobody has met.
+    // One initial voter learns from a later member that the group exists, and tells the other initial voters.
     let replica = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
     assert!(replica.expect("it runs").await_existing_group(0));
     world.poll(1);
@@ -312,7 +312,7 @@ fn who_began_the_group_and_lost_it_is_brought_up_by_those_who_joined() {
         assert!(replica.expect("it runs").await_existing_group(0));
         world.poll(node);
     }
-    // It waits also after it began once more.
+    // The replica keeps waiting after a restart.
     world.crash(3);
     world.open(3);
     world.heal();
@@ -338,14 +338,14 @@ fn a_replica_is_not_whole_because_an_earlier_one_of_its_node_was_added() {
         world.event(1, Event::Campaign);
         world.heal();
         assert!(world.propose(4));
-        // By the decision 1.
+        // With placement epoch 1.
         world.become_of(&[1, 2, 3, 4]);
         world.may_have_lost_log = true;
         world.added_since_epoch = added_since_epoch;
         world.lose_disk(4);
         world.open(4);
         let leader = world.leader();
-        // What readmits it is not committed.
+        // Its readmission entry is not committed.
         for _ in 0..4 {
             for node in [leader, 4] {
                 world.event(node, Event::Tick);
@@ -465,7 +465,7 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     let lost = world.followers()[0];
     world.lose_disk(lost);
     world.open(lost);
-    // Only what it says arrives: the entry that readmits it is far behind when it hears of anything.
+    // Only the replica's own messages arrive. By the time it receives anything, its readmission entry is compacted.
     for round in 0..200 {
         world.event(lost, Event::Tick);
         world.packets.retain(|(_, to, _)| *to != lost);
@@ -487,7 +487,7 @@ fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
     world.lead(1);
     world.propose_on(1, 4);
     world.settle();
-    // Node 1 appends what nobody gets, and stands still; node 2 is elected, and what it confirms is on 2 and 3.
+    // Node 1 appends an entry that is not replicated, and stalls. Node 2 is elected, and commits on nodes 2 and 3.
     world.propose_on(1, 8);
     world.packets.clear();
     world.event(2, Event::PeerDown(1));
@@ -497,7 +497,7 @@ fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
     world.propose_on(2, 12);
     world.settle_between(2, 3);
     assert!(world.confirmed.contains(&12));
-    // Node 3 comes back without its log, and meets node 1 first, which leads for all it knows.
+    // Node 3 restarts without its log, and first hears from node 1, which still thinks that it is the leader.
     world.lose_disk(3);
     world.open(3);
     world.event(3, Event::PeerDown(2));
@@ -506,7 +506,7 @@ fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
         world.settle_between(1, 3);
     }
     assert!(world.core(3).status().last_index >= world.core(2).status().commit);
-    // Then node 2, which takes it for the one that it knew.
+    // Then it hears from node 2, which assumes that it still has its log.
     world.event(2, Event::LinkReset(3));
     world.packets.retain(|(from, to, _)| (*from, *to) == (2, 3));
     while !world.packets.is_empty() {
@@ -541,7 +541,7 @@ impl World {
         panic!("node {node} does not come to lead");
     }
 
-    /// Where a leader is.
+    /// Proposes on the current leader.
     fn propose_there(&mut self, value: u64) {
         let leader = self.leader();
         self.propose_on(leader, value);

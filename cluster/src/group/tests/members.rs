@@ -4,7 +4,7 @@ use super::*;
 use crate::group::members::retire;
 use crate::group::{Reconfiguration, TargetMembers};
 
-/// What the nodes were told of whom the group should consist of, as far as each has heard.
+/// A placement decision, as far as the nodes have learnt of it.
 struct Told {
     placement_epoch: u64,
     wanted: Vec<NodeId>,
@@ -12,7 +12,7 @@ struct Told {
 }
 
 impl World {
-    /// A node is to have a replica of a group that others have begun.
+    /// Gives a node a replica of the existing group.
     fn join(&mut self, node: NodeId) {
         if !self.nodes.contains(&node) {
             self.nodes.push(node);
@@ -53,7 +53,7 @@ impl World {
         self.lose_all(node);
     }
 
-    /// Time passes for the replicas that need to know.
+    /// Ticks the active replicas.
     fn tick_those_that_ask(&mut self) {
         for _ in 0..30 {
             for node in self.nodes.clone() {
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// Whether it is where it should be, and the others may go.
+    /// Takes a reconfiguration step. Returns whether the reconfiguration is done and durable.
     fn reconfigure(&mut self, node: NodeId, wanted: &[NodeId]) -> bool {
         let is_open = |(node, replica): (&NodeId, &Replica)| replica.core.is_some().then_some(*node);
         let up: Vec<NodeId> = self.replicas.iter().filter_map(is_open).collect();
@@ -85,7 +85,7 @@ impl World {
         is_reconfiguration_durable
     }
 
-    /// Everything works: until the group consists of these, and the others have deleted what they had.
+    /// Runs without faults until the group has these members, and the other replicas are retired.
     pub(super) fn become_of(&mut self, wanted: &[NodeId]) {
         for node in wanted {
             self.join(*node);
@@ -263,7 +263,7 @@ fn an_addition_that_is_called_off_is_undone() {
 fn a_replica_that_was_removed_and_returns_keeps_its_promises() {
     let mut world = led_by_the_first();
     world.settle();
-    // The second misses what the first and the third agree on, and that the third is removed then.
+    // Node 2 misses the entries that nodes 1 and 3 commit, and the removal of node 3.
     assert!(world.propose(2));
     for _ in 0..20 {
         world.reconfigure(1, &[1, 2]);
@@ -297,7 +297,7 @@ fn a_replica_that_was_removed_and_placed_again_before_its_group_knew_is_brought_
     world.settle();
     world.tick_those_that_ask();
     world.remove(3);
-    // It is told with whom the group began. Nobody but the new one has a reason to tick.
+    // The new replica is given the initial voters. It is the only one that ticks.
     world.joined.clear();
     world.nodes.push(3);
     world.open(3);
@@ -359,13 +359,13 @@ fn whoever_may_still_have_lost_its_log_gets_no_vote() {
     world.heal();
     assert!(world.propose(4));
     world.heal();
-    // They do not know whether the decision by which they are added was on them.
+    // The new replicas cannot tell whether their addition was meant for them or for predecessors.
     world.may_have_lost_log = true;
     world.added_since_epoch = 2;
     for node in [4, 5] {
         world.join(node);
     }
-    // Nor do they say so, for as long as they hear no tick.
+    // They send no log reports either, as long as they get no tick.
     for _ in 0..20 {
         world.settle();
         for node in NODES {

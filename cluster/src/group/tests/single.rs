@@ -64,7 +64,7 @@ impl Single {
         assert_eq!(self.core.role(), Role::Leader);
     }
 
-    /// The version that a proposal was stamped with.
+    /// Proposes a value, and returns the version that it was stamped with.
     pub(super) fn propose(&mut self, value: u64) -> u16 {
         self.propose_at(value, 5)
     }

@@ -14,7 +14,7 @@ fn leaders_stamp_what_was_agreed_on_and_never_less_than_before() {
     versions.agree(version::LATEST);
     assert_eq!(first.propose(8), version::LATEST);
 
-    // A later run, which has not heard what was agreed on.
+    // A later incarnation, which does not know the agreed version yet.
     let mut second = Single::open(&store, &Versions::default());
     second.lead();
     assert_eq!(second.propose(12), version::LATEST);

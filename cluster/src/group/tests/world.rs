@@ -1,4 +1,4 @@
-//! A group's replicas on stores in memory, in one thread, everything from a seed.
+//! A deterministic, single-threaded simulation of a group's replicas on in-memory stores.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -9,7 +9,7 @@ use super::*;
 use crate::log::LogEntry;
 use crate::machine::{Meta, RestoreError};
 
-/// Keeps the entries of even payloads live until the payload one above is applied.
+/// A test machine. An entry with an even payload `n` stays live until `n + 1` is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tape {
     pub(super) payloads: Vec<u64>,
@@ -87,7 +87,7 @@ pub(super) struct Replica {
     pub(super) core: Option<GroupCore<Tape>>,
     /// Handed to the writer, not yet written.
     pub(super) writes: VecDeque<Waiting>,
-    /// Leaves with the next that is handed to the writer.
+    /// Messages to send when the next write is persisted.
     pub(super) once_stored: Vec<(NodeId, Bytes)>,
 }
 
@@ -121,9 +121,9 @@ pub(super) enum Packet {
 
 /// The cluster around the replicas.
 pub(super) struct World {
-    /// Those that take part, or are about to.
+    /// The nodes that have a replica, or are about to get one.
     pub(super) nodes: Vec<NodeId>,
-    /// Those among them that opened a group which others had begun.
+    /// The nodes that joined after the group was created.
     pub(super) joined: Vec<NodeId>,
     pub(super) replicas: BTreeMap<NodeId, Replica>,
     pub(super) packets: Vec<(NodeId, NodeId, Packet)>,
@@ -133,11 +133,11 @@ pub(super) struct World {
     pub(super) snapshots: usize,
     pub(super) generation: u32,
     pub(super) random: u64,
-    /// Processes begun.
+    /// The number of process starts.
     pub(super) runs: u64,
-    /// Whether a replica of which nothing is stored may have been there before.
+    /// See [`Options::may_have_lost_log`].
     pub(super) may_have_lost_log: bool,
-    /// What new replicas are told of survivors.
+    /// The recovery epoch for new replicas.
     pub(super) recovery_epoch: u64,
     /// See [`Options::added_since_epoch`].
     pub(super) added_since_epoch: u64,
@@ -224,7 +224,7 @@ impl World {
         self.lose_all(node);
     }
 
-    /// A packet does not arrive. Of a snapshot its sender is told so.
+    /// Drops a packet. If it is a snapshot, the sender is told that the transfer failed.
     pub(super) fn lose(&mut self, index: usize) {
         let (from, to, packet) = self.packets.remove(index);
         if matches!(packet, Packet::Snapshot { .. }) {
@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    /// Nothing that is on its way to that node arrives.
+    /// Drops all packets in flight to that node.
     pub(super) fn lose_all(&mut self, node: NodeId) {
         while let Some(index) = self.packets.iter().position(|(_, to, _)| *to == node) {
             self.lose(index);
@@ -429,7 +429,7 @@ impl World {
         }
     }
 
-    /// Everything works from here on: until all replicas agree.
+    /// Runs without faults until all replicas agree.
     pub(super) fn heal(&mut self) {
         for node in self.nodes.clone() {
             if self.replicas[&node].core.is_none() {
@@ -457,7 +457,7 @@ impl World {
         panic!("the group did not come to rest: {states:?}");
     }
 
-    /// Writes and delivers until nothing is on its way but to that node, which gets nothing.
+    /// Like [`World::settle`], but delivers nothing to that node.
     pub(super) fn settle_but(&mut self, node: NodeId) {
         loop {
             for node in self.nodes.clone() {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
-/// A directory that goes with the test.
+/// A temporary directory that is deleted on drop.
 pub(super) struct Directory(PathBuf);
 
 impl Directory {
@@ -27,7 +27,7 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // Left behind at worst in the temporary directory.
+        // Cleanup is best effort.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -43,7 +43,7 @@ fn refusal(directory: &Directory) -> Error {
     directory.open().map(|_| ()).expect_err("the directory must be refused")
 }
 
-/// What the store would leave to a process started after this one was killed: the files as they are now.
+/// Copies the store's files as they are now, which is what a restart would find if this process were killed.
 fn killed(directory: &Directory) -> Directory {
     let copy = Directory::new();
     for file in std::fs::read_dir(&directory.0).expect("a readable directory") {
@@ -136,7 +136,7 @@ fn a_killed_process_leaves_every_write() {
         Ok(expected.clone())
     );
     assert_eq!(reopened.state(1), Ok(Some(state(90))));
-    // And once more, by an orderly end.
+    // The same after a clean shutdown.
     drop(reopened);
     let again = copy.open().expect("the closed store");
     assert_eq!(LogStore::entries(&again, 1, 1, 0..u64::MAX, usize::MAX), Ok(expected));
@@ -364,7 +364,7 @@ fn a_first_opening_that_was_cut_short_is_finished() {
 }
 
 #[test]
-fn a_store_without_its_table_of_contents_is_damaged() {
+fn a_store_without_its_manifest_is_damaged() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store.write(&[append(1, 1..10, 1, 0)], true).expect("a write");
@@ -388,7 +388,7 @@ fn an_unusable_directory_is_named() {
         matches!(&error, Error::Unusable { path: named, .. } if *named == path),
         "{error}"
     );
-    // No right to write even for root.
+    // Not writable, even for root.
     let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a"))
         .map(|_| ())
         .expect_err("no directory");
@@ -396,12 +396,12 @@ fn an_unusable_directory_is_named() {
 }
 
 #[test]
-fn whether_writes_may_pass_by_the_page_cache_is_found_out_without_a_trace() {
+fn the_direct_io_probe_leaves_no_file() {
     let directory = Directory::new();
     directory.file("beside", b"");
-    let _depends_on_the_machine = takes_direct_writes(&directory.0);
+    let _depends_on_the_machine = supports_direct_io(&directory.0);
     let left = std::fs::read_dir(&directory.0).expect("a directory");
     assert_eq!(left.count(), 1);
-    assert!(!takes_direct_writes(&directory.0.join("missing")));
-    assert!(!takes_direct_writes(Path::new("/proc/self")));
+    assert!(!supports_direct_io(&directory.0.join("missing")));
+    assert!(!supports_direct_io(Path::new("/proc/self")));
 }

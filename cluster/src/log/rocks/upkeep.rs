@@ -1,15 +1,15 @@
-//! Gives disk back that RocksDB by itself would keep.
+//! Reclaims disk space that RocksDB would not free by itself.
 //!
-//! RocksDB compacts where much is written. A queue that was drained is the opposite: a few small records that say how
-//! much is gone, resting in memory. So every [`PERIOD_MS`], on a thread of its own:
+//! RocksDB's compactions are driven by write volume. Draining a queue writes very little: only small tombstones, which
+//! stay in the memtable. So every [`PERIOD_MS`], a background thread:
 //!
-//! - removals in memory are flushed, where there is enough on the disk for them to matter;
-//! - ranges that were removed with one record are compacted;
-//! - where most of what the blob files hold is gone, the rest is moved together;
-//! - the replicas' family, whose snapshots come and go, is compacted when it has doubled.
+//! - flushes tombstones, if there is enough data on disk for them to matter;
+//! - compacts the ranges that range tombstones cover;
+//! - garbage-collects the blob files, if they are mostly garbage;
+//! - compacts the replicas' column family, where old snapshots accumulate, if its size has doubled.
 //!
-//! Each costs in proportion to what was written or removed since, so that the store stays within about twice what it
-//! holds plus a constant. A round that took long is followed by a longer pause.
+//! The cost of each step is proportional to the data written or removed since it last ran. The store stays within about
+//! twice the size of its live data, plus a constant. A slow round is followed by a longer pause.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,13 +25,13 @@ const PERIOD_MS: u64 = 10_000;
 /// A pause is at least this many times as long as the round before it.
 const PAUSE_FACTOR: u32 = 10;
 const MIB: u64 = 1 << 20;
-/// Below this, nothing is worth giving back.
-const WORTHWHILE: u64 = 64 * MIB;
+/// Fewer bytes than this are not worth reclaiming.
+const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
 const REPLICAS_SLACK: u64 = 32 * MIB;
 /// More pending ranges than this are compacted as one.
 const RANGES_MAX: usize = 64;
 
-/// The thread and what it is told.
+/// The handle of the upkeep thread.
 pub(super) struct Upkeep {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -64,7 +64,7 @@ impl Upkeep {
             db,
         };
         if shared.holds_range_tombstones() {
-            // The process ended before they were compacted away; which they were is not worth keeping.
+            // The last process exited before it compacted them. Their ranges are not recorded, so compact everything.
             shared.lock().ranges.push(everything());
         }
         Self {
@@ -83,7 +83,7 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Single entries were removed.
+    /// Records that entries were removed with single deletes.
     pub(super) fn removed(&self) {
         // A plain load first: this is called for every removal, and the flag is almost always set.
         if !self.shared.removed.load(Ordering::Relaxed) {
@@ -91,7 +91,7 @@ impl Upkeep {
         }
     }
 
-    /// A whole range of entries was removed with one record.
+    /// Records that entries were removed with a range tombstone.
     pub(super) fn removed_all(&self, bounds: Range<Vec<u8>>) {
         let mut tasks = self.shared.lock();
         tasks.ranges.push(bounds);
@@ -100,7 +100,7 @@ impl Upkeep {
         }
     }
 
-    /// One round, now.
+    /// Runs one round immediately.
     #[cfg(test)]
     pub(super) fn round(&self) -> Result<(), rocksdb::Error> {
         self.shared.round()
@@ -112,7 +112,7 @@ impl Drop for Upkeep {
         self.shared.lock().stop = true;
         self.shared.wake.notify_one();
         if let Some(thread) = self.thread.take() {
-            // Else a compaction would have to be waited for. Nothing is lost by it.
+            // Otherwise the join would wait for a running compaction. Cancelling it loses no data.
             self.shared.db.cancel_all_background_work(true);
             if thread.join().is_err() {
                 tracing::error!("the log's upkeep panicked");
@@ -133,7 +133,7 @@ fn run(shared: &Shared) {
         drop(tasks);
         let start = Instant::now();
         if let Err(error) = shared.round() {
-            // What is wrong with the disk shows at the next write, which is fatal; here only disk is not given back.
+            // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write, which is fatal.
             tracing::warn!(%error, "the log's upkeep failed");
         }
         period = (start.elapsed() * PAUSE_FACTOR).max(Duration::from_millis(PERIOD_MS));
@@ -149,7 +149,7 @@ impl Shared {
     fn round(&self) -> Result<(), rocksdb::Error> {
         self.flush_removals()?;
         self.compact_ranges()?;
-        self.gather_blobs()?;
+        self.collect_blob_garbage()?;
         self.compact_replicas();
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Shared {
         let family = entries(&self.db);
         let stored =
             self.number(family, "rocksdb.total-sst-files-size") + self.number(family, "rocksdb.total-blob-file-size");
-        if stored >= WORTHWHILE && self.removed.swap(false, Ordering::Relaxed) {
+        if stored >= RECLAIM_BYTES_MIN && self.removed.swap(false, Ordering::Relaxed) {
             self.db.flush_cf(family)?;
         }
         Ok(())
@@ -173,21 +173,21 @@ impl Shared {
         self.db.flush_cf(family)?;
         for range in ranges {
             self.db
-                .compact_range_cf_opt(family, Some(range.start), Some(range.end), &beside_others());
+                .compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
         }
         Ok(())
     }
 
-    fn gather_blobs(&self) -> Result<(), rocksdb::Error> {
+    fn collect_blob_garbage(&self) -> Result<(), rocksdb::Error> {
         let family = entries(&self.db);
         let garbage = self.number(family, "rocksdb.live-blob-file-garbage-size");
         let size = self.number(family, "rocksdb.live-blob-file-size");
-        if garbage < WORTHWHILE.max(size / 2) {
+        if garbage < RECLAIM_BYTES_MIN.max(size / 2) {
             return Ok(());
         }
         self.db
             .set_options_cf(family, &[("enable_blob_garbage_collection", "true")])?;
-        let mut options = beside_others();
+        let mut options = non_exclusive_compaction();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
@@ -203,7 +203,7 @@ impl Shared {
             return;
         }
         self.db
-            .compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &beside_others());
+            .compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
         self.replicas_size.store(size(), Ordering::Relaxed);
     }
 
@@ -223,18 +223,18 @@ impl Shared {
     }
 }
 
-/// A property that is a number; 0 where the database does not know it.
+/// Reads an integer property; 0 if it is not available.
 fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
 }
 
-/// Above every entry's key.
+/// A key range that covers all entries.
 fn everything() -> Range<Vec<u8>> {
     vec![]..vec![u8::MAX; super::keys::ENTRY_KEY_LEN + 1]
 }
 
-/// A compaction that lets RocksDB's own go on.
-fn beside_others() -> CompactOptions {
+/// Options for a manual compaction that does not block automatic ones.
+fn non_exclusive_compaction() -> CompactOptions {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options

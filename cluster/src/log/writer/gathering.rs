@@ -1,8 +1,8 @@
-//! Whether the writer should wait for more requests before it syncs, and how much it should write at once.
+//! The group commit policy: whether the writer waits for more requests before it syncs, and how large a batch may be.
 //!
-//! Whoever waits for a sync, such as publishers with a limited number of unconfirmed messages, sends more as soon as it is
-//! complete. But these requests do not all arrive at once. If the writer took the first of them right away, all others
-//! would wait for a sync that carries next to nothing. Syncs of the same length, from left to right, with the number of
+//! Clients that wait for a sync, such as publishers with a limited number of unconfirmed messages, send more as soon as
+//! it completes. But their requests do not all arrive at once. If the writer took the first one right away, all others
+//! would wait behind an almost empty sync. The drawing shows consecutive syncs of equal duration, with the number of
 //! messages in each:
 //!
 //! ```text
@@ -13,8 +13,8 @@
 //! So if much less is waiting than recent syncs carried, the writer waits, but no longer than half the time of a sync.
 //! After each wait that gathered too little, it skips twice as many waits as before, up to 32.
 //!
-//! A request that arrives during a write waits until it is complete. So while much more is waiting than the disk can write,
-//! a batch has only as many bytes as take [`BATCH_TIME`], or a multiple of the time of a small batch if that is more.
+//! A request that arrives during a write has to wait for that write. So under overload, a batch is limited to the bytes
+//! that the disk writes in [`BATCH_TIME`], or in a multiple of its latency if that is longer.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 const BATCH_BYTES_MIN: usize = 256 << 10;
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// The most waits that are left out after one that was in vain.
-const LEFT_OUT_MAX: u32 = 32;
+/// The maximum number of waits that are skipped after an unsuccessful one.
+const SKIPPED_WAITS_MAX: u32 = 32;
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Gathering {
     sync: Duration,
     /// How many waits were skipped after the last one that gathered too little, and how many are still to be skipped.
     penalty: u32,
-    left_out: u32,
+    waits_to_skip: u32,
     batch_bytes_max: usize,
     /// The average time of small batches: how long the disk takes regardless of the size.
     latency: Duration,
@@ -56,7 +56,7 @@ impl Default for Gathering {
             recent_bytes: [0; 2],
             sync: Duration::ZERO,
             penalty: 0,
-            left_out: 0,
+            waits_to_skip: 0,
             batch_bytes_max: BATCH_BYTES_MAX,
             latency: Duration::ZERO,
         }
@@ -75,13 +75,13 @@ impl Gathering {
         if bytes >= self.batch_bytes_max / 2 {
             let intended = BATCH_TIME.max(LATENCIES * self.latency);
             let in_time = bytes as f64 * intended.as_secs_f64() / took.as_secs_f64().max(1e-6);
-            // Where the store slows writes down, the next batch must be small at once. It grows again slowly.
+            // If the store throttles writes, shrink the limit at once. It grows back slowly.
             let max = (in_time as usize).min((self.batch_bytes_max + in_time as usize) / 2);
             self.batch_bytes_max = max.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         }
     }
 
-    /// With this many bytes a batch is complete, even if more are waiting.
+    /// The current size limit for a batch, in bytes.
     pub(super) fn batch_bytes_max(&self) -> usize {
         self.batch_bytes_max
     }
@@ -92,8 +92,8 @@ impl Gathering {
         recent / 4 * 3
     }
 
-    /// How long to wait for them at most.
-    pub(super) fn patience(&self) -> Duration {
+    /// The longest time to wait for [`Self::enough_bytes`].
+    pub(super) fn wait_max(&self) -> Duration {
         if self.sync < SYNC_MIN {
             Duration::ZERO
         } else {
@@ -101,10 +101,10 @@ impl Gathering {
         }
     }
 
-    /// Whether to wait now, although less than enough is waiting.
+    /// Whether the writer may wait this time. False while it backs off after an unsuccessful wait.
     pub(super) fn may_wait(&mut self) -> bool {
-        let may_wait = self.left_out == 0;
-        self.left_out = self.left_out.saturating_sub(1);
+        let may_wait = self.waits_to_skip == 0;
+        self.waits_to_skip = self.waits_to_skip.saturating_sub(1);
         may_wait
     }
 
@@ -112,9 +112,9 @@ impl Gathering {
     pub(super) fn waited(&mut self, has_gained: bool) {
         self.penalty = match has_gained {
             true => 0,
-            false => (self.penalty * 2).clamp(1, LEFT_OUT_MAX),
+            false => (self.penalty * 2).clamp(1, SKIPPED_WAITS_MAX),
         };
-        self.left_out = self.penalty;
+        self.waits_to_skip = self.penalty;
     }
 }
 
@@ -127,10 +127,10 @@ mod tests {
     #[test]
     fn much_less_than_in_recent_syncs_is_worth_waiting_for() {
         let mut gathering = Gathering::default();
-        assert_eq!((gathering.enough_bytes(), gathering.patience()), (0, Duration::ZERO));
+        assert_eq!((gathering.enough_bytes(), gathering.wait_max()), (0, Duration::ZERO));
         gathering.synced(1_000_000, SLOW);
         gathering.synced(60_000, SLOW);
-        assert_eq!((gathering.enough_bytes(), gathering.patience()), (750_000, SLOW / 2));
+        assert_eq!((gathering.enough_bytes(), gathering.wait_max()), (750_000, SLOW / 2));
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_in_vain_become_rare() {
+    fn unsuccessful_waits_back_off() {
         let mut gathering = Gathering::default();
         let waits = (0..1_000).filter(|_| {
             let waits = gathering.may_wait();
@@ -153,7 +153,7 @@ mod tests {
             waits
         });
         assert!((30..40).contains(&waits.count()));
-        gathering.left_out = 0;
+        gathering.waits_to_skip = 0;
         gathering.waited(true);
         assert!(gathering.may_wait() && gathering.may_wait());
     }
@@ -199,6 +199,6 @@ mod tests {
     fn a_quick_disk_is_used_at_once() {
         let mut gathering = Gathering::default();
         gathering.synced(1_000_000, Duration::from_micros(100));
-        assert_eq!(gathering.patience(), Duration::ZERO);
+        assert_eq!(gathering.wait_max(), Duration::ZERO);
     }
 }

@@ -1,7 +1,7 @@
 //! Which requests a batch takes when more are waiting than it can hold: an equal share of bytes for each group.
 //!
-//! A group that writes much can have many megabytes waiting. The requests of a group that has less than its share go into
-//! the next batch all the same. Within a group, the order stays.
+//! A busy group can have many megabytes queued. A group that has queued less than its share still gets all its requests
+//! into the next batch. The order within a group is preserved.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use super::Request;
 use crate::GroupId;
 
-/// What a group has waiting, and what the batch has taken of that, in bytes.
+/// How many bytes a group has queued, and how many of them the batch has taken.
 #[derive(Clone, Copy, Default)]
 struct Group {
     waiting: usize,
@@ -29,8 +29,8 @@ pub(super) fn take_fair_shares(
     }
     let wanted = || groups.values().map(|group| group.waiting);
     let share = fair_share(wanted().collect(), bytes_max);
-    // A single request can be larger than its group's share. So the groups that want more than theirs also have a limit for
-    // all together.
+    // A single request can be larger than its group's share. So the groups that exceed their share also have a combined
+    // limit.
     let small = wanted().filter(|bytes| *bytes <= share).sum::<usize>();
     let mut left_for_large = bytes_max.saturating_sub(small).max(1);
     let mut left = VecDeque::new();
@@ -50,7 +50,7 @@ pub(super) fn take_fair_shares(
     *waiting = left;
 }
 
-/// How much each can have at most, so that all together have `available`. Those who want less leave the rest to the others.
+/// The max-min fair share of `available`: groups that want less than an equal part leave the rest to the others.
 fn fair_share(mut wanted: Vec<usize>, mut available: usize) -> usize {
     wanted.sort_unstable();
     let count = wanted.len();
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_want_little_get_it_all() {
+    fn shares_are_max_min_fair() {
         for (wanted, available, expected) in [
             (vec![], 10, usize::MAX),
             (vec![1, 2, 3], 6, usize::MAX),

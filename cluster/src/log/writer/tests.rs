@@ -13,7 +13,7 @@ struct Listener(Mutex<mpsc::Sender<Report>>);
 
 impl Persisted for Listener {
     fn persisted(&self, group: GroupId, number: u64) {
-        // The receiver may have gone: a test that has seen enough.
+        // The test may have dropped the receiver already.
         let _ = self
             .0
             .lock()
@@ -108,7 +108,7 @@ fn gate() -> (Arc<Gate>, mpsc::Receiver<(usize, bool)>, mpsc::Sender<()>) {
 }
 
 #[test]
-fn what_gathers_during_a_write_is_the_next_batch() {
+fn requests_queued_during_a_write_form_the_next_batch() {
     let (gate, entered_rx, pass_tx) = gate();
     let writer = Writer::start(gate.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();

@@ -10,24 +10,24 @@ use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake}
 
 use super::super::grpc::{Failure, Shared};
 use super::super::listener::Meter;
-use super::{Callee, Caller, Judged, Proven, Purpose, Refusal, check_relation};
+use super::{Callee, Caller, Verdict, Authenticated, Purpose, Refusal, check_relation};
 
-/// Characters of the other end's words that are logged.
+/// The other end's reason for a refusal is truncated to this many characters in the log.
 const REASON_LEN_MAX: usize = 300;
 
-/// What a caller sends.
+/// A request type that can carry the caller's handshake messages.
 pub(in crate::transport) trait CallerMessage: Send + 'static {
     fn from_handshake(handshake: CallerHandshake) -> Self;
     fn into_handshake(self) -> Option<CallerHandshake>;
 }
 
-/// What a callee sends.
+/// A response type that can carry the callee's handshake messages.
 pub(in crate::transport) trait CalleeMessage: Send + 'static {
     fn from_handshake(handshake: CalleeHandshake) -> Self;
     fn into_handshake(self) -> Option<CalleeHandshake>;
 }
 
-macro_rules! asking {
+macro_rules! impl_caller_message {
     ($request:ident, $kind:ident) => {
         impl CallerMessage for wire::$request {
             fn from_handshake(handshake: CallerHandshake) -> Self {
@@ -46,7 +46,7 @@ macro_rules! asking {
     };
 }
 
-macro_rules! answering {
+macro_rules! impl_callee_message {
     ($response:ident, $kind:ident) => {
         impl CalleeMessage for wire::$response {
             fn from_handshake(handshake: CalleeHandshake) -> Self {
@@ -65,11 +65,11 @@ macro_rules! answering {
     };
 }
 
-asking!(LinkRequest, link_request);
-asking!(SnapshotRequest, snapshot_request);
-asking!(AdminRequest, admin_request);
-answering!(SnapshotResponse, snapshot_response);
-answering!(AdminResponse, admin_response);
+impl_caller_message!(LinkRequest, link_request);
+impl_caller_message!(SnapshotRequest, snapshot_request);
+impl_caller_message!(AdminRequest, admin_request);
+impl_callee_message!(SnapshotResponse, snapshot_response);
+impl_callee_message!(AdminResponse, admin_response);
 
 impl CalleeMessage for wire::LinkResponse {
     fn from_handshake(handshake: CalleeHandshake) -> Self {
@@ -83,16 +83,16 @@ impl CalleeMessage for wire::LinkResponse {
     }
 }
 
-/// Why a call was not opened.
+/// Why the handshake failed for the caller.
 #[derive(Debug)]
 pub(in crate::transport) enum HandshakeError {
     /// This end refuses the other.
     Refused(Refusal),
     /// The other end refused, or could not be reached.
     Failed(Failure),
-    /// A node of the cluster says that it goes on without this one for good.
+    /// A node of the cluster reports that this node was permanently removed, or left out of a forced recovery.
     Forgotten(String),
-    /// The node is stopped. This was its last run.
+    /// The called node is stopped. Holds its last incarnation.
     Stopped(u64),
 }
 
@@ -108,24 +108,25 @@ impl From<Status> for HandshakeError {
     }
 }
 
-/// The called end's part: whoever returns from it has proved itself. Refusals are said to both sides.
+/// Runs the callee's side of the handshake. Returns the caller if it has authenticated and is accepted. A refusal is
+/// logged and sent to the caller.
 pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
     shared: &Arc<Shared>,
     purpose: Purpose,
     meter: &Meter,
     requests: &mut Streaming<Q>,
     responses: &mpsc::Sender<Result<A, Status>>,
-) -> Option<Proven> {
+) -> Option<Authenticated> {
     let limit = Duration::from_millis(shared.options.handshake_ms);
-    let received = tokio::time::timeout(limit, judge(shared, purpose, meter, requests, responses)).await;
+    let received = tokio::time::timeout(limit, authenticate_caller(shared, purpose, meter, requests, responses)).await;
     match received {
         Ok(Some(Ok(proven))) => Some(proven),
         Ok(Some(Err(refusal))) => {
             let text = format!("node {:?} refuses a peer: {refusal}", shared.identity.name);
             if !matches!(refusal, Refusal::Stopped(_)) {
-                shared.complain(text.clone());
+                shared.log_refusal(text.clone());
             }
-            // Whoever has gone needs no answer.
+            // Sending this status fails only if the caller has disconnected.
             let status = match refusal {
                 Refusal::Forgotten(_) | Refusal::Behind(_) => Status::failed_precondition(text),
                 Refusal::Stopped(_) => Status::not_found(text),
@@ -144,14 +145,14 @@ pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
     }
 }
 
-/// `None`: the caller went away.
-async fn judge<Q: CallerMessage, A: CalleeMessage>(
+/// Exchanges hellos and proofs with the caller. Returns `None` if the caller has disconnected or refuses this node.
+async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     shared: &Arc<Shared>,
     purpose: Purpose,
     meter: &Meter,
     requests: &mut Streaming<Q>,
     responses: &mpsc::Sender<Result<A, Status>>,
-) -> Option<Result<Proven, Refusal>> {
+) -> Option<Result<Authenticated, Refusal>> {
     let malformed = |name: &str| Some(Err(Refusal::Malformed(name.to_owned(), "not the message that is due")));
     let Some(caller_handshake::Kind::Hello(hello)) = next(requests).await? else {
         return malformed("the caller");
@@ -163,26 +164,26 @@ async fn judge<Q: CallerMessage, A: CalleeMessage>(
     send(responses, callee_handshake::Kind::Hello(answer)).await?;
     match next(requests).await? {
         Some(caller_handshake::Kind::Proof(proof)) => {
-            let Judged { proven, refused, proof } = match callee.proof(&proof) {
-                Ok(judged) => judged,
+            let Verdict { proven, refused, proof } = match callee.proof(&proof) {
+                Ok(verdict) => verdict,
                 Err(refusal) => return Some(Err(refusal)),
             };
-            // Only then the caller believes a refusal.
+            // Send the proof first: the caller only trusts a refusal from an authenticated node.
             send(responses, callee_handshake::Kind::Proof(proof)).await?;
             if purpose == Purpose::Link {
                 shared.inbox().introduced(proven.introduction.clone());
             }
             let is_node = proven.node != 0;
-            let judged = match refused {
+            let verdict = match refused {
                 _ if is_node && shared.options.is_stopped => Err(Refusal::Stopped(proven.name.clone())),
                 Some(refusal) => Err(refusal),
                 None if is_node => check_relation(&shared.identity, &proven),
                 None => Ok(()),
             };
-            if let Err(refusal) = judged {
+            if let Err(refusal) = verdict {
                 return Some(Err(refusal));
             }
-            // As soon as it is accepted, the caller may send much.
+            // Lift the connection's limits first, because the caller may send a lot as soon as it is accepted.
             meter.prove();
             send(responses, callee_handshake::Kind::Accepted(true)).await?;
             match next(requests).await? {
@@ -198,15 +199,15 @@ async fn judge<Q: CallerMessage, A: CalleeMessage>(
     }
 }
 
-/// The caller has refused this node, and goes away.
-fn refused_by(shared: &Shared, caller: &str, reason: &str) -> Option<Result<Proven, Refusal>> {
+/// Logs that the caller has refused this node.
+fn refused_by(shared: &Shared, caller: &str, reason: &str) -> Option<Result<Authenticated, Refusal>> {
     let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
     let own = &shared.identity.name;
-    shared.complain(format!("{caller:?} refuses node {own:?}: {reason:?}"));
+    shared.log_refusal(format!("{caller:?} refuses node {own:?}: {reason:?}"));
     None
 }
 
-/// `None`: the caller went away.
+/// Returns `None` if the caller has disconnected.
 async fn send<A: CalleeMessage>(
     responses: &mpsc::Sender<Result<A, Status>>,
     kind: callee_handshake::Kind,
@@ -228,15 +229,16 @@ pub(in crate::transport) fn first_message<Q: CallerMessage>(caller: &Caller) -> 
     })
 }
 
-/// The calling end's part, after [`hello`] was sent. `admit` judges who answered.
+/// Runs the caller's side of the handshake, after [`first_message`] was sent. `admit` decides whether to accept the
+/// authenticated callee.
 pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
     caller: Caller,
     requests: &mpsc::Sender<Q>,
     responses: &mut Streaming<A>,
-    admit: impl Fn(&Proven) -> Result<(), Refusal>,
-) -> Result<Proven, HandshakeError> {
+    admit: impl Fn(&Authenticated) -> Result<(), Refusal>,
+) -> Result<Authenticated, HandshakeError> {
     let malformed = |name: &str, reason| HandshakeError::Refused(Refusal::Malformed(name.to_owned(), reason));
-    let Some(callee_handshake::Kind::Hello(theirs)) = due(responses).await? else {
+    let Some(callee_handshake::Kind::Hello(theirs)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not answer the hello"));
     };
     let (caller, proof) = match caller.answer(theirs) {
@@ -247,16 +249,16 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
     let _gone = requests
         .send(Q::from_handshake(CallerHandshake { kind: Some(proof) }))
         .await;
-    let Some(callee_handshake::Kind::Proof(proof)) = due(responses).await? else {
+    let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not prove itself"));
     };
-    let judged = caller.proof(&proof);
-    let proven = match judged.and_then(|proven| admit(&proven).map(|()| proven)) {
+    let verdict = caller.proof(&proof);
+    let proven = match verdict.and_then(|proven| admit(&proven).map(|()| proven)) {
         Ok(proven) => proven,
         Err(refusal) => return Err(refuse(requests, responses, refusal).await),
     };
-    let accepted = due(responses).await.map_err(|unopened| match unopened {
-        // Said by a node that proved itself.
+    let accepted = next_response(responses).await.map_err(|unopened| match unopened {
+        // The callee has authenticated, so its status can be trusted.
         HandshakeError::Failed(failure) if failure.code == Some(Code::FailedPrecondition) => {
             HandshakeError::Forgotten(failure.text)
         }
@@ -286,12 +288,12 @@ async fn refuse<Q: CallerMessage, A: CalleeMessage>(
         kind: Some(caller_handshake::Kind::Refused(refusal.to_string())),
     };
     let _gone = requests.send(Q::from_handshake(refused)).await;
-    // The callee ends the stream when it has read why.
+    // The callee ends the stream when it has read the reason.
     while let Ok(Some(_)) = responses.message().await {}
     HandshakeError::Refused(refusal)
 }
 
-async fn due<A: CalleeMessage>(responses: &mut Streaming<A>) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
+async fn next_response<A: CalleeMessage>(responses: &mut Streaming<A>) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
     match responses.message().await? {
         Some(response) => Ok(response.into_handshake().and_then(|handshake| handshake.kind)),
         None => Err(HandshakeError::Failed(Failure {

@@ -1,4 +1,4 @@
-//! Handshakes between values: who is let in, and what an end in the middle can do with what it sees.
+//! Handshakes without IO: which nodes are accepted, and what a man in the middle can do.
 
 use super::*;
 use crate::transport::{Membership, MembershipView};
@@ -18,17 +18,17 @@ fn identity(name: &str, node: NodeId, secret: &'static str) -> Identity {
     }
 }
 
-/// Knows n1 to n3 by id; of n3 the run 9 was seen.
+/// Knows the peers n1 to n3, and has seen incarnation 9 of n3.
 struct Three;
 
-impl Book for Three {
+impl PeerRegistry for Three {
     fn name_of(&self, node: NodeId) -> Option<String> {
         ["n1", "n2", "n3"]
             .get(usize::try_from(node).ok()?.checked_sub(1)?)
             .map(|name| (*name).to_owned())
     }
 
-    /// Of n4 the directories up to that of run 5.
+    /// n4 was removed, with data directory ids up to 5.
     fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         node == 4 && data_dir_id <= 5
     }
@@ -45,15 +45,15 @@ impl Book for Three {
     }
 }
 
-fn both(caller: &Identity, callee: &Identity) -> Result<(Proven, Proven), Refusal> {
+fn both(caller: &Identity, callee: &Identity) -> Result<(Authenticated, Authenticated), Refusal> {
     let from = Caller::node(caller, Purpose::Link, &callee.name, callee.node);
     let (at, answer) = Callee::new(callee, Purpose::Link, from.hello(), &Three)?;
     let (from, proof) = from.answer(answer)?;
-    let judged = at.proof(&proof)?;
-    let called = from.proof(&judged.proof)?;
-    match judged.refused {
+    let verdict = at.proof(&proof)?;
+    let called = from.proof(&verdict.proof)?;
+    match verdict.refused {
         Some(refusal) => Err(refusal),
-        None => Ok((judged.proven, called)),
+        None => Ok((verdict.proven, called)),
     }
 }
 
@@ -113,7 +113,7 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
     });
     for proof in [
         prove(&n1.secret, Role::Caller, Purpose::Link, &ours, &theirs),
-        // What the callee would have proved itself with.
+        // The callee's proof instead of the caller's.
         prove(&n2.secret, Role::Callee, Purpose::Link, &ours, &theirs),
         // For another purpose.
         prove(&n2.secret, Role::Caller, Purpose::Snapshot, &ours, &theirs),
@@ -139,13 +139,13 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
 }
 
 #[test]
-fn whoever_was_forgotten_is_told_once_it_has_proved_itself() {
+fn a_forgotten_node_is_told_only_after_it_has_authenticated() {
     let n2 = identity("n2", 2, "s");
     let old = identity("n4", 4, "s");
     assert_eq!(both(&old, &n2), Err(Refusal::Forgotten("n4".to_owned())));
     let stranger = identity("n4", 4, "guess");
     assert_eq!(both(&stranger, &n2), Err(Refusal::Secret("n4".to_owned())));
-    // With another directory it is another node, which nobody knows yet.
+    // With a new data directory it counts as a new, unknown node.
     let new = Identity {
         data_dir_id: 6,
         ..identity("n4", 4, "s")
@@ -154,7 +154,7 @@ fn whoever_was_forgotten_is_told_once_it_has_proved_itself() {
 }
 
 #[test]
-fn whoever_does_not_apply_what_was_agreed_on_is_refused() {
+fn a_node_without_the_agreed_version_is_refused() {
     let versions = Versions::default();
     let n2 = Identity {
         versions: versions.clone(),
@@ -169,18 +169,18 @@ fn whoever_does_not_apply_what_was_agreed_on_is_refused() {
     let refusal = Err(Refusal::TooOld("n1".to_owned(), version::FIRST, version::LATEST));
     assert_eq!(both(&old, &n2), refusal);
     assert_eq!(both(&n2, &old), refusal);
-    // An operator may ask any node with any tool.
+    // The version check does not apply to an operator's tool.
     let from = Caller::tool("burrow", n2.secret.clone());
     let (at, answer) = Callee::new(&n2, Purpose::Admin, from.hello(), &Three).expect("a good hello");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    assert!(at.proof(&proof).is_ok_and(|judged| judged.refused.is_none()));
+    assert!(at.proof(&proof).is_ok_and(|verdict| verdict.refused.is_none()));
 }
 
 #[test]
 fn a_callee_in_the_middle_is_refused() {
     let (n1, n2, n3) = (identity("n1", 1, "s"), identity("n2", 2, "s"), identity("n3", 3, "s"));
     let secret = || Err(Refusal::Secret("n2".to_owned()));
-    // It answers by itself, and can only guess the secret.
+    // The attacker answers by itself, and has to guess the secret.
     let mallory = identity("n2", 2, "guess");
     let from = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&mallory, Purpose::Link, from.hello(), &Three).expect("a good hello");
@@ -204,7 +204,7 @@ fn a_callee_in_the_middle_is_refused() {
     });
     let (_, proof) = from.answer(answer).expect("it looks like n2");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
-    // It changes anything that the real n2 says, such as where the node stands.
+    // It tampers with the real n2's hello, for example with its view of the cluster.
     let from = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n2, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| hello.lists_you = Some(false));
@@ -214,11 +214,11 @@ fn a_callee_in_the_middle_is_refused() {
     let earlier = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n2, Purpose::Link, earlier.hello(), &Three).expect("a good hello");
     let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");
-    let judged = at.proof(&proof).expect("the same secret");
+    let verdict = at.proof(&proof).expect("the same secret");
     let (from, _) = Caller::node(&n1, Purpose::Link, "n2", 2)
         .answer(answer)
         .expect("a good hello");
-    assert_eq!(from.proof(&judged.proof), secret());
+    assert_eq!(from.proof(&verdict.proof), secret());
 }
 
 #[test]
@@ -227,9 +227,9 @@ fn a_tool_may_call_but_open_nothing_else() {
     let tool = Caller::tool("burrow", Secret::new(&b"s"[..]));
     let (at, answer) = Callee::new(&n2, Purpose::Admin, tool.hello(), &Three).expect("a tool");
     let (tool, proof) = tool.answer(answer).expect("the cluster's node");
-    let judged = at.proof(&proof).expect("proven");
-    assert_eq!(judged.proven.name, TOOL);
-    assert_eq!(tool.proof(&judged.proof).expect("proven").name, "n2");
+    let verdict = at.proof(&proof).expect("proven");
+    assert_eq!(verdict.proven.name, TOOL);
+    assert_eq!(tool.proof(&verdict.proof).expect("proven").name, "n2");
     for purpose in [Purpose::Link, Purpose::Snapshot] {
         let hello = Caller::tool("burrow", Secret::new(&b"s"[..])).hello();
         let refusal = Callee::new(&n2, purpose, hello, &Three).expect_err("not for tools");
@@ -263,7 +263,7 @@ fn malformed_hellos_are_refused() {
     );
 }
 
-/// A node of that cluster, of which it knows these.
+/// Gives `node` an up-to-date view of a cluster with these members.
 fn of(cluster_id: &str, recovery_epoch: u64, nodes: &[NodeId], node: Identity) -> Identity {
     let membership = Membership::default();
     membership.set(MembershipView {
@@ -276,14 +276,14 @@ fn of(cluster_id: &str, recovery_epoch: u64, nodes: &[NodeId], node: Identity) -
 }
 
 #[test]
-fn a_stranger_that_proves_itself_says_and_learns_where_it_stands() {
-    // It lost its disk, and does not know who calls it.
+fn an_authenticated_non_member_exchanges_membership_views() {
+    // n1 has lost its disk, and does not know the caller.
     let empty = identity("n1", 1, "s");
     let member = of("id", 7, &[1, 9], identity("n9", 9, "s"));
     let from = Caller::node(&member, Purpose::Link, "n1", 1);
     let (at, answer) = Callee::new(&empty, Purpose::Link, from.hello(), &Three).expect("it may prove itself");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    let Judged { proven, refused, .. } = at.proof(&proof).expect("same secret");
+    let Verdict { proven, refused, .. } = at.proof(&proof).expect("same secret");
     assert_eq!(refused, Some(Refusal::Unknown("n9".to_owned(), 9)));
     let said = Introduction {
         node: 9,
@@ -296,18 +296,18 @@ fn a_stranger_that_proves_itself_says_and_learns_where_it_stands() {
         time_ms: 1_000,
     };
     assert_eq!(proven.introduction, said);
-    // It calls one that does not count it.
+    // n1 calls a node that does not list it as a member.
     let other = of("id", 0, &[2, 3], identity("n2", 2, "s"));
     let from = Caller::node(&empty, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&other, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
-    let judged = at.proof(&proof).expect("same secret");
-    let proven = from.proof(&judged.proof).expect("same secret");
+    let verdict = at.proof(&proof).expect("same secret");
+    let proven = from.proof(&verdict.proof).expect("same secret");
     assert_eq!(
         (proven.introduction.lists_us, proven.introduction.recovery_epoch),
         (Some(false), Some(0))
     );
-    // A node of an older build, or one that knows of no cluster, says nothing.
+    // A node of an older build, or one that knows of no cluster, omits these fields.
     let (caller, _) = both(&empty, &other).expect("it is known by name");
     assert_eq!(
         (caller.introduction.lists_us, caller.introduction.recovery_epoch),
@@ -317,7 +317,7 @@ fn a_stranger_that_proves_itself_says_and_learns_where_it_stands() {
 }
 
 #[test]
-fn sides_are_told_apart() {
+fn another_cluster_id_or_recovery_epoch_is_refused() {
     let n2 = of("id.1.x", 5, &[1, 2], identity("n2", 2, "s"));
     for (n1, side) in [
         (

@@ -1,4 +1,4 @@
-//! The queue of one link: its bounds, its lives, and what long payloads become.
+//! Tests of the send queue: limits, resets and fragmentation.
 
 use super::*;
 
@@ -10,8 +10,8 @@ fn envelope(to: u64, len: usize) -> Envelope {
     }
 }
 
-fn take(queue: &Queue, life: &Life) -> Option<Batch> {
-    match queue.try_take(life) {
+fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
+    match queue.try_take(token) {
         Taken::Batch(batch) => Some(batch),
         Taken::Nothing | Taken::Ended => None,
     }
@@ -44,7 +44,7 @@ fn one_that_is_larger_than_the_bound_fits_into_an_empty_queue() {
 }
 
 #[test]
-fn little_is_taken_without_a_link() {
+fn limits_are_lower_while_the_link_is_down() {
     let queue = Queue::new(64 << 20, 65_536);
     let taken = (0..).take_while(|to| queue.push(envelope(*to, 10)).is_ok()).count();
     assert_eq!(taken, CLOSED_LEN_MAX);
@@ -53,14 +53,14 @@ fn little_is_taken_without_a_link() {
 }
 
 #[test]
-fn room_is_told_once_after_a_refusal() {
+fn writable_is_reported_once_after_a_refusal() {
     let queue = Queue::new(4 << 20, 100_000);
-    let life = queue.open();
+    let token = queue.open();
     let mut to = 0;
     while queue.push(envelope(to, 100_000)).is_ok() {
         to += 1;
     }
-    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &life))
+    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token))
         .map(|batch| batch.writable)
         .collect();
     assert_eq!(told.iter().filter(|told| **told).count(), 1, "{told:?}");
@@ -68,21 +68,21 @@ fn room_is_told_once_after_a_refusal() {
 }
 
 #[test]
-fn a_reset_drops_what_waits_and_ends_the_life() {
+fn a_reset_empties_the_queue_and_invalidates_the_token() {
     let queue = Queue::new(1_000, 10);
-    let life = queue.open();
+    let token = queue.open();
     queue.push(envelope(1, 10)).expect("room");
     queue.reset();
-    assert!(matches!(queue.try_take(&life), Taken::Ended));
+    assert!(matches!(queue.try_take(&token), Taken::Ended));
     queue.push(envelope(2, 10)).expect("room");
-    assert!(!queue.end(&life), "it has ended already");
-    let life = queue.open();
-    let batch = take(&queue, &life).expect("what came after the reset");
+    assert!(!queue.end(&token), "it has ended already");
+    let token = queue.open();
+    let batch = take(&queue, &token).expect("what came after the reset");
     assert_eq!(
         batch.envelopes.iter().map(|envelope| envelope.to).collect::<Vec<_>>(),
         [2]
     );
-    assert!(queue.end(&life));
+    assert!(queue.end(&token));
     assert_eq!(queue.counters().resets, 2);
 }
 
@@ -101,8 +101,8 @@ async fn a_stream_left_behind_steals_no_wake_up() {
     let mut left_behind = Box::pin(queue.take(&old));
     assert!(waits(&mut left_behind).await);
     queue.reset();
-    let life = queue.open();
-    let mut current = Box::pin(queue.take(&life));
+    let token = queue.open();
+    let mut current = Box::pin(queue.take(&token));
     assert!(waits(&mut current).await);
     queue.push(envelope(1, 1)).expect("room");
     let batch = current.await.expect("the life goes on");
@@ -126,17 +126,17 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
         7,
     ];
     let queue = Queue::new(64 << 20, 65_536);
-    let life = queue.open();
+    let token = queue.open();
     for (to, len) in lens.iter().enumerate() {
         queue.push(envelope(to as u64, *len)).expect("room");
     }
-    let mut joiner = Joiner::default();
+    let mut reassembler = Reassembler::default();
     let mut arrived = Vec::new();
-    while let Some(batch) = take(&queue, &life) {
+    while let Some(batch) = take(&queue, &token) {
         let bytes: usize = batch.envelopes.iter().map(|piece| piece.payload.len()).sum();
         assert!(bytes <= BATCH_LEN, "{bytes}");
         for piece in batch.envelopes {
-            arrived.extend(joiner.join(piece).expect("pieces in order"));
+            arrived.extend(reassembler.join(piece).expect("pieces in order"));
         }
     }
     let sent: Vec<Envelope> = lens
@@ -158,12 +158,12 @@ fn pieces_that_do_not_fit_are_refused() {
         rest,
     };
     let check = |pieces: &[wire::Envelope]| {
-        let mut joiner = Joiner::default();
+        let mut reassembler = Reassembler::default();
         let (last, before) = pieces.split_last().expect("some pieces");
         for piece in before {
-            assert_eq!(joiner.join(piece.clone()), Ok(None));
+            assert_eq!(reassembler.join(piece.clone()), Ok(None));
         }
-        assert_eq!(joiner.join(last.clone()), Err(Unfitting));
+        assert_eq!(reassembler.join(last.clone()), Err(InvalidFragment));
     };
     check(&[piece(1, 10, PAYLOAD_LEN_MAX as u64)]);
     check(&[piece(1, 10, u64::MAX)]);

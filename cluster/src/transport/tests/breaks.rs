@@ -1,11 +1,11 @@
-//! Links that break again and again under load: what is lost is told, and nothing is shuffled.
+//! Links that break repeatedly under load: every loss is reported, and nothing is reordered.
 
 use std::io::Write as _;
 use std::net::Shutdown;
 
 use super::*;
 
-/// Passes bytes on, until its connections are cut.
+/// A TCP proxy whose connections can be cut.
 struct Proxy {
     address: SocketAddr,
     open: Arc<Mutex<Vec<TcpStream>>>,
@@ -53,7 +53,7 @@ fn clone(stream: &TcpStream) -> TcpStream {
 }
 
 #[test]
-fn what_a_broken_link_loses_is_told_and_the_rest_stays_in_order() {
+fn a_broken_link_reports_losses_and_preserves_order() {
     let (at1, at2) = (free(), free());
     let proxy = Proxy::start(at2);
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, proxy.address)], patient());
@@ -85,7 +85,7 @@ fn what_a_broken_link_loses_is_told_and_the_rest_stays_in_order() {
             since[reset..].contains(&Seen::Writable(2))
         });
     }
-    // What is accepted after the last reset arrives.
+    // An envelope that is accepted after the last reset arrives.
     let last = Envelope {
         port: Port::QUEUE,
         to,

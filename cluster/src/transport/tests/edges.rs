@@ -1,4 +1,4 @@
-//! Who is refused, what a stranger can do, and the operator's calls.
+//! Tests of refusals, unauthenticated connections and admin calls.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ fn runtime() -> tokio::runtime::Runtime {
         .expect("a runtime")
 }
 
-/// Two nodes of which at least one refuses the other: the reasons are told, and nothing passes.
+/// Checks two nodes of which at least one refuses the other: both report the reason, and nothing is delivered.
 fn check_refused(
     first: Identity,
     second: Identity,
@@ -125,7 +125,7 @@ fn another_node_with_this_nodes_id_is_refused() {
 fn configurations_that_cannot_work_are_refused() {
     let check = |identity: Identity, listen: SocketAddr, peers: Vec<Peer>, text: &str| {
         let inbox = Arc::new(RecorderInbox(Arc::default()));
-        let error = GrpcTransport::start(identity, listen, peers, Options::default(), inbox, Arc::new(Clerk));
+        let error = GrpcTransport::start(identity, listen, peers, Options::default(), inbox, Arc::new(TestAdminHandler));
         assert_eq!(error.err().map(|error| error.to_string()).as_deref(), Some(text));
     };
     let at = free();
@@ -204,14 +204,14 @@ fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
         ..patient()
     };
     let (h1, _) = start(identity(1, 1, "s"), free(), Vec::new(), options);
-    // Says nothing at all.
+    // A client that sends nothing.
     let mut idle = TcpStream::connect(h1.address()).expect("connected");
     idle.set_read_timeout(Some(DEADLINE)).expect("set");
     let start = Instant::now();
     let mut answer = Vec::new();
     let _reset_or_closed = idle.read_to_end(&mut answer);
     assert!(start.elapsed() < DEADLINE, "it was not cut off");
-    // Sends without end.
+    // A client that never stops sending.
     let mut loud = TcpStream::connect(h1.address()).expect("connected");
     loud.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         .expect("the preface");
@@ -230,7 +230,8 @@ fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
         is_stopped: true,
         ..patient()
     };
-    // Where the run was that has ended, or so its process says: nobody refuses a connection there.
+    // The stopped node's process listens on n2's address, so connections are not refused. Only its answer tells n1 that
+    // the incarnation has ended.
     let (h3, _) = start(identity(2, 1, "s"), at3, Vec::new(), stopped);
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at3)], patient());
     let (_h2, _) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());

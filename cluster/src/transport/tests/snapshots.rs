@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Notes what it is handed; refuses a chunk of the poisonous length.
+/// Records the parts that it receives. Fails on a chunk of `poison_len` bytes.
 pub(super) struct RecorderSink {
     recorder: Arc<Recorder>,
     finished: bool,
@@ -22,12 +22,12 @@ impl SnapshotSink for RecorderSink {
         if chunk.len() == self.recorder.poison_len {
             return Err("the disk is full".into());
         }
-        self.recorder.note(Seen::Sunk(Sunk::State(chunk.len())));
+        self.recorder.note(Seen::SinkEvent(SinkEvent::State(chunk.len())));
         Ok(())
     }
 
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError> {
-        self.recorder.note(Seen::Sunk(Sunk::Entries(
+        self.recorder.note(Seen::SinkEvent(SinkEvent::Entries(
             entries.iter().map(|entry| entry.index).collect(),
         )));
         Ok(())
@@ -36,7 +36,7 @@ impl SnapshotSink for RecorderSink {
     fn finish(mut self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError> {
         assert_eq!(end.entry_count, 3);
         self.finished = true;
-        self.recorder.note(Seen::Sunk(Sunk::Finished));
+        self.recorder.note(Seen::SinkEvent(SinkEvent::Finished));
         Ok(())
     }
 }
@@ -44,7 +44,7 @@ impl SnapshotSink for RecorderSink {
 impl Drop for RecorderSink {
     fn drop(&mut self) {
         if !self.finished {
-            self.recorder.note(Seen::Sunk(Sunk::Aborted));
+            self.recorder.note(Seen::SinkEvent(SinkEvent::Aborted));
         }
     }
 }
@@ -77,10 +77,10 @@ fn send(handle: &Handle, to: NodeId, message: &'static str, parts: Parts) -> Res
     done_rx.recv_timeout(DEADLINE).expect("an outcome")
 }
 
-fn sunk(recorder: &Recorder) -> Vec<Sunk> {
+fn sunk(recorder: &Recorder) -> Vec<SinkEvent> {
     let seen = recorder.seen.lock().expect("no panic");
     let sunk = seen.iter().filter_map(|seen| {
-        if let Seen::Sunk(sunk) = seen {
+        if let Seen::SinkEvent(sunk) = seen {
             Some(sunk.clone())
         } else {
             None
@@ -101,13 +101,13 @@ fn a_snapshot_arrives_part_by_part() {
     ];
     send(&h1, 2, "news", parts).expect("installed");
     let due = [
-        Sunk::Begun(1, 42),
-        Sunk::State(100),
-        Sunk::State(0),
-        Sunk::State((5 << 20) + 3),
-        Sunk::Entries(vec![4, 8]),
-        Sunk::Entries(vec![15]),
-        Sunk::Finished,
+        SinkEvent::Begun(1, 42),
+        SinkEvent::State(100),
+        SinkEvent::State(0),
+        SinkEvent::State((5 << 20) + 3),
+        SinkEvent::Entries(vec![4, 8]),
+        SinkEvent::Entries(vec![15]),
+        SinkEvent::Finished,
     ];
     assert_eq!(sunk(&r2), due);
 }
@@ -117,8 +117,8 @@ fn a_source_that_fails_aborts() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
     let error = send(&h1, 2, "news", vec![state(100), Err("lost an entry".into()), state(1)]).expect_err("aborted");
     assert_eq!(error.to_string(), "its source failed: lost an entry");
-    r2.wait_for(&Seen::Sunk(Sunk::Aborted));
-    assert_eq!(sunk(&r2), [Sunk::Begun(1, 42), Sunk::State(100), Sunk::Aborted]);
+    r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
+    assert_eq!(sunk(&r2), [SinkEvent::Begun(1, 42), SinkEvent::State(100), SinkEvent::Aborted]);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_sink_that_fails_aborts_and_says_why() {
         .collect();
     let error = send(&h1, 2, "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "node n2 refused it: the disk is full");
-    r2.wait_for(&Seen::Sunk(Sunk::Aborted));
+    r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
 }
 
 #[test]
@@ -173,17 +173,17 @@ fn a_receiver_that_goes_away_breaks_the_snapshot() {
         done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
     h1.transport().send_snapshot(2, snapshot);
-    r2.wait_for(&Seen::Sunk(Sunk::State(1 << 20)));
+    r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));
     h2.shutdown();
     assert!(matches!(
         done_rx.recv_timeout(DEADLINE).expect("an outcome"),
         Err(SnapshotError::Broken(..))
     ));
-    r2.wait_for(&Seen::Sunk(Sunk::Aborted));
+    r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
 }
 
 #[test]
-fn a_shutdown_ends_what_is_under_way_and_what_waits() {
+fn a_shutdown_aborts_running_and_queued_transfers() {
     let options = Options {
         snapshots_max: 1,
         snapshots_waiting_max: 1,
@@ -205,7 +205,7 @@ fn a_shutdown_ends_what_is_under_way_and_what_waits() {
     }
     let outcome = done_rx.recv_timeout(DEADLINE).expect("an outcome");
     assert!(matches!(outcome, (3, Err(SnapshotError::Busy))), "{outcome:?}");
-    r2.wait_for(&Seen::Sunk(Sunk::State(1 << 20)));
+    r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));
     h1.shutdown();
     for _ in 0..2 {
         let (_, outcome) = done_rx.recv_timeout(DEADLINE).expect("an outcome");

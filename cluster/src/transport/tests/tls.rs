@@ -1,4 +1,4 @@
-//! Links over TLS: who has a certificate of the cluster's authority gets in, nobody else.
+//! Links over TLS: only nodes with a certificate from the cluster's CA are accepted.
 
 use super::*;
 use crate::tls::tests::Authority;
@@ -58,7 +58,7 @@ fn envelopes_pass_between_nodes_of_one_authority() {
     assert_eq!(call(None).expect_err("no TLS at all").status, 69);
 }
 
-/// Two nodes of which at least one does not believe the other.
+/// Checks that two nodes do not connect if at least one does not trust the other.
 fn check_apart(first: Options, second: Options, text: &str) {
     let (at1, at2) = (free(), free());
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], first);
@@ -72,7 +72,7 @@ fn check_apart(first: Options, second: Options, text: &str) {
 }
 
 #[test]
-fn certificates_of_another_authority_are_not_believed() {
+fn certificates_of_another_authority_are_not_trusted() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     check_apart(
         secured(ours.issue("n1")),
@@ -92,7 +92,7 @@ fn a_node_without_tls_is_not_talked_to() {
 }
 
 #[test]
-fn a_restarted_node_comes_with_a_new_certificate_and_others_take_theirs_anew() {
+fn certificates_are_rotated_by_restart_or_reload() {
     let authority = Authority::new("renewed");
     let files = authority.issue("n1");
     let options = secured(files);

@@ -9,8 +9,8 @@ use crate::metadata::{
     USER_LIMITS, VHOST_LIMITS,
 };
 
-/// Whether the document is of a RabbitMQ before 3.6, which hashed passwords with MD5 and did not say so.
-pub(super) fn is_old(document: &Map<String, Value>) -> bool {
+/// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
+pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
     let version = document
         .get("rabbitmq_version")
         .or_else(|| document.get("rabbit_version"));
@@ -19,8 +19,8 @@ pub(super) fn is_old(document: &Map<String, Value>) -> bool {
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) < (3, 6))
 }
 
-/// What becomes of the user and the vhost that a new cluster begins with: they go if the document says who may come, and
-/// else the user gets its password.
+/// The changes to a new cluster's default user and vhost. If the document lists users, the default user is deleted, and
+/// so is the default vhost if it has no queues and only others are listed. Otherwise the user gets its password.
 pub(super) fn replace_first(picture: &Picture, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
     let Some(first) = target.first else { return Vec::new() };
     let is_untouched = |user: &crate::metadata::User| user.password.is_none() && user.tags.is_empty();
@@ -55,8 +55,8 @@ pub(super) fn replace_first(picture: &Picture, document: &Map<String, Value>, ta
     let staged = |change| Staged {
         change,
         entry: format!("the first user '{}'", first.user),
-        // Another node with the same definitions has been faster.
-        may_be_there: true,
+        // Another node may have imported the same definitions first.
+        may_exist: true,
     };
     changes.into_iter().map(staged).collect()
 }
@@ -74,7 +74,7 @@ impl Importer<'_> {
     pub(super) fn user(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let name = entry.name("name")?;
         let tags = match entry.fields.get("administrator") {
-            // As RabbitMQ before 2.4 had it.
+            // The format of RabbitMQ before 2.4.
             Some(flag) if !entry.fields.contains_key("tags") => {
                 let is_set = flag == &Value::Bool(true) || flag.as_str() == Some("true");
                 is_set.then(|| "administrator".to_owned()).into_iter().collect()
@@ -120,7 +120,7 @@ impl Importer<'_> {
             return Ok((!password.is_empty()).then(hashed));
         }
         let algorithm = match entry.text_or("hashing_algorithm", "")? {
-            "" if self.is_old => Some(Algorithm::Md5),
+            "" if self.is_before_3_6 => Some(Algorithm::Md5),
             "" => None,
             named => match Algorithm::from_name(named) {
                 Some(algorithm) => Some(algorithm),
@@ -144,7 +144,7 @@ impl Importer<'_> {
         }
     }
 
-    /// Permissions that stand inside a new user, by vhost.
+    /// Imports the permissions that are nested in a new user's entry, keyed by vhost.
     fn own_permissions(&mut self, entry: &Entry<'_>, user: &str) -> Checked<()> {
         for (vhost, permission) in entry.object("permissions")? {
             let Value::Object(mut fields) = permission else {
@@ -168,7 +168,7 @@ impl Importer<'_> {
         let metadata = entry.object("metadata")?;
         let known = self.picture.vhost(name);
         let field = |key: &str| metadata.get(key).or_else(|| entry.fields.get(key));
-        // What the entry does not mention stays.
+        // Fields that the entry omits keep their values.
         let text = |key: &str, known: Option<&String>| -> Checked<String> {
             match field(key) {
                 None => Ok(known.cloned().unwrap_or_default()),
@@ -181,7 +181,7 @@ impl Importer<'_> {
         let kinds = [Kind::Classic, Kind::Quorum, Kind::Stream];
         let named = |kind: &Kind| [kind.name(), kind.module()].contains(&default_queue_type.as_str());
         let default_queue_type = match (default_queue_type.as_str(), kinds.iter().find(|kind| named(kind))) {
-            // What RabbitMQ writes where there is none.
+            // RabbitMQ writes `undefined` if there is no default.
             ("" | "undefined", _) => String::new(),
             (_, Some(kind)) => kind.name().to_owned(),
             (name, None) => return entry.fault(format_args!("unsupported queue type '{name}'")),
@@ -223,8 +223,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Limits of vhosts bound what clients declare, not what comes in the same document: they are set last, unless there is
-    /// room for its queues only with them.
+    /// Vhost limits restrict clients, not the queues of the same document. So they are set last, unless the document's
+    /// queues only fit under the new limits.
     pub(super) fn stage_limits(&mut self) -> Checked<()> {
         for (vhost, new) in &self.new_queues {
             let there = self.picture.queues(vhost).count() as u64;
@@ -240,7 +240,7 @@ impl Importer<'_> {
                     self.plan.stages.entry(Stage::Limits).or_default().push(Staged {
                         change: Change::SetVhostLimits { vhost, limits },
                         entry,
-                        may_be_there: false,
+                        may_exist: false,
                     });
                 }
                 _ => {
@@ -259,7 +259,7 @@ impl Importer<'_> {
                 limits,
             },
             entry,
-            may_be_there: false,
+            may_exist: false,
         });
         self.plan.stages.entry(Stage::LastLimits).or_default().extend(staged);
         Ok(())

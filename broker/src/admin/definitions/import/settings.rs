@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::{Checked, Entry, Importer, Stage};
 use crate::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
-/// Components of parameters that RabbitMQ has plugins for, and what happens without them.
+/// Parameter components that belong to RabbitMQ plugins, each with the reason why it has no effect here.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("shovel", "there are no shovels here, so no message is moved"),
     ("federation-upstream", "there is no federation here"),
@@ -72,7 +72,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// RabbitMQ takes any number. Here a priority is a whole one.
+    /// RabbitMQ accepts any number as a priority. Here it is rounded down to an integer.
     fn priority(&mut self, entry: &Entry<'_>) -> Checked<i64> {
         let number = match entry.fields.get("priority") {
             Some(Value::Number(number)) if !number.is_i64() => number.as_f64().unwrap_or_default(),

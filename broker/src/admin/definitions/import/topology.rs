@@ -12,7 +12,7 @@ impl Importer<'_> {
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
-        // Every vhost has those of RabbitMQ's own names.
+        // The default exchange and the `amq.*` exchanges are predeclared in every vhost.
         if name.is_empty() || name.starts_with("amq.") || self.picture.exchange(&vhost, name).is_some() {
             return Ok(());
         }
@@ -69,12 +69,12 @@ impl Importer<'_> {
             arguments: entry.table()?,
             placement: Placement::Transient { home: self.target.home },
         };
-        // The field `type` means nothing: RabbitMQ exports write it beside the argument that does.
+        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides.
         let default = self.vhosts.get(&vhost).map_or("", String::as_str);
         fill_in_type(default, self.target.default_queue_type, &mut declare);
         match check_new_queue(&declare) {
             Ok(_) => {}
-            // RabbitMQ makes no such queue either, and goes on.
+            // RabbitMQ also skips such a queue and continues.
             Err(refusal @ Refusal::InvalidProperty { .. }) => {
                 self.note(format!("queue '{name}' in vhost '{vhost}' left out: {refusal}"));
                 return Ok(());
@@ -99,7 +99,7 @@ impl Importer<'_> {
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let (source, destination) = (entry.name("source")?, entry.name("destination")?);
-        // Every queue has one of these.
+        // Every queue is implicitly bound to the default exchange.
         if source.is_empty() {
             return Ok(());
         }
@@ -132,11 +132,11 @@ impl Importer<'_> {
             ),
             kind => return entry.fault(format_args!("destination_type must be queue or exchange, not '{kind}'")),
         };
-        // RabbitMQ exports such bindings, but neither clients' exclusive queues nor internal exchanges.
+        // RabbitMQ's exports omit exclusive queues and internal exchanges, but include their bindings.
         let Some(kind) = exchange(source).filter(|_| is_there) else {
             let source = Resource::exchange(&vhost, source);
             let missing = if is_there { source } else { missing };
-            *self.loose_bindings.entry(missing.to_string()).or_default() += 1;
+            *self.dangling_bindings.entry(missing.to_string()).or_default() += 1;
             return Ok(());
         };
         let arguments = entry.table()?;

@@ -1,9 +1,9 @@
-//! Files as people bring them from RabbitMQ, each with what is there afterwards and what the import says.
+//! Imports of real-world RabbitMQ files, each with the expected metadata and notes.
 
 use super::*;
 use crate::metadata::Access;
 
-/// What is there beside what every cluster has, in lines.
+/// Describes the metadata line by line, without the defaults that every cluster has.
 fn facts(picture: &Picture) -> Vec<String> {
     let mut facts = Vec::new();
     for vhost in picture.vhosts() {
@@ -71,7 +71,7 @@ const OAK: &str = r#"{"name": "oak", "vhost": "/", "durable": true, "auto_delete
 const ELM: &str = r#"{"name": "elm", "vhost": "/", "type": "topic", "durable": true, "auto_delete": false,
     "internal": false, "arguments": {}}"#;
 
-/// `oak`, `elm`, a binding between them, and what else the file has.
+/// A document with the queue `oak`, the exchange `elm`, a binding between them, and the sections in `more`.
 fn with(more: &str) -> String {
     format!(
         r#"{{"queues": [{OAK}], "exchanges": [{ELM}], "bindings": [{{"source": "elm", "vhost": "/", "destination": "oak",
@@ -82,7 +82,7 @@ fn with(more: &str) -> String {
 const TOPOLOGY: [&str; 3] = ["exchange / elm topic", "queue / oak classic", "binding / elm oak k"];
 
 #[test]
-fn what_exports_leave_out_is_left_out_and_named() {
+fn references_to_unexported_objects_are_skipped_with_a_note() {
     let binding = |source: &str, destination: &str, kind: &str| {
         format!(
             r#"{{"source": "{source}", "vhost": "/", "destination": "{destination}", "destination_type": "{kind}",
@@ -168,7 +168,7 @@ fn patterns_are_pcre() {
 }
 
 #[test]
-fn users_of_all_versions_come() {
+fn users_of_all_versions_are_imported() {
     let user = |fields: &str| format!(r#"{{"users": [{{"name": "mole", {fields}}}]}}"#);
     let of_version = |version: &str, hash: &str| {
         format!(
@@ -208,7 +208,7 @@ fn users_of_all_versions_come() {
         r#""password": "mole", "tags": "", "permissions": {"/": {"configure": "^a", "write": "^b", "read": "^c"}}"#;
     check(&user(own), &["user mole [] mole", "permission mole / ^a ^b ^c"], &[]);
 
-    // At every start the same file changes nothing.
+    // Importing the same file again, as every start does, changes nothing.
     let mut world = World::new();
     let document = document::read(&user(r#""password": "mole", "tags": """#)).expect("JSON");
     assert_eq!(world.import(&document, None), 1);
@@ -256,7 +256,7 @@ fn queues_that_rabbitmq_does_not_make_are_left_out() {
 }
 
 #[test]
-fn what_has_no_effect_is_kept_and_named() {
+fn settings_without_effect_are_kept_with_a_note() {
     let policy = |definition: &str| {
         with(&format!(
             r#""policies": [{{"vhost": "/", "name": "fern", "pattern": "^elm$", "apply-to": "all", "priority": 1.0,
@@ -297,7 +297,7 @@ fn what_has_no_effect_is_kept_and_named() {
 }
 
 #[test]
-fn exchanges_of_rabbitmqs_own_plugins_come() {
+fn plugin_exchange_types_are_imported() {
     for kind in [
         "x-local-random",
         "x-recent-history",
@@ -327,7 +327,7 @@ fn a_document_is_read_as_rabbitmq_reads_it() {
 }
 
 #[test]
-fn limits_of_vhosts_do_not_bound_what_comes_with_them() {
+fn vhost_limits_do_not_restrict_their_own_import() {
     let file = |limits: &str, queues: &[&str]| {
         let queues: Vec<String> = queues
             .iter()
@@ -362,7 +362,7 @@ fn limits_of_vhosts_do_not_bound_what_comes_with_them() {
 }
 
 #[test]
-fn what_an_entry_does_not_say_of_a_vhost_stays() {
+fn omitted_vhost_fields_are_kept() {
     let mut world = World::new();
     let vhost = |metadata: Value| json!({"vhosts": [{"name": "m", "metadata": metadata}]});
     world.import(

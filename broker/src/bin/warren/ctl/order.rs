@@ -62,8 +62,8 @@ async fn ask(
     }
 }
 
-/// Has a stopped node leave its cluster by itself, for a cluster of two, which cannot agree on the removal without it.
-pub(super) async fn let_leave(invocation: &Invocation, member: &str) -> Result<(), Failure> {
+/// Tells a stopped node to leave its cluster by itself. A cluster of two cannot commit the removal without it.
+pub(super) async fn ask_to_leave(invocation: &Invocation, member: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + invocation.timeout;
     let called = reach(invocation).await?;
     let name = member.to_owned();
@@ -80,7 +80,7 @@ pub(super) async fn let_leave(invocation: &Invocation, member: &str) -> Result<(
     repeat(invocation, &leaving, &reset, deadline).await
 }
 
-/// Has the node carry out the command, and waits until it has.
+/// Sends the command to the node, and waits until it is complete.
 pub(super) async fn carry_out(invocation: &Invocation, reached: &Reached) -> Exit {
     let deadline = Instant::now() + invocation.timeout;
     show_banner(&mut invocation.banner());
@@ -107,7 +107,7 @@ async fn perform(invocation: &Invocation, reached: &Reached, deadline: Instant) 
     joined
 }
 
-/// Repeats the request until it succeeds or fails for good.
+/// Repeats the request until it succeeds or fails permanently.
 async fn repeat(
     invocation: &Invocation,
     reached: &Reached,

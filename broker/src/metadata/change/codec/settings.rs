@@ -1,4 +1,4 @@
-//! Policies, limits, topic permissions and parameters as the log holds them.
+//! The encoding of policies, limits, topic permissions and parameters in the log.
 
 use warren_proto::metadata as proto;
 

@@ -36,14 +36,14 @@ fn stored(store: &RocksStore) -> u64 {
         .sum()
 }
 
-/// Rounds of upkeep until at most `most` bytes are stored; compactions that RocksDB starts by itself go on beside.
+/// Runs upkeep rounds until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
 fn settles_at(store: &RocksStore, most: u64) {
     for _ in 0..6000 {
         store.upkeep.round().expect("upkeep");
         if stored(store) <= most {
             return;
         }
-        // Asking without a pause would keep the compaction from the database's lock.
+        // Polling without a pause would starve the compaction of the database's lock.
         std::thread::park_timeout(Duration::from_millis(10));
     }
     panic!("{} bytes are stored, {most} were expected", stored(store));
@@ -58,7 +58,7 @@ fn a_drained_queue_gives_its_disk_back() {
     for index in 1..400 {
         store.write(&[remove(1, 1, index..index + 1)], false).expect("a write");
     }
-    // What is left is the one file that holds the last entry: as large as the memory that was flushed to it.
+    // Only the file with the last entry remains. It is at most as large as the memtables that were flushed to it.
     settles_at(&store, 50 * MIB);
     assert_eq!(store.last_index(1, 1), Ok(Some(400)));
 }
@@ -87,14 +87,14 @@ fn a_dropped_group_gives_its_disk_back_after_a_crash() {
 }
 
 #[test]
-fn what_stays_for_long_is_moved_together() {
+fn sparse_blob_files_are_garbage_collected() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for part in 0..8 {
         fill(&store, 1, 1 + part * 64, 64);
     }
     assert!(stored(&store) >= 128 * MIB);
-    // Every sixteenth stays: in every file there is something left.
+    // Keep every sixteenth entry, so that every file still has live data.
     for index in (1..=512).filter(|index| index % 16 != 0) {
         store.write(&[remove(1, 1, index..index + 1)], false).expect("a write");
     }

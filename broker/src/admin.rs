@@ -110,7 +110,7 @@ impl Failure {
     }
 
     /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         self.status == status::TEMPORARY || self.text == NO_MAJORITY
     }
 }
@@ -162,7 +162,7 @@ struct Open {
     address: SocketAddr,
     is_tls: bool,
     registry: Registry,
-    door: listener::Door,
+    door: listener::ListenerControl,
 }
 
 /// Handles admin requests. Clones share their state.
@@ -301,7 +301,7 @@ impl Admin {
     }
 
     /// Replaces the list of AMQP listeners, and marks the node as started.
-    pub fn serves_clients(&self, listeners: &[listener::Listener]) {
+    pub fn set_amqp_listeners(&self, listeners: &[listener::Listener]) {
         let open = listeners
             .iter()
             .map(|listener| Open {
@@ -326,12 +326,12 @@ impl Inner {
     }
 
     fn name_of(&self, node: NodeId) -> String {
-        let picture = self.view.picture();
-        let known = picture.node(node).map(|known| known.name.clone());
+        let catalog = self.view.catalog();
+        let known = catalog.node(node).map(|known| known.name.clone());
         known
             .or_else(|| self.facts.names.get(&node).cloned())
             .or_else(|| {
-                picture
+                catalog
                     .forgotten()
                     .find(|(id, _)| *id == node)
                     .map(|(_, gone)| gone.name.clone())
@@ -341,10 +341,10 @@ impl Inner {
 
     /// The cluster's members, plus the configured seeds that have not been removed from it.
     fn names(&self) -> BTreeMap<NodeId, String> {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let mut names = self.facts.names.clone();
-        names.retain(|node, _| !picture.is_gone(*node));
-        names.extend(picture.nodes().map(|(node, known)| (node, known.name.clone())));
+        names.retain(|node, _| !catalog.is_gone(*node));
+        names.extend(catalog.nodes().map(|(node, known)| (node, known.name.clone())));
         names
     }
 

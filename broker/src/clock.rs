@@ -66,7 +66,11 @@ fn correction(others: &BTreeMap<NodeId, i64>) -> i64 {
     // Of two medians, take the one closer to zero.
     let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
     let median = middle.into_iter().min_by_key(|off_ms| off_ms.abs()).unwrap_or_default();
-    if median.unsigned_abs() >= SKEW_MIN_MS { median } else { 0 }
+    if median.unsigned_abs() >= SKEW_MIN_MS {
+        median
+    } else {
+        0
+    }
 }
 
 /// The system's uptime, including suspend.

@@ -336,7 +336,7 @@ impl Cluster {
 
     /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
     /// in the node's name, as in `rabbit@mq1`, if there is one.
-    pub fn reached_at(&self, own: &str) -> Address {
+    pub fn advertised_address(&self, own: &str) -> Address {
         let said = self.address_of(own).unwrap_or(&self.listen);
         let named = own.split_once('@').filter(|_| said.is_unspecified());
         let named = named.and_then(|(_, host)| format!("{host}:{}", said.port()).parse().ok());
@@ -362,7 +362,7 @@ impl Tls {
         };
         let callers = match (self.verify_peer, self.fail_if_no_peer_cert) {
             (false, _) => Callers::Anyone,
-            (true, false) => Callers::VerifiedIfKnown,
+            (true, false) => Callers::VerifiedIfPresented,
             (true, true) => Callers::Verified,
         };
         (!self.listen.is_empty()).then_some((files, callers))

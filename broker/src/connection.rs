@@ -458,8 +458,8 @@ impl Connection {
         self.channels.insert(number, Channel::new(id));
         self.client.session.tally.channels_opened += 1;
         self.count_channels();
-        let picture = self.client.session.picture();
-        let user = picture.user(&self.client.session.user);
+        let catalog = self.client.session.catalog();
+        let user = catalog.user(&self.client.session.user);
         if user.is_some_and(|user| user.limits.channels_max().is_some())
             && let Some(channel) = self.channels.get_mut(&number)
         {
@@ -672,7 +672,7 @@ impl Connection {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
         };
-        let report = self.client.session.tally.pace.look_ms();
+        let report = self.client.session.tally.pace.next_check_ms();
         // Other connections can free or use up the node's memory, and this one is not told.
         let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
         let memory = depends_on_node.then_some(now_ms + TICK_MS);

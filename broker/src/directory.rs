@@ -151,13 +151,13 @@ struct Ended {
 
 /// A recovery epoch and a term. The leader with the greater pair is the current one. The term alone is not enough,
 /// because replicas that a forced recovery abandoned may have higher terms.
-pub type Tenure = (u64, u64);
+pub type LeaderEpoch = (u64, u64);
 
 #[derive(Default)]
 struct Group {
     mailbox: Option<Post<Inbound>>,
     leader: Option<NodeId>,
-    tenure: Tenure,
+    leader_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
     /// The nodes whose replicas have crashed, as far as is known since this node last asked for the leader.
     crashed: BTreeSet<NodeId>,
@@ -499,8 +499,8 @@ impl Directory {
         }
     }
 
-    /// Records the group's leader for a tenure. `None` only advances the tenure.
-    pub fn leader_is(&self, group: GroupId, (recovery_epoch, term): Tenure, leader: Option<NodeId>) {
+    /// Records the group's leader for an epoch. `None` only advances the epoch.
+    pub fn leader_is(&self, group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: Option<NodeId>) {
         self.leader_reported(group, Some(recovery_epoch), term, leader);
     }
 
@@ -508,11 +508,13 @@ impl Directory {
     pub fn leader_reported(&self, group: GroupId, recovery_epoch: Option<u64>, term: u64, leader: Option<NodeId>) {
         let mut groups = self.groups();
         let Some(entry) = groups.get_mut(&group) else { return };
-        let tenure = (recovery_epoch.unwrap_or(entry.tenure.0), term);
-        if tenure < entry.tenure || (tenure == entry.tenure && (leader.is_none() || leader == entry.leader)) {
+        let leader_epoch = (recovery_epoch.unwrap_or(entry.leader_epoch.0), term);
+        if leader_epoch < entry.leader_epoch
+            || (leader_epoch == entry.leader_epoch && (leader.is_none() || leader == entry.leader))
+        {
             return;
         }
-        entry.tenure = tenure;
+        entry.leader_epoch = leader_epoch;
         if leader.is_some() {
             entry.leader = leader;
             entry.crashed.clear();
@@ -727,8 +729,8 @@ impl Directory {
     }
 
     /// Tells a node that this one leads; returns whether the link took it.
-    pub fn tell_leader(&self, node: NodeId, group: GroupId, tenure: Tenure) -> bool {
-        self.tell(node, leader_is(group, tenure, self.node))
+    pub fn tell_leader(&self, node: NodeId, group: GroupId, leader_epoch: LeaderEpoch) -> bool {
+        self.tell(node, leader_is(group, leader_epoch, self.node))
     }
 
     /// Tells the node `to` that a session does not exist.
@@ -749,7 +751,7 @@ impl Directory {
 }
 
 /// The message that announces a group's leader to another node.
-pub fn leader_is(group: GroupId, (recovery_epoch, term): Tenure, leader: NodeId) -> Kind {
+pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
     Kind::LeaderIs(LeaderIs {
         group,
         term,

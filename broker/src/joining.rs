@@ -19,7 +19,7 @@ use warren_cluster::transport::{AdminError, Peer, Secret, admin_call};
 use crate::admin::protocol::{JoinedRow, MemberRow, Request, status};
 use crate::config::{Address, Config};
 use crate::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
-use crate::metadata::Picture;
+use crate::metadata::Catalog;
 use crate::name::node_id;
 use crate::reset;
 
@@ -76,7 +76,7 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
 }
 
 /// Checks that the data directory holds no node's data. Returns its id, assigning one if necessary.
-pub fn number_directory(data_dir: &Path) -> anyhow::Result<u64> {
+pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
     let ours = [INCARNATION, DIRECTORY, JOINED, RESERVE, reset::BLANK, "lost+found"];
     for held in std::fs::read_dir(data_dir).with_context(|| format!("{} cannot be listed", data_dir.display()))? {
@@ -99,7 +99,7 @@ pub fn number_directory(data_dir: &Path) -> anyhow::Result<u64> {
 /// Builds the join request.
 pub fn request(config: &Config, directory: u64) -> Result<Request, Error> {
     let name = config.node.name.clone();
-    let address = config.cluster.reached_at(&name);
+    let address = config.cluster.advertised_address(&name);
     if address.is_unspecified() {
         return Err(Error::NoAddress(address));
     }
@@ -127,7 +127,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     if !joins || data_dir.join(LOG).exists() {
         return Ok(None);
     }
-    let directory = number_directory(data_dir)?;
+    let directory = assign_data_dir_id(data_dir)?;
     let request = request(config, directory)?;
     let call = serde_json::to_string(&request).context("names and addresses are text")?;
     let mut said = String::new();
@@ -144,7 +144,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
                     write(data_dir, &joined)?;
                     return Ok(Some(joined));
                 }
-                Err(error) if is_passing(&error) => {
+                Err(error) if is_retryable(&error) => {
                     if error.text != said {
                         tracing::warn!(reason = error.text, "cannot join the cluster yet");
                         said = error.text;
@@ -161,7 +161,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     }
 }
 
-fn is_passing(error: &AdminError) -> bool {
+fn is_retryable(error: &AdminError) -> bool {
     [status::UNAVAILABLE, status::TEMPORARY]
         .map(u32::from)
         .contains(&error.status)
@@ -204,7 +204,7 @@ pub(crate) async fn call(
 }
 
 /// Asks another node to remove this one from the cluster. Then the next start deletes its data.
-pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, picture: &Picture) -> anyhow::Result<()> {
+pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &Catalog) -> anyhow::Result<()> {
     let own = &config.node.name;
     let request = Request::ForgetClusterNode {
         node: own.clone(),
@@ -212,7 +212,7 @@ pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, picture: &
     };
     let request = serde_json::to_string(&request).context("a name is text")?;
     let mut reason = "none of the others runs".to_owned();
-    let others = picture.nodes().filter(|(_, known)| known.live && known.name != *own);
+    let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {
         // This node's configuration may have an address that only works from here.
         let configured = config.cluster.address_of(&other.name).map(ToString::to_string);

@@ -132,7 +132,7 @@ impl Inside {
 pub struct Listener {
     shared: Shared,
     address: SocketAddr,
-    door: Door,
+    door: ListenerControl,
     task: JoinHandle<()>,
 }
 
@@ -147,12 +147,12 @@ enum Order {
 
 /// Suspends and resumes a listener. Clones control the same one.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct ListenerControl {
     order: watch::Sender<Order>,
     is_open: watch::Receiver<bool>,
 }
 
-impl Door {
+impl ListenerControl {
     /// Returns once the port is closed, or open again.
     pub async fn suspend(&self, suspends: bool) {
         let order = if suspends { Order::Suspend } else { Order::Accept };
@@ -200,7 +200,7 @@ impl Listener {
         Ok(Self {
             shared,
             address,
-            door: Door { order, is_open },
+            door: ListenerControl { order, is_open },
             task,
         })
     }
@@ -211,7 +211,7 @@ impl Listener {
     }
 
     /// Suspends and resumes this listener.
-    pub fn door(&self) -> &Door {
+    pub fn door(&self) -> &ListenerControl {
         &self.door
     }
 

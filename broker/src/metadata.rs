@@ -7,7 +7,7 @@
 //! ```text
 //! connection -> Change -> log -> MetadataMachine::apply -> Effect ... on every node
 //!                                        |
-//!                                        '-> Picture -> View: what connections, exchanges and listings read
+//!                                        '-> Catalog -> View: what connections, exchanges and listings read
 //! ```
 //!
 //! Invariants:
@@ -39,10 +39,10 @@ pub use self::facts::{
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
-pub use self::placement::{BulkPlacer, place, place_delays, place_replicas};
+pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
 pub use self::policy::{Applied, ApplyTo, Definition, Policy, SetPolicy};
 pub use self::refusal::{Reason, Refusal};
-pub use self::view::{Load, Picture, Unroutable, View};
+pub use self::view::{Catalog, Load, Unroutable, View};
 use crate::name::{UserName, VhostName};
 
 mod apply;
@@ -111,10 +111,10 @@ pub enum Effect {
     NodesChanged,
 }
 
-/// The machine. Its whole state is a [`Picture`].
+/// The machine. Its whole state is a [`Catalog`].
 #[derive(Clone, Default)]
 pub struct MetadataMachine {
-    picture: Picture,
+    catalog: Catalog,
 }
 
 impl MetadataMachine {
@@ -124,8 +124,8 @@ impl MetadataMachine {
     }
 
     /// The current state, to be published to readers. Cloning it costs only a few reference counts.
-    pub fn picture(&self) -> &Picture {
-        &self.picture
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 }
 
@@ -133,15 +133,15 @@ impl Machine for MetadataMachine {
     type Effect = Effect;
 
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        apply::apply(&mut self.picture, meta, payload, out);
+        apply::apply(&mut self.catalog, meta, payload, out);
     }
 
     fn snapshot(&self) -> Vec<Bytes> {
-        snapshot::write(&self.picture)
+        snapshot::write(&self.catalog)
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        self.picture = snapshot::read(chunks).map_err(|error| RestoreError::Damaged(error.to_string()))?;
+        self.catalog = snapshot::read(chunks).map_err(|error| RestoreError::Damaged(error.to_string()))?;
         Ok(())
     }
 

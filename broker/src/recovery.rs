@@ -28,7 +28,7 @@ use crate::admin::protocol::{Request, status};
 use crate::config::Config;
 use crate::data_dir::{self, LOG, RECOVERED};
 use crate::metadata::GROUP;
-use crate::metadata::{MetadataMachine, Picture, Queue, SURVIVORS_MAX, recovered_cluster_id};
+use crate::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
 use crate::name::node_id;
 use crate::replicas::metadata::Recovery;
 
@@ -89,20 +89,20 @@ impl Plan {
         }
         let mut machine = MetadataMachine::new();
         replicas.replay(GROUP, &mut machine)?;
-        let picture = machine.picture();
-        if picture.cluster_id().is_empty() {
+        let catalog = machine.catalog();
+        if catalog.cluster_id().is_empty() {
             return Err(Error::NoCluster(shown).into());
         }
-        let (names, left) = check(&config.node.name, survivors, picture)?;
+        let (names, left) = check(&config.node.name, survivors, catalog)?;
         // Deterministic: a second call before the node starts gets the same result, and so does the other survivor.
-        let (cluster_id, placement_epoch) = recovered_cluster_id(picture.cluster_id(), node_id(&names.join(",")));
+        let (cluster_id, placement_epoch) = recovered_cluster_id(catalog.cluster_id(), node_id(&names.join(",")));
         let own = node_id(&config.node.name);
-        let gone = picture.nodes().filter(|(node, _)| !left.contains(node));
+        let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));
         let gone = gone
             .map(|(_, known)| (known.name.clone(), known.address.clone()))
             .collect();
         Ok(Self {
-            report: report(picture, &left, &lost_here(&replicas, picture, own)?),
+            report: report(catalog, &left, &lost_here(&replicas, catalog, own)?),
             kept: RecoveryRecord {
                 cluster_id,
                 survivors: names,
@@ -151,11 +151,11 @@ impl Plan {
 }
 
 /// Validates the survivors. Returns their names and ids, sorted.
-fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<String>, Vec<NodeId>), Error> {
+fn check(own: &str, survivors: &[String], catalog: &Catalog) -> Result<(Vec<String>, Vec<NodeId>), Error> {
     let mut names = survivors.to_vec();
     names.sort();
     names.dedup();
-    let all: Vec<&str> = picture.nodes().map(|(_, known)| known.name.as_str()).collect();
+    let all: Vec<&str> = catalog.nodes().map(|(_, known)| known.name.as_str()).collect();
     if let Some(stranger) = names.iter().find(|name| !all.contains(&name.as_str())) {
         return Err(Error::Unknown(stranger.clone(), all.join(", ")));
     }
@@ -163,7 +163,7 @@ fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<Stri
         return Err(Error::NotHere(own.to_owned()));
     }
     // A node that joined but never started has no vote.
-    let voters = picture.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
+    let voters = catalog.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
     if 2 * names.len() > voters {
         return Err(Error::Majority(names.len(), voters));
     }
@@ -177,9 +177,9 @@ fn check(own: &str, survivors: &[String], picture: &Picture) -> Result<(Vec<Stri
 
 /// The queues whose replica on this node is missing or incomplete, because the node lost its disk and had not caught
 /// up.
-fn lost_here(replicas: &Replicas, picture: &Picture, own: NodeId) -> anyhow::Result<BTreeSet<GroupId>> {
+fn lost_here(replicas: &Replicas, catalog: &Catalog, own: NodeId) -> anyhow::Result<BTreeSet<GroupId>> {
     let mut lost = BTreeSet::new();
-    let here = picture.all_queues().filter(|queue| queue.replicas().contains(&own));
+    let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&own));
     for queue in here.filter(|queue| !queue.is_transient() && !queue.is_lost()) {
         if replicas.state(queue.group)?.is_none_or(|state| state.may_have_lost_log) {
             lost.insert(queue.group);
@@ -189,14 +189,14 @@ fn lost_here(replicas: &Replicas, picture: &Picture, own: NodeId) -> anyhow::Res
 }
 
 /// Describes what may be lost. `lost` are the queues whose replica on this node is incomplete.
-fn report(picture: &Picture, left: &[NodeId], lost: &BTreeSet<GroupId>) -> String {
+fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> String {
     let mut out = String::new();
     let mut say = |text: &str| {
         // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{text}");
     };
     let names = |there: bool| -> String {
-        let nodes = picture.nodes().filter(|(node, _)| left.contains(node) == there);
+        let nodes = catalog.nodes().filter(|(node, _)| left.contains(node) == there);
         nodes
             .map(|(_, known)| known.name.clone())
             .collect::<Vec<_>>()
@@ -217,7 +217,7 @@ fn report(picture: &Picture, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
         here == all || (queue.moves().is_none() && 2 * here > all)
     };
     let mut list = |what: &str, chosen: &dyn Fn(&Queue) -> bool| {
-        let queues: Vec<String> = picture
+        let queues: Vec<String> = catalog
             .all_queues()
             .filter(|queue| !queue.is_transient() && chosen(queue))
             .map(|queue| queue.resource().to_string())

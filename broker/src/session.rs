@@ -36,7 +36,7 @@ use self::fanout::Fanouts;
 use self::routes::Routes;
 use crate::auth::LoginAttempt;
 use crate::direct_reply::{RegistryHandle, Reply, Token};
-use crate::metadata::{Access, Change, Kind, Permission, Picture, Queue, TopicPermissions, View};
+use crate::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use crate::name::{UserName, VhostName};
 use crate::queue::client::{Accepted, Asked, ChannelId};
 use crate::queue::machine::{ALLOWANCES_SINCE, READ_AHEAD_SINCE, UNWRITTEN_BYTES_MAX};
@@ -221,7 +221,7 @@ pub struct Session {
     copied_bytes: usize,
     routes: Routes,
     view: View,
-    picture: Option<Arc<Picture>>,
+    catalog: Option<Arc<Catalog>>,
     rng: StdRng,
     next_consumer: u32,
     /// The number of queues, exchanges and bindings that the session has created. Large ones count several times.
@@ -259,7 +259,7 @@ impl Session {
             copied_bytes: 0,
             routes: Routes::default(),
             view,
-            picture: None,
+            catalog: None,
             rng,
             next_consumer: 1,
             permission: None,
@@ -272,7 +272,7 @@ impl Session {
     /// Begins a turn. The metadata are read anew in it.
     pub(crate) fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.picture = None;
+        self.catalog = None;
         self.has_read_permission = false;
         self.is_traced = self.limits.traces.contains(&self.vhost);
         self.routes.validate(self.view.routing_version());
@@ -280,7 +280,7 @@ impl Session {
 
     /// Ends a turn. Drops its snapshot of the metadata: an idle session would keep outdated metadata in memory.
     pub(crate) fn end_turn(&mut self) {
-        self.picture = None;
+        self.catalog = None;
         self.work = 0;
     }
 
@@ -290,21 +290,21 @@ impl Session {
     }
 
     /// The snapshot of the metadata that this turn uses.
-    pub(crate) fn picture(&mut self) -> Arc<Picture> {
+    pub(crate) fn catalog(&mut self) -> Arc<Catalog> {
         let view = &self.view;
-        Arc::clone(self.picture.get_or_insert_with(|| view.picture()))
+        Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
     }
 
     /// Whether every node supports dividing a channel-wide prefetch limit among consumers. False during a rolling
     /// upgrade from a version that does not.
     pub(crate) fn supports_allowances(&mut self) -> bool {
-        self.picture().version() >= ALLOWANCES_SINCE
+        self.catalog().version() >= ALLOWANCES_SINCE
     }
 
     /// Whether every node lets sessions read ahead of a consumer's prefetch limit. False during a rolling upgrade from a
     /// version that does not.
     fn supports_read_ahead(&mut self) -> bool {
-        self.picture().version() >= READ_AHEAD_SINCE
+        self.catalog().version() >= READ_AHEAD_SINCE
     }
 
     /// `prefix` followed by 22 random characters of the URL-safe base64 alphabet.

@@ -32,9 +32,9 @@ use self::queues::Queues;
 pub(crate) use self::queues::{QueueReport, Reporter};
 pub use self::rows::{Ask, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, What};
 pub(crate) use self::scrape::Totals;
-pub(crate) use self::session::{ChannelReport, ChannelTally, Fate, SIZES, SessionReport, SessionTally};
+pub(crate) use self::session::{ChannelReport, ChannelTally, RoutingOutcome, SIZES, SessionReport, SessionTally};
 use crate::alarms::Alarms;
-use crate::metadata::{Picture, View};
+use crate::metadata::{Catalog, View};
 
 mod clients;
 mod figures;
@@ -101,15 +101,15 @@ impl Statistics {
     }
 
     /// Resets the login counters.
-    pub(crate) fn forget_logins(&self) {
+    pub(crate) fn reset_login_counts(&self) {
         self.clients().logins.clear();
     }
 
     /// Takes a sample of everything.
-    pub fn sample(&self, clock: Clock, host: Host, picture: &Picture) {
+    pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
         let tick = clock.tick;
-        self.clients().sample(tick, picture);
-        self.queues().sample(tick, picture);
+        self.clients().sample(tick, catalog);
+        self.queues().sample(tick, catalog);
         let mut track = self.host();
         track.now = host;
         track.sample(tick);
@@ -138,7 +138,7 @@ pub async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View,
             sockets_used: statistics.clients().connections.len() as u64,
             proc_used: crate::alarms::host::load().threads,
         };
-        statistics.sample(clock, host, &view.picture());
+        statistics.sample(clock, host, &view.catalog());
     }
 }
 

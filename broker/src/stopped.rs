@@ -255,7 +255,9 @@ impl StoppedNode {
         let own = &self.config.cluster;
         let port = own.listen.port();
         let names = ["127.0.0.1", "localhost", "[::1]"].map(|host| format!("{host}:{port}"));
-        if names.iter().any(|name| name == address) || own.reached_at(&self.config.node.name).to_string() == address {
+        if names.iter().any(|name| name == address)
+            || own.advertised_address(&self.config.node.name).to_string() == address
+        {
             anyhow::bail!("cannot cluster node with itself: {}", self.config.node.name);
         }
         let others = others(&self.config)?;
@@ -310,9 +312,9 @@ fn others(config: &Config) -> anyhow::Result<Vec<MemberRow>> {
         };
         let mut machine = MetadataMachine::new();
         if Replicas::open(path, &identity)?.replay(GROUP, &mut machine)? {
-            let picture = machine.picture();
-            if !picture.cluster_id().is_empty() {
-                let known = picture.nodes().map(|(_, known)| MemberRow {
+            let catalog = machine.catalog();
+            if !catalog.cluster_id().is_empty() {
+                let known = catalog.nodes().map(|(_, known)| MemberRow {
                     name: known.name.clone(),
                     address: known.address.clone(),
                 });

@@ -37,7 +37,7 @@ pub enum Callers {
     /// No certificate is requested.
     Anyone,
     /// A certificate is optional, but must be from a trusted CA if the client presents one.
-    VerifiedIfKnown,
+    VerifiedIfPresented,
     /// A certificate from a trusted CA is required.
     Verified,
 }
@@ -213,13 +213,13 @@ impl Current {
             .map_err(versions)?;
         let server = match callers {
             Callers::Anyone => server.with_no_client_auth(),
-            Callers::VerifiedIfKnown | Callers::Verified => {
+            Callers::VerifiedIfPresented | Callers::Verified => {
                 let (path, roots) = roots
                     .clone()
                     .ok_or_else(|| unfit(&files.cert, "is given without the authorities that callers need"))?;
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
                 let verifier = match callers {
-                    Callers::VerifiedIfKnown => verifier.allow_unauthenticated(),
+                    Callers::VerifiedIfPresented => verifier.allow_unauthenticated(),
                     Callers::Anyone | Callers::Verified => verifier,
                 };
                 let verifier = verifier

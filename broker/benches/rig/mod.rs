@@ -103,7 +103,7 @@ impl Rig {
         let mut effects = Vec::new();
         self.metadata
             .apply(&meta(self.index), &change.encode(request), &mut effects);
-        self.view.publish(self.metadata.picture().clone());
+        self.view.publish(self.metadata.catalog().clone());
         let mut answer = Outcome::Done;
         for effect in effects {
             match effect {

@@ -15,7 +15,7 @@ use super::local::{Question, Replica};
 use super::protocol::{ChannelRow, ConnectionRow, Listener, Request};
 use super::{Admin, Failure, Inner};
 use crate::alarms::host;
-use crate::metadata::{Change, GROUP, Picture, Queue, View};
+use crate::metadata::{Catalog, Change, GROUP, Queue, View};
 use crate::name::VhostName;
 use crate::statistics::Statistics;
 
@@ -56,14 +56,14 @@ impl Inner {
         let active = nodes.iter().find(|(node, _)| *node == own);
         let active = active.map(|(_, active)| *active).unwrap_or_default();
         let load = host::load();
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let connections_max = &self.facts.environment["rabbit"]["connection_max"];
         NodeFacts {
             name: self.facts.name.clone(),
             pid: u64::from(std::process::id()),
             uptime_ms: u64::try_from(self.facts.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             has_started: self.started.load(Ordering::Acquire),
-            is_draining: picture.node(own).is_some_and(|node| node.draining),
+            is_draining: catalog.node(own).is_some_and(|node| node.draining),
             processors: std::thread::available_parallelism().map_or(1, usize::from) as u64,
             run_queue: load.run_queue,
             threads: load.threads,
@@ -114,8 +114,8 @@ impl Admin {
         &self.inner.view
     }
 
-    pub(crate) fn picture(&self) -> Arc<Picture> {
-        self.inner.view.picture()
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.inner.view.catalog()
     }
 
     /// This node's name.

@@ -19,8 +19,8 @@ impl Inner {
         match request {
             Request::AuthenticateUser { user, password } => {
                 let peer = Ipv4Addr::LOCALHOST.into();
-                let picture = self.view.picture();
-                let attempt = picture.login_attempt(peer, &user, password.reveal().as_bytes());
+                let catalog = self.view.catalog();
+                let attempt = catalog.login_attempt(peer, &user, password.reveal().as_bytes());
                 if self.passwords.check(attempt).await {
                     Ok(Vec::new())
                 } else {
@@ -61,7 +61,7 @@ impl Inner {
                 ..
             } => {
                 check_queue_type(default_queue_type)?;
-                let room = self.view.picture().check_vhosts_max(vhost, self.facts.vhosts_max);
+                let room = self.view.catalog().check_vhosts_max(vhost, self.facts.vhosts_max);
                 room.map_err(|refusal| Failure::new(status::USAGE, refusal.to_string()))?;
                 self.carry_out(request).await
             }
@@ -79,7 +79,7 @@ impl Inner {
             } => {
                 let vhosts: Vec<String> = self
                     .view
-                    .picture()
+                    .catalog()
                     .vhosts()
                     .map(|vhost| vhost.name.to_string())
                     .collect();
@@ -128,7 +128,7 @@ impl Inner {
     pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
         let algorithm = match self.facts.password_hashing {
             // Nodes of an older build could not check it.
-            Algorithm::Argon2id if self.view.picture().version() < ARGON2ID_SINCE => Algorithm::Sha256,
+            Algorithm::Argon2id if self.view.catalog().version() < ARGON2ID_SINCE => Algorithm::Sha256,
             algorithm => algorithm,
         };
         Passwords::hash(algorithm, password.as_bytes().to_vec()).await
@@ -185,8 +185,8 @@ impl Inner {
 
     async fn delete(&self, vhost: &str, name: &str, delete: queue::Delete) -> Rows {
         let queue = self.queue(vhost, name, status::USAGE)?;
-        let picture = self.view.picture();
-        let is_left = |node: &u64| !picture.is_gone(*node);
+        let catalog = self.view.catalog();
+        let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
             // No replica is left to report the message count.

@@ -35,9 +35,9 @@ impl Inner {
 
     /// The member that `wanted` names, see [`naming`]. The address is empty for this node.
     pub(super) fn find_member(&self, wanted: &str) -> Option<MemberRow> {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let own = self.facts.name.as_str();
-        let members: Vec<(&str, &str)> = picture
+        let members: Vec<(&str, &str)> = catalog
             .nodes()
             .map(|(_, node)| (node.name.as_str(), node.address.as_str()))
             .filter(|(name, _)| *name != own)
@@ -75,8 +75,8 @@ impl Inner {
     async fn check_leaders(&self, vhost: Option<&str>, pattern: &str) -> Rows {
         let pattern =
             Regex::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))?;
-        let picture = self.view.picture();
-        let chosen = picture.all_queues().filter(|queue| {
+        let catalog = self.view.catalog();
+        let chosen = catalog.all_queues().filter(|queue| {
             queue.kind == Kind::Quorum
                 && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
                 && pattern.is_match(&queue.name)
@@ -94,8 +94,8 @@ impl Inner {
     async fn check_synced(&self) -> Rows {
         let own = self.directory.node();
         let replicas = self.replicas_of(Vec::new()).await;
-        let picture = self.view.picture();
-        let late = picture.all_queues().filter(|queue| {
+        let catalog = self.view.catalog();
+        let late = catalog.all_queues().filter(|queue| {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             let learns = leader_of(found).is_some_and(|leader| leader.learners.contains(&own));
             learns

@@ -1,7 +1,7 @@
 //! Definitions: everything that clients and operators declare and set, as one JSON document in RabbitMQ's form.
 //!
 //! ```text
-//!   picture ──export──▶ document ──plan──▶ stages of changes ──rehearse──▶ metadata, one stage after the other
+//!   catalog ──export──▶ document ──plan──▶ stages of changes ──dry_run──▶ metadata, one stage after the other
 //!                                   '──▶ the first invalid entry ◀─────'     and nothing is changed
 //! ```
 //!
@@ -69,16 +69,16 @@ pub(super) struct Staged {
 
 impl Inner {
     pub(super) fn export_definitions(&self, vhost: Option<&str>) -> Rows {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         if let Some(vhost) = vhost
-            && picture.vhost(vhost).is_none()
+            && catalog.vhost(vhost).is_none()
         {
             let text = format!("Virtual host '{vhost}' does not exist");
             return Err(Failure::new(status::DATA, text));
         }
         let document = match vhost {
-            Some(vhost) => export::vhost(&picture, vhost),
-            None => export::cluster(&picture, &self.facts.cluster),
+            Some(vhost) => export::vhost(&catalog, vhost),
+            None => export::cluster(&catalog, &self.facts.cluster),
         };
         let text = document.to_string();
         let characters: Vec<char> = text.chars().collect();
@@ -101,7 +101,7 @@ impl Inner {
         let document =
             document::read(text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
         let metadata = &self.metadata;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let target = Target {
             vhost,
             home: Run {
@@ -113,10 +113,14 @@ impl Inner {
             default_queue_type: self.facts.default_queue_type,
             first,
         };
-        let plan = import::plan(&picture, &document, &target).map_err(refused)?;
-        rehearse(&picture, &plan.stages)?;
+        let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
+        dry_run(&catalog, &plan.stages)?;
         let mut changed = 0;
-        for changes in plan.stages.values().flat_map(|stage| stage.chunks(CONCURRENT_CHANGES_MAX)) {
+        for changes in plan
+            .stages
+            .values()
+            .flat_map(|stage| stage.chunks(CONCURRENT_CHANGES_MAX))
+        {
             self.make(metadata, changes).await?;
             changed += changes.len() as u64;
         }
@@ -139,9 +143,9 @@ impl Inner {
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
-fn rehearse(picture: &crate::metadata::Picture, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
+fn dry_run(catalog: &crate::metadata::Catalog, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
     let mut changes: Vec<&Staged> = stages.values().flatten().collect();
-    while let Err(refused) = picture.rehearse(changes.iter().map(|staged| &staged.change)) {
+    while let Err(refused) = catalog.dry_run(changes.iter().map(|staged| &staged.change)) {
         let (at, refusal) = *refused;
         changes.remove(at).refused(refusal)?;
     }

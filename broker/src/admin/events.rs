@@ -15,7 +15,7 @@ use super::local::Question;
 use super::protocol::EventRow;
 use super::{Admin, Inner, Rows, json};
 use crate::clock;
-use crate::metadata::Picture;
+use crate::metadata::Catalog;
 use crate::statistics::Spans;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -70,25 +70,25 @@ struct Observation {
     declared: Arc<Declared>,
 }
 
-fn declared(picture: &Picture) -> Declared {
+fn declared(catalog: &Catalog) -> Declared {
     let mut seen = Declared::default();
-    for (_, node) in picture.nodes() {
+    for (_, node) in catalog.nodes() {
         seen.members.insert(node.name.clone());
         if node.draining {
             seen.draining.insert(node.name.clone());
         }
     }
-    for vhost in picture.vhosts() {
+    for vhost in catalog.vhosts() {
         seen.vhosts.insert(vhost.name.to_string());
-        for is_operators in [false, true] {
-            let kind = if is_operators { "Operator policy" } else { "Policy" };
-            for policy in picture.policies(&vhost.name, is_operators) {
+        for is_operator_key in [false, true] {
+            let kind = if is_operator_key { "Operator policy" } else { "Policy" };
+            for policy in catalog.policies(&vhost.name, is_operator_key) {
                 let name = format!("{kind} '{}' in virtual host '{}'", policy.set.name, vhost.name);
                 seen.policies.insert(name, format!("{:?}", policy.set));
             }
         }
     }
-    seen.users.extend(picture.users().map(|user| user.name.to_string()));
+    seen.users.extend(catalog.users().map(|user| user.name.to_string()));
     seen
 }
 
@@ -206,16 +206,16 @@ impl Inner {
 
     async fn watch_events(&self) {
         let led = || -> FxHashSet<GroupId> { self.directory.statistics().led().into_iter().collect() };
-        let mut picture = self.view.picture();
-        let mut seen = self.observe(Arc::new(declared(&picture)));
+        let mut catalog = self.view.catalog();
+        let mut seen = self.observe(Arc::new(declared(&catalog)));
         let mut leads = led();
         let mut consumed = FxHashSet::default();
         // The metadata at the latest polls, oldest first.
-        let mut pictures: VecDeque<Arc<Picture>> = VecDeque::new();
+        let mut catalogs: VecDeque<Arc<Catalog>> = VecDeque::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let current = self.view.picture();
-            let declared = match Arc::ptr_eq(&picture, &current) {
+            let current = self.view.catalog();
+            let declared = match Arc::ptr_eq(&catalog, &current) {
                 true => seen.declared.clone(),
                 false => Arc::new(declared(&current)),
             };
@@ -225,7 +225,7 @@ impl Inner {
             }
             let leads_now = led();
             // A new queue's first election, which may take some seconds, is not reported.
-            let settled = pictures.front().unwrap_or(&picture);
+            let settled = catalogs.front().unwrap_or(&catalog);
             let taken = leads_now
                 .difference(&leads)
                 .filter_map(|group| settled.queue_by_group(*group));
@@ -237,22 +237,22 @@ impl Inner {
             let abandoned: Vec<GroupId> = consumed.difference(&consumed_now).copied().collect();
             self.note_lost_consumers(&abandoned, &current);
             consumed = consumed_now;
-            if pictures.len() == NEW_QUEUE_POLLS {
-                pictures.pop_front();
+            if catalogs.len() == NEW_QUEUE_POLLS {
+                catalogs.pop_front();
             }
-            pictures.push_back(std::mem::replace(&mut picture, current));
+            catalogs.push_back(std::mem::replace(&mut catalog, current));
             (seen, leads) = (now, leads_now);
         }
     }
 
     /// Records that these queues have lost their last consumer. Empty queues are left out: clients leave them routinely.
-    fn note_lost_consumers(&self, groups: &[GroupId], picture: &Picture) {
+    fn note_lost_consumers(&self, groups: &[GroupId], catalog: &Catalog) {
         if groups.is_empty() {
             return;
         }
         let rows = self.directory.statistics().queue_rows(groups, Spans::default());
         let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
-        let mut queues = backlogged.filter_map(|row| picture.queue_by_group(row.group));
+        let mut queues = backlogged.filter_map(|row| catalog.queue_by_group(row.group));
         let Some(first) = queues.next() else { return };
         let text = match queues.count() {
             0 => format!("The last consumer has left {}", first.resource()),

@@ -116,7 +116,7 @@ impl Inner {
             desc: desc.to_owned(),
             doc_url: String::new(),
         };
-        let agreed = self.view.picture().version();
+        let agreed = self.view.catalog().version();
         let own = (warren_cluster::version::FIRST + 1..=warren_cluster::version::LATEST).map(|version| {
             let name = format!("entries_v{version}");
             flag(
@@ -148,8 +148,8 @@ impl Inner {
         let Some(disabled) = wanted.find(|flag| flag.state != "enabled") else {
             return Ok(Vec::new());
         };
-        let picture = self.view.picture();
-        let nodes = picture.nodes();
+        let catalog = self.view.catalog();
+        let nodes = catalog.nodes();
         let behind = nodes.filter(|(_, node)| !node.live || node.version < warren_cluster::version::LATEST);
         let behind: Vec<_> = behind.map(|(id, _)| self.name_of(id)).collect();
         let text = format!(

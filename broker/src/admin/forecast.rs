@@ -32,10 +32,10 @@ impl Inner {
             self.rows_of_all(super::local::Question::Connections),
         )
         .await;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let mut row = NodeLossRow::default();
         let mut successors: BTreeMap<u64, u64> = BTreeMap::new();
-        for queue in picture.all_queues().filter(|queue| !queue.is_hidden()) {
+        for queue in catalog.all_queues().filter(|queue| !queue.is_hidden()) {
             if queue.home().is_some_and(|run| run.node == node) {
                 row.lost += 1;
                 name(queue, &mut row.lost_queues);
@@ -82,8 +82,8 @@ impl Inner {
             work: Work::default(),
             node: self.directory.node(),
         };
-        let picture = self.view.picture();
-        let queues = picture.route(vhost, exchange, &arrival).map_err(|error| match error {
+        let catalog = self.view.catalog();
+        let queues = catalog.route(vhost, exchange, &arrival).map_err(|error| match error {
             Unroutable::NoExchange => wrong(format!("exchange '{exchange}' in vhost '{vhost}' does not exist")),
             Unroutable::TooMuchWork => wrong(error.to_string()),
         })?;

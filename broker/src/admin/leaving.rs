@@ -5,12 +5,12 @@ use std::time::Duration;
 use warren_cluster::NodeId;
 
 use super::local::Question;
-use super::members::{POLL_INTERVAL, MOVE_TIMEOUT};
+use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
 use crate::directory::Inbound;
 use crate::metadata::GROUP;
-use crate::metadata::{Change, Picture};
+use crate::metadata::{Catalog, Change};
 
 /// How often the metadata's leader is told that the node leaves. Without a reminder it would add the node again.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,10 +20,10 @@ impl Inner {
     pub(super) async fn remove_running_node(&self, node: NodeId, name: &str) -> Rows {
         tracing::warn!(node = name, "a node leaves the cluster");
         self.submit(Change::DrainNode { node, draining: true }).await?;
-        let rows = self.move_away(&self.view.picture(), node, name, true).await?;
+        let rows = self.move_away(&self.view.catalog(), node, name, true).await?;
         self.await_group_removal(node).await?;
-        let picture: std::sync::Arc<Picture> = self.view.picture();
-        if let Some(known) = picture.node(node) {
+        let catalog: std::sync::Arc<Catalog> = self.view.catalog();
+        if let Some(known) = catalog.node(node) {
             self.submit(Change::NodeDown { run: known.run }).await?;
             self.submit(Change::NodeForgotten { node }).await?;
         }

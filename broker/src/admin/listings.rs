@@ -85,7 +85,7 @@ impl Inner {
                 _ => "voter",
             }
         };
-        let agreed = self.view.picture().version();
+        let agreed = self.view.catalog().version();
         let rows = nodes.into_iter().map(|node| {
             let found = replicas.iter().find(|replica| replica.node == node);
             let of = |read: fn(&Replica) -> Option<u64>| found.and_then(read);
@@ -113,10 +113,10 @@ impl Inner {
     }
 
     pub(super) async fn list_consumers(&self, vhost: &str) -> Rows {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let replicas = self.replicas_of(Vec::new()).await;
         let mut rows = Vec::new();
-        for queue in picture.queues(vhost) {
+        for queue in catalog.queues(vhost) {
             let found = replicas.get(&queue.group).into_iter().flatten();
             let Some(leader) = found
                 .filter(|replica| replica.role == "leader")
@@ -143,8 +143,8 @@ impl Inner {
     }
 
     pub(super) async fn list_exchanges(&self, vhost: &str, columns: &[String]) -> Vec<String> {
-        let picture = self.view.picture();
-        let delayed: Vec<u64> = picture
+        let catalog = self.view.catalog();
+        let delayed: Vec<u64> = catalog
             .exchanges(vhost)
             .filter_map(|exchange| exchange.delay_group())
             .collect();
@@ -160,7 +160,7 @@ impl Inner {
                 .max_by_key(|replica| replica.term);
             leader.map_or(0, |leader| leader.ready + leader.dead)
         };
-        let rows = picture.exchanges(vhost).map(|exchange| ExchangeRow {
+        let rows = catalog.exchanges(vhost).map(|exchange| ExchangeRow {
             name: exchange.name.to_string(),
             r#type: exchange.kind.name().to_owned(),
             durable: exchange.durable,
@@ -174,15 +174,15 @@ impl Inner {
     }
 
     pub(super) fn list_bindings(&self, vhost: &str) -> Vec<String> {
-        let picture = self.view.picture();
-        let implied = picture.queues(vhost).map(|queue| BindingRow {
+        let catalog = self.view.catalog();
+        let implied = catalog.queues(vhost).map(|queue| BindingRow {
             source_kind: "exchange".to_owned(),
             destination_name: queue.name.to_string(),
             destination_kind: "queue".to_owned(),
             routing_key: queue.name.to_string(),
             ..BindingRow::default()
         });
-        let declared = picture.bindings(vhost).map(|binding| BindingRow {
+        let declared = catalog.bindings(vhost).map(|binding| BindingRow {
             source_name: binding.source.to_string(),
             source_kind: "exchange".to_owned(),
             destination_name: binding.destination.name().to_owned(),
@@ -209,8 +209,8 @@ impl Inner {
     }
 
     pub(super) fn list_users(&self) -> Vec<String> {
-        let picture = self.view.picture();
-        picture
+        let catalog = self.view.catalog();
+        catalog
             .users()
             .map(|user| {
                 json(&UserRow {
@@ -222,11 +222,11 @@ impl Inner {
     }
 
     pub(super) fn list_vhosts(&self) -> Vec<String> {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let running = self.running();
         let runs = |node: &u64| (self.name_of(*node), "running".to_owned());
         let cluster_state: Vec<(String, String)> = running.iter().map(runs).collect();
-        let rows = picture.vhosts().map(|vhost| {
+        let rows = catalog.vhosts().map(|vhost| {
             let default_queue_type = match vhost.default_queue_type.as_str() {
                 "" => self.facts.default_queue_type.name(),
                 named => named,
@@ -252,8 +252,8 @@ impl Inner {
 
     /// Rows whose user and vhost `wanted` accepts.
     pub(super) fn list_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
-        let picture = self.view.picture();
-        let rows = picture.permissions().filter(|(user, vhost, _)| wanted(user, vhost));
+        let catalog = self.view.catalog();
+        let rows = catalog.permissions().filter(|(user, vhost, _)| wanted(user, vhost));
         let rows = rows.map(|(user, vhost, permission)| PermissionRow {
             user: user.to_string(),
             vhost: vhost.to_string(),
@@ -279,12 +279,12 @@ impl Inner {
     }
 
     pub(super) fn status(&self) -> Rows {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let (usage, disk_free_limit) = self.alarms.usage();
         let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
         let running = self.running();
         let away = self.names().into_iter().filter(|(node, _)| !running.contains(node));
-        let own = picture.node(self.directory.node());
+        let own = catalog.node(self.directory.node());
         let load = host::load();
         let is_running = self.started.load(Ordering::Acquire);
         Ok(vec![json(&StatusRow {
@@ -336,14 +336,14 @@ impl Inner {
                     .iter()
                     .map(|open| open.registry.len() as u64)
                     .sum(),
-                queue_count: picture.all_queues().filter(|queue| !queue.is_hidden()).count() as u64,
-                virtual_host_count: picture.vhosts().count() as u64,
+                queue_count: catalog.all_queues().filter(|queue| !queue.is_hidden()).count() as u64,
+                virtual_host_count: catalog.vhosts().count() as u64,
             },
         })])
     }
 
     fn maintenance(&self) -> BTreeMap<String, String> {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let text = |draining| {
             if draining {
                 "marked for maintenance"
@@ -352,7 +352,7 @@ impl Inner {
             }
         };
         let row = |(id, node): (u64, &Arc<crate::metadata::Node>)| (self.name_of(id), text(node.draining).to_owned());
-        picture.nodes().map(row).collect()
+        catalog.nodes().map(row).collect()
     }
 
     pub(super) fn cluster_status(&self) -> Rows {

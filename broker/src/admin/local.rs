@@ -270,7 +270,7 @@ impl Inner {
             Question::Browse { group, scan, look } => self.browse_here(*group, scan, *look).await,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {
-                    self.directory.statistics().forget_logins();
+                    self.directory.statistics().reset_login_counts();
                 }
                 Vec::new()
             }

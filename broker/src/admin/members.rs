@@ -148,8 +148,8 @@ impl Inner {
         let node = self.running_node(node)?;
         let selection = Selection::new(vhost, queue)?;
         let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
-        let picture = self.view.picture();
-        let chosen = picture
+        let catalog = self.view.catalog();
+        let chosen = catalog
             .all_queues()
             .filter(|queue| selection.holds(queue) && fits(queue));
         let moves = chosen.filter_map(|queue| grown(queue, node)).collect();
@@ -161,11 +161,11 @@ impl Inner {
     pub(super) async fn shrink(&self, node: &str, errors_only: bool) -> Rows {
         let unknown = |failure: Failure| Failure::new(status::UNAVAILABLE, failure.text);
         let node = self.node_named(node).map_err(unknown)?;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let there = |queue: &&Arc<Queue>| queue.wanted().contains(&node);
         let mut rows = Vec::new();
         let mut moves = Vec::new();
-        for queue in picture.all_queues().filter(there) {
+        for queue in catalog.all_queues().filter(there) {
             match shrunk(queue, node) {
                 Some(change) => moves.push(change),
                 None => rows.push(json(&row(queue, 1, &format!("error: {LAST_NODE}")))),
@@ -194,14 +194,14 @@ impl Inner {
 
     async fn rebalance_locked(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
         let selection = Selection::new(vhost, queue)?;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let running = self.running();
-        let drains = |node: NodeId| picture.nodes().any(|(id, known)| id == node && known.draining);
+        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
         let nodes: Vec<NodeId> = running.into_iter().filter(|node| !drains(*node)).collect();
         let replicas = self.replicas_of(Vec::new()).await;
         let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
         let mut led: Vec<Led> = Vec::new();
-        for queue in picture.all_queues().filter(chosen) {
+        for queue in catalog.all_queues().filter(chosen) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             if let Some(leader) = leader_of(found) {
                 led.push(Led {
@@ -265,9 +265,9 @@ impl Inner {
     pub(super) async fn critical_queues(&self) -> Vec<Arc<Queue>> {
         let own = self.directory.node();
         let replicas = self.replicas_of(Vec::new()).await;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let mut critical = Vec::new();
-        for queue in picture.all_queues().filter(|queue| queue.replicas().contains(&own)) {
+        for queue in catalog.all_queues().filter(|queue| queue.replicas().contains(&own)) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, own));
             // A queue with a single replica is unreplicated on purpose, so it is not reported.

@@ -118,14 +118,14 @@ impl Inner {
 
     /// The name that was set with `set_cluster_name`, or else the configured one.
     pub(super) fn cluster_name(&self) -> String {
-        let picture = self.view.picture();
-        picture.cluster_name().unwrap_or_else(|| self.facts.cluster.clone())
+        let catalog = self.view.catalog();
+        catalog.cluster_name().unwrap_or_else(|| self.facts.cluster.clone())
     }
 
     /// The global parameter `cluster_tags`.
     pub(super) fn cluster_tags(&self) -> Value {
-        let picture = self.view.picture();
-        let tags = picture.global_parameter("cluster_tags");
+        let catalog = self.view.catalog();
+        let tags = catalog.global_parameter("cluster_tags");
         let tags = tags.filter(|tags| tags.as_object().is_some_and(|tags| !tags.is_empty()));
         tags.unwrap_or_else(|| Value::Array(Vec::new()))
     }

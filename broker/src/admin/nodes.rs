@@ -6,13 +6,13 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
 
-use super::members::{BATCH, POLL_INTERVAL, MOVE_TIMEOUT, Move, leader_of, row};
+use super::members::{BATCH, MOVE_TIMEOUT, Move, POLL_INTERVAL, leader_of, row};
 use super::protocol::{JoinedRow, MemberRow, status};
 use super::{Failure, Inner, Rows, json, shrink};
 use crate::config::Address;
 use crate::directory::{Description, Inbound};
 use crate::metadata::GROUP;
-use crate::metadata::{Change, Picture, Queue, recovery_epoch_of};
+use crate::metadata::{Catalog, Change, Queue, recovery_epoch_of};
 use crate::name::node_id;
 
 /// How long to wait for a node to be marked as down. A node that was just killed still counts as running.
@@ -23,11 +23,11 @@ impl Inner {
     pub(super) async fn join(&self, name: String, address: String, directory: u64, seeds: &[MemberRow]) -> Rows {
         let refused = |text: String| Err(Failure::new(status::DATA, text));
         let node = node_id(&name);
-        let comes_back = self.view.picture().comes_back(node, &name, directory);
+        let is_rejoining = self.view.catalog().is_rejoining(node, &name, directory);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
         // A cluster of two cannot commit anything without its other voter. So readmitting that voter must not need a
         // commit, and it cannot have been forgotten in the meantime.
-        let is_needed = comes_back && group.is_pair && group.voters.contains(&node);
+        let is_needed = is_rejoining && group.is_pair && group.voters.contains(&node);
         if !is_needed && !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
         }
@@ -43,8 +43,8 @@ impl Inner {
                 "the name {name} has the id of node '{known}': choose another one"
             ));
         }
-        let picture = self.view.picture();
-        for (_, known) in picture.nodes() {
+        let catalog = self.view.catalog();
+        for (_, known) in catalog.nodes() {
             if known
                 .address
                 .parse::<Address>()
@@ -66,10 +66,10 @@ impl Inner {
                 ));
             }
         }
-        if let Err(early) = picture.check_join()
-            && !comes_back
+        if let Err(early) = catalog.check_join()
+            && !is_rejoining
         {
-            let away = picture.nodes().filter(|(_, known)| !known.live);
+            let away = catalog.nodes().filter(|(_, known)| !known.live);
             let away: Vec<&str> = away.map(|(_, known)| known.name.as_str()).collect();
             let text = match away.is_empty() {
                 true => early.to_string(),
@@ -77,7 +77,7 @@ impl Inner {
             };
             return Err(Failure::new(status::TEMPORARY, text));
         }
-        if group.recovery_epoch > recovery_epoch_of(picture.cluster_id()) {
+        if group.recovery_epoch > recovery_epoch_of(catalog.cluster_id()) {
             let text = "the cluster is about to go on without its majority, and does not know yet who is part of it";
             return Err(Failure::new(status::TEMPORARY, text));
         }
@@ -87,8 +87,8 @@ impl Inner {
         }
         let is_there = |known: &std::sync::Arc<crate::metadata::Node>| known.address == address;
         // This node's view of a returning member may be stale: committing the join shows whether it was forgotten.
-        let is_sure = is_needed || comes_back && picture.check_join().is_err();
-        if !is_sure || !picture.node(node).is_some_and(is_there) {
+        let is_sure = is_needed || is_rejoining && catalog.check_join().is_err();
+        if !is_sure || !catalog.node(node).is_some_and(is_there) {
             self.submit(Change::JoinNode {
                 node,
                 name: name.clone(),
@@ -97,16 +97,16 @@ impl Inner {
             })
             .await?;
         }
-        let picture = self.view.picture();
-        let known = picture.node(node).ok_or_else(Failure::unavailable)?;
+        let catalog = self.view.catalog();
+        let known = catalog.node(node).ok_or_else(Failure::unavailable)?;
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
-        let members = picture.nodes().map(|(_, known)| MemberRow {
+        let members = catalog.nodes().map(|(_, known)| MemberRow {
             name: known.name.clone(),
             address: known.address.clone(),
         });
         tracing::info!(node = name, directory, "a node joins the cluster");
         Ok(vec![json(&JoinedRow {
-            cluster_id: picture.cluster_id().to_owned(),
+            cluster_id: catalog.cluster_id().to_owned(),
             placement_epoch: if known.directory == directory && known.joined > 0 {
                 known.joined
             } else {
@@ -130,12 +130,12 @@ impl Inner {
     /// Permanently removes a node, which must be down unless it `leaves` by itself. Its replicas are moved away first.
     pub(super) async fn forget(&self, name: &str, leaves: bool) -> Rows {
         let refused = |text: String| Err(Failure::new(status::SOFTWARE, text));
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let missing = "The node selected is not in the cluster.";
         let found = self.find_member(name);
         let found = found.ok_or_else(|| Failure::new(status::UNAVAILABLE, missing))?;
         let name = found.name.as_str();
-        let Some((node, _)) = picture.nodes().find(|(_, known)| known.name == name) else {
+        let Some((node, _)) = catalog.nodes().find(|(_, known)| known.name == name) else {
             return Err(Failure::new(status::UNAVAILABLE, missing));
         };
         if leaves {
@@ -146,7 +146,7 @@ impl Inner {
                 "Warren on node {name} must be stopped before it can be removed"
             ));
         }
-        picture
+        catalog
             .check_forget(node)
             .map_err(|refusal| Failure::new(status::SOFTWARE, refusal.to_string()))?;
         let group = self.describe_group().await;
@@ -159,7 +159,7 @@ impl Inner {
             return Err(Failure::new(status::TEMPORARY, text));
         }
         self.await_end(node, name).await?;
-        let rows = self.move_away(&picture, node, name, false).await?;
+        let rows = self.move_away(&catalog, node, name, false).await?;
         self.submit(Change::NodeForgotten { node }).await?;
         tracing::warn!(node = name, "the node was removed from the cluster");
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
@@ -180,7 +180,7 @@ impl Inner {
     /// Waits until the metadata mark the node as down. Other nodes may still reach a node that this one cannot.
     async fn await_end(&self, node: NodeId, name: &str) -> Result<(), Failure> {
         let until = tokio::time::Instant::now() + END_TIMEOUT;
-        while self.view.picture().node(node).is_some_and(|known| known.live) {
+        while self.view.catalog().node(node).is_some_and(|known| known.live) {
             if tokio::time::Instant::now() > until {
                 let text =
                     format!("node {name} counts as running: stop it, or wait until none has heard it for a minute");
@@ -192,8 +192,8 @@ impl Inner {
     }
 
     /// Moves all replicas off that node. Fails if any of them cannot be moved.
-    pub(super) async fn move_away(&self, picture: &Picture, node: NodeId, name: &str, runs: bool) -> Rows {
-        let there: Vec<Arc<Queue>> = picture
+    pub(super) async fn move_away(&self, catalog: &Catalog, node: NodeId, name: &str, runs: bool) -> Rows {
+        let there: Vec<Arc<Queue>> = catalog
             .all_queues()
             .filter(|queue| queue.replicas().contains(&node))
             .cloned()
@@ -231,10 +231,13 @@ impl Inner {
         let mut load: BTreeMap<NodeId, usize> = self
             .running()
             .into_iter()
-            .filter(|other| picture.node(*other).is_some_and(|known| known.live && !known.draining))
-            .map(|other| (other, picture.load(other).replicas))
+            .filter(|other| catalog.node(*other).is_some_and(|known| known.live && !known.draining))
+            .map(|other| (other, catalog.load(other).replicas))
             .collect();
-        let moves: Vec<Move> = there.iter().map(|queue| replace_replica(queue, node, &mut load)).collect();
+        let moves: Vec<Move> = there
+            .iter()
+            .map(|queue| replace_replica(queue, node, &mut load))
+            .collect();
         let mut rows = Vec::new();
         let mut failed = None;
         for batch in moves.chunks(BATCH) {

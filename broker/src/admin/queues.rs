@@ -14,8 +14,8 @@ use crate::metadata::Queue;
 
 impl Inner {
     pub(super) async fn list_queues(&self, vhost: &str, columns: &[String], only: Option<Which>) -> Rows {
-        let picture = self.view.picture();
-        let queues: Vec<_> = picture.queues(vhost).cloned().collect();
+        let catalog = self.view.catalog();
+        let queues: Vec<_> = catalog.queues(vhost).cloned().collect();
         let replicas = if only.is_some() || QueueRow::asks_leaders(columns) {
             self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(columns)).await
         } else {
@@ -134,13 +134,13 @@ impl Inner {
 
     /// Lists the queues for which no leader answers within the timeout.
     pub(super) async fn list_unresponsive(&self, vhost: &str, timeout_ms: u64, local: bool) -> Rows {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let own = self.directory.node();
         let is_here = |queue: &Queue| match queue.home() {
             Some(run) => run.node == own,
             None => queue.replicas().contains(&own),
         };
-        let queues = picture.queues(vhost).filter(|queue| !local || is_here(queue));
+        let queues = catalog.queues(vhost).filter(|queue| !local || is_here(queue));
         let mut silent: Vec<_> = queues.cloned().collect();
         let until = tokio::time::Instant::now() + Duration::from_millis(timeout_ms).max(NODES_TIMEOUT);
         while !silent.is_empty() {

@@ -125,8 +125,8 @@ impl Inner {
         parts.extend(single(Request::ClusterStatus).await.map(ReportPart::ClusterStatus));
         let environment = single(Request::Node(NodeCall::Environment)).await;
         parts.extend(environment.map(ReportPart::Environment));
-        let picture = self.view.picture();
-        let vhosts = picture.vhosts().flat_map(|vhost| of_vhost(&vhost.name));
+        let catalog = self.view.catalog();
+        let vhosts = catalog.vhosts().flat_map(|vhost| of_vhost(&vhost.name));
         for Listing {
             title,
             request,

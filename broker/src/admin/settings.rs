@@ -179,7 +179,7 @@ impl Inner {
 
     pub(super) fn list_policies(&self, vhost: &str, operator: bool) -> Rows {
         self.known_vhost(vhost)?;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let row = |policy: &std::sync::Arc<crate::metadata::Policy>| PolicyRow {
             vhost: vhost.to_owned(),
             name: policy.set.name.clone(),
@@ -188,16 +188,16 @@ impl Inner {
             definition: json(&policy.set.definition),
             priority: policy.set.priority,
         };
-        let mut rows: Vec<PolicyRow> = picture.policies(vhost, operator).map(row).collect();
+        let mut rows: Vec<PolicyRow> = catalog.policies(vhost, operator).map(row).collect();
         rows.sort_by_key(|row| row.priority);
         Ok(rows.iter().map(json).collect())
     }
 
     pub(super) fn list_vhost_limits(&self, vhost: Option<&str>) -> Rows {
         vhost.map(|vhost| self.known_vhost(vhost)).transpose()?;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-        let vhosts = picture.vhosts().filter(|vhost| wanted(&vhost.name));
+        let vhosts = catalog.vhosts().filter(|vhost| wanted(&vhost.name));
         let rows = vhosts.map(|vhost| VhostLimitsRow {
             vhost: vhost.name.to_string(),
             limits: match vhost.limits.0.is_empty() {
@@ -211,12 +211,12 @@ impl Inner {
 
     pub(super) fn list_user_limits(&self, user: Option<&str>) -> Rows {
         user.map(|user| self.known_user(user)).transpose()?;
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let wanted = |known: &crate::metadata::User| match user {
             Some(user) => *known.name == *user,
             None => !known.limits.0.is_empty(),
         };
-        let users = picture.users().filter(|user| wanted(user));
+        let users = catalog.users().filter(|user| wanted(user));
         let rows = users.map(|user| UserLimitsRow {
             user: user.name.to_string(),
             limits: json(&user.limits.0),
@@ -226,9 +226,9 @@ impl Inner {
 
     /// Rows whose user and vhost `wanted` accepts.
     pub(super) fn list_topic_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let mut rows = Vec::new();
-        for (user, vhost, permissions) in picture.all_topic_permissions() {
+        for (user, vhost, permissions) in catalog.all_topic_permissions() {
             if !wanted(user, vhost) {
                 continue;
             }
@@ -250,7 +250,7 @@ impl Inner {
         if !vhost.is_empty() {
             self.known_vhost(vhost)?;
         }
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let row = |component: &str, name: &str, value: String| {
             json(&ParameterRow {
                 component: component.to_owned(),
@@ -258,9 +258,9 @@ impl Inner {
                 value,
             })
         };
-        let kept = picture.parameters().filter(|(of, ..)| *of == vhost);
+        let kept = catalog.parameters().filter(|(of, ..)| *of == vhost);
         let kept = kept.map(|(_, component, name, value)| row(component, name, value.to_owned()));
-        let limits = picture.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
+        let limits = catalog.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
         let (component, name) = LIMITS_OF_VHOST;
         let limits = limits.map(|vhost| row(component, name, json(&vhost.limits.0)));
         Ok(kept.chain(limits).collect())

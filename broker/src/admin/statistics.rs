@@ -17,7 +17,7 @@ impl Admin {
     }
 
     /// Resets that node's counters of login attempts.
-    pub(crate) async fn forget_logins(&self, node: NodeId) {
+    pub(crate) async fn reset_login_counts(&self, node: NodeId) {
         self.inner.rows_of_all(Question::ForgetLogins { node }).await;
     }
 }

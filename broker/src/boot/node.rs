@@ -136,7 +136,7 @@ impl Node {
             node,
             incarnation: data.incarnation,
         };
-        let own = config.cluster.reached_at(&name).to_string();
+        let own = config.cluster.advertised_address(&name).to_string();
         let others = Others::of(config, &data);
         let versions = match config.cluster.version_max {
             0 => Versions::default(),
@@ -297,9 +297,9 @@ impl Node {
             }
         }
         if *stage == Stage::Leaves {
-            let picture = self.shared.metadata.view().picture();
+            let catalog = self.shared.metadata.view().catalog();
             let left = tokio::select! {
-                left = joining::leave(config, certificates.cluster.as_ref(), &picture) => left,
+                left = joining::leave(config, certificates.cluster.as_ref(), &catalog) => left,
                 order = orders.next() => return order.map(Joining::Stops),
             };
             let failed = left.err().map(|error| format!("{error:#}"));

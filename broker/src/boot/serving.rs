@@ -66,7 +66,7 @@ impl Member {
                     .with_context(|| format!("cannot listen for clients on {address}"))?;
                 listeners.push(listener);
             }
-            admin.serves_clients(&listeners);
+            admin.set_amqp_listeners(&listeners);
             if !is_managed {
                 let tls = certificates.management.as_ref();
                 management::start(config, tls, admin, Inside::new(&service), &management.handle())?;
@@ -81,7 +81,7 @@ impl Member {
                 drained = drains.wait_for(|drains| *drains) => drained.is_err().then_some(None),
                 order = orders.next() => Some(order?),
             };
-            admin.serves_clients(&[]);
+            admin.set_amqp_listeners(&[]);
             tracing::info!(drains = order.is_none(), "stops to serve clients");
             for listener in listeners {
                 let left = listener.stop(SHUTDOWN).await;

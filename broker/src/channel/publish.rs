@@ -8,7 +8,7 @@ use crate::amqp::{Fault, ReplyCode, glance, output};
 use crate::direct_reply::QUEUE;
 use crate::message::Facts;
 use crate::session::publish::{self, Targets};
-use crate::statistics::Fate;
+use crate::statistics::RoutingOutcome;
 
 /// A checked and routed message in an open transaction.
 #[derive(Debug)]
@@ -57,16 +57,16 @@ impl Channel {
             .send(self.id, &message.as_published(facts), targets, confirm);
         self.is_fanning_out |= sent.is_waiting;
         let fate = match sent.is_routed {
-            true => Fate::Routed(targets.groups.len()),
-            false if message.address.mandatory => Fate::Returned,
-            false => Fate::Dropped,
+            true => RoutingOutcome::Routed(targets.groups.len()),
+            false if message.address.mandatory => RoutingOutcome::Returned,
+            false => RoutingOutcome::Dropped,
         };
         let size = message.parts.iter().map(Bytes::len).sum();
         let confirm_number = confirm.filter(|_| self.transaction.is_none());
         let exchange = &message.address.exchange;
         self.tally
             .publish(&mut client.session.tally, exchange, size, fate, confirm_number);
-        if fate == Fate::Returned {
+        if fate == RoutingOutcome::Returned {
             self.return_to_publisher(client, message);
         }
         if queues == 0 {

@@ -123,12 +123,12 @@ impl Channel {
         let mut messages = transaction.take_messages(client);
         let settlements = std::mem::take(&mut transaction.settlements);
         transaction.commit = Some(Commit::default());
-        let picture = client.session.picture();
+        let catalog = client.session.catalog();
         for routed in &mut messages {
             let groups = &mut routed.targets.groups;
             // A deleted queue would never confirm. A message that has lost all its queues this way still counts as
             // routed.
-            let exists = |group: &u64| picture.queue_by_group(*group).is_some();
+            let exists = |group: &u64| catalog.queue_by_group(*group).is_some();
             if !groups.iter().all(exists) {
                 *groups = groups.iter().copied().filter(exists).collect();
                 routed.message.address.mandatory = false;

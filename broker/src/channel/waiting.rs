@@ -76,7 +76,7 @@ impl Channel {
                 message_count: saturating_u32(messages),
             }),
             Answer::Empty(kind) => {
-                self.tally.got_none(kind);
+                self.tally.count_get_empty(kind);
                 Some(Method::BasicGetEmpty {})
             }
             Answer::Cancelled { consumer, tag } => {

@@ -23,7 +23,7 @@ impl Connection {
             self.phase = Phase::Start;
             self.client.frame_max = FRAME_MAX_UNTUNED.min(self.client.session.limits.frame_max);
             let is_certified = self.certificate().is_some();
-            let named = self.client.session.picture().cluster_name();
+            let named = self.client.session.catalog().cluster_name();
             let limits = &self.client.session.limits;
             let cluster_name = named.as_ref().unwrap_or(&limits.cluster_name);
             let start = handshake::start(cluster_name, limits.anonymous.is_some(), is_certified);
@@ -103,8 +103,8 @@ impl Connection {
     /// connection.update-secret. Passwords are only checked at login, so any secret is accepted. But access to the
     /// virtual host is checked again, and consumers that may no longer read from their queue are cancelled.
     fn update_secret(&mut self) -> Result<(), Fault> {
-        let picture = self.client.session.picture();
-        handshake::open(&picture, &self.client.session.user, &self.client.session.vhost)?;
+        let catalog = self.client.session.catalog();
+        handshake::open(&catalog, &self.client.session.user, &self.client.session.vhost)?;
         self.client.reply(0, &Method::ConnectionUpdateSecretOk {});
         let lost = self.client.session.unreadable_consumers();
         for id in lost {
@@ -137,7 +137,7 @@ impl Connection {
         let Some(password) = &identity.password else {
             return self.log_in(&identity, true);
         };
-        let attempt = identity.attempt(password, self.addresses.peer.ip(), &self.client.session.picture());
+        let attempt = identity.attempt(password, self.addresses.peer.ip(), &self.client.session.catalog());
         if self.client.session.limits.passwords.is_known(&attempt) {
             return self.log_in(&identity, true);
         }
@@ -160,9 +160,9 @@ impl Connection {
     }
 
     fn log_in(&mut self, identity: &handshake::Identity, is_proven: bool) {
-        let picture = self.client.session.picture();
+        let catalog = self.client.session.catalog();
         let peer = self.addresses.peer.ip();
-        match identity.admit(is_proven, peer, &picture, &self.client.session.limits) {
+        match identity.admit(is_proven, peer, &catalog, &self.client.session.limits) {
             Ok((user, mechanism)) => {
                 self.client.session.tally.logins.1 += 1;
                 self.mechanism = mechanism;
@@ -221,15 +221,15 @@ impl Connection {
         if let Some(refusal) = self.refusal.take() {
             return Err(refusal);
         }
-        let picture = self.client.session.picture();
+        let catalog = self.client.session.catalog();
         let user = self.client.session.user.clone();
-        let vhost = handshake::open(&picture, &user, vhost)?;
+        let vhost = handshake::open(&catalog, &user, vhost)?;
         self.client.session.vhost = vhost.clone();
         let counted = self.counts.add(vhost.clone(), user.clone());
         let own = counted.count();
-        handshake::check_connection_limits(&picture, &user, &vhost, own)?;
+        handshake::check_connection_limits(&catalog, &user, &vhost, own)?;
         self.counted = Some(counted);
-        if handshake::connections_max(&picture, &user, &vhost) == (None, None) {
+        if handshake::connections_max(&catalog, &user, &vhost) == (None, None) {
             self.opened();
         } else {
             self.phase = Phase::CheckingLimits;
@@ -250,12 +250,12 @@ impl Connection {
     pub fn on_other_counts(&mut self, channel: Option<ChannelId>, others: LimitUsage) {
         let Some(counted) = &self.counted else { return };
         let count = counted.count() + others;
-        let picture = self.client.session.picture();
+        let catalog = self.client.session.catalog();
         let user = self.client.session.user.clone();
         let Some(id) = channel else {
             if self.phase == Phase::CheckingLimits {
                 self.phase = Phase::Open;
-                match handshake::check_connection_limits(&picture, &user, &self.client.session.vhost, count) {
+                match handshake::check_connection_limits(&catalog, &user, &self.client.session.vhost, count) {
                     Ok(()) => self.opened(),
                     Err(fault) => self.fault(0, fault.of(OPEN)),
                 }
@@ -266,7 +266,7 @@ impl Connection {
             return;
         };
         channel.has_channel_count();
-        match handshake::check_channel_limit(&picture, &user, count) {
+        match handshake::check_channel_limit(&catalog, &user, count) {
             Ok(()) => {
                 self.client.reply(id.number, &Method::ChannelOpenOk {});
                 self.resumable.push(id.number);

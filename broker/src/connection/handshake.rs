@@ -10,7 +10,7 @@ use super::{Certificate, Limits};
 use crate::amqp::frame::FRAME_MIN_SIZE;
 use crate::amqp::{Fault, Method, ReplyCode, Table, Value};
 use crate::auth::{Credentials, LoginAttempt, Mechanism, may_connect_from};
-use crate::metadata::Picture;
+use crate::metadata::Catalog;
 use crate::name::{UserName, VhostName};
 
 /// Client libraries enable features by product and version, so the broker presents itself as the RabbitMQ version that
@@ -123,8 +123,8 @@ pub(super) fn identify(login: &Login<'_>, limits: &Limits) -> Result<Identity, R
 
 impl Identity {
     /// What has to be found out about the password.
-    pub(super) fn attempt(&self, password: &Bytes, peer: IpAddr, picture: &Picture) -> LoginAttempt {
-        picture.login_attempt(peer, &self.user, password)
+    pub(super) fn attempt(&self, password: &Bytes, peer: IpAddr, catalog: &Catalog) -> LoginAttempt {
+        catalog.login_attempt(peer, &self.user, password)
     }
 
     /// Lets the client in. Returns the user and the SASL mechanism. `is_proven`: the password is right, or none is needed.
@@ -132,14 +132,14 @@ impl Identity {
         &self,
         is_proven: bool,
         peer: IpAddr,
-        picture: &Picture,
+        catalog: &Catalog,
         limits: &Limits,
     ) -> Result<(UserName, &'static str), Refused> {
         let refused = |reason: String| Refused::Login {
             reason,
             mechanism: self.mechanism.name(),
         };
-        let Some(user) = picture.user(&self.user).filter(|_| is_proven) else {
+        let Some(user) = catalog.user(&self.user).filter(|_| is_proven) else {
             let shown: String = self.user.chars().take(LOGGED_NAME_MAX).collect();
             let why = if self.password.is_none() {
                 "not found"
@@ -193,13 +193,13 @@ fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), F
 
 /// Refuses if the number of connections, including the new one, exceeds a limit of the virtual host or the user.
 pub(super) fn check_connection_limits(
-    picture: &Picture,
+    catalog: &Catalog,
     user: &str,
     vhost: &str,
     count: LimitUsage,
 ) -> Result<(), Fault> {
     let refused = |text| Err(Fault::new(ReplyCode::NotAllowed, text));
-    let (of_vhost, of_user) = connections_max(picture, user, vhost);
+    let (of_vhost, of_user) = connections_max(catalog, user, vhost);
     if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
         return refused(format!(
             "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
@@ -214,15 +214,15 @@ pub(super) fn check_connection_limits(
 }
 
 /// The maximum number of connections of the virtual host and of the user.
-pub(super) fn connections_max(picture: &Picture, user: &str, vhost: &str) -> (Option<u64>, Option<u64>) {
-    let of_vhost = picture.vhost(vhost).and_then(|vhost| vhost.limits.connections_max());
-    let of_user = picture.user(user).and_then(|user| user.limits.connections_max());
+pub(super) fn connections_max(catalog: &Catalog, user: &str, vhost: &str) -> (Option<u64>, Option<u64>) {
+    let of_vhost = catalog.vhost(vhost).and_then(|vhost| vhost.limits.connections_max());
+    let of_user = catalog.user(user).and_then(|user| user.limits.connections_max());
     (of_vhost, of_user)
 }
 
 /// Refuses if the number of channels, including the new one, exceeds the user's limit.
-pub(super) fn check_channel_limit(picture: &Picture, user: &str, count: LimitUsage) -> Result<(), Fault> {
-    let max = picture.user(user).and_then(|user| user.limits.channels_max());
+pub(super) fn check_channel_limit(catalog: &Catalog, user: &str, count: LimitUsage) -> Result<(), Fault> {
+    let max = catalog.user(user).and_then(|user| user.limits.channels_max());
     match max.filter(|max| count.channels > *max) {
         None => Ok(()),
         Some(max) => Err(Fault::new(
@@ -233,12 +233,12 @@ pub(super) fn check_channel_limit(picture: &Picture, user: &str, count: LimitUsa
 }
 
 /// Checks that the virtual host of connection.open exists and that the user has permissions there.
-pub(super) fn open(picture: &Picture, user: &str, vhost: &str) -> Result<VhostName, Fault> {
+pub(super) fn open(catalog: &Catalog, user: &str, vhost: &str) -> Result<VhostName, Fault> {
     let refused = |text| Err(Fault::new(ReplyCode::NotAllowed, text));
-    let Some(known) = picture.vhost(vhost) else {
+    let Some(known) = catalog.vhost(vhost) else {
         return refused(format!("vhost {vhost} not found"));
     };
-    if picture.permission(user, vhost).is_none() {
+    if catalog.permission(user, vhost).is_none() {
         return refused(format!("access to vhost '{vhost}' refused for user '{user}'"));
     }
     Ok(known.name.clone())

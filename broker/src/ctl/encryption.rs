@@ -173,7 +173,10 @@ impl Method {
         let block = self.block(passphrase, salt)?;
         let mut plaintext = ciphertext.to_vec();
         let mut last = vector.to_vec();
-        for (part, ciphertext) in plaintext.chunks_mut(cipher.block_len).zip(ciphertext.chunks(cipher.block_len)) {
+        for (part, ciphertext) in plaintext
+            .chunks_mut(cipher.block_len)
+            .zip(ciphertext.chunks(cipher.block_len))
+        {
             if cipher.is_cfb {
                 block(&mut last, true);
             } else {

@@ -10,9 +10,9 @@ fn directory(name: &str) -> std::path::PathBuf {
 #[test]
 fn a_directory_keeps_its_number_and_what_was_answered() {
     let path = directory("number");
-    let number = number_directory(&path).expect("nothing is there");
+    let number = assign_data_dir_id(&path).expect("nothing is there");
     assert!(number > 0);
-    assert_eq!(number_directory(&path).expect("nothing of a log is there"), number);
+    assert_eq!(assign_data_dir_id(&path).expect("nothing of a log is there"), number);
     assert_eq!(read(&path).expect("nothing is there"), None);
     let joined = Joined {
         directory: number,
@@ -37,7 +37,7 @@ fn a_directory_keeps_its_number_and_what_was_answered() {
 fn a_directory_with_a_log_cannot_join() {
     let path = directory("log");
     std::fs::create_dir_all(path.join(LOG)).expect("a temporary directory can be made");
-    let error = number_directory(&path).expect_err("it holds a log");
+    let error = assign_data_dir_id(&path).expect_err("it holds a log");
     assert!(error.to_string().contains("it holds log"), "{error}");
     std::fs::remove_dir_all(path).expect("it is there");
 }

@@ -18,7 +18,7 @@ use super::answer::Answer;
 use super::request::{Call, Login};
 use crate::auth::{Passwords, may_connect_from};
 use crate::config::Secret;
-use crate::metadata::{Picture, User, View};
+use crate::metadata::{Catalog, User, View};
 use crate::statistics::Statistics;
 
 /// An address is throttled after this many failed logins. The count resets after a [`WINDOW`] without failures.
@@ -67,7 +67,7 @@ impl Access {
     }
 
     /// Whether the user's tags and permissions suffice for the call.
-    pub(super) fn check(self, user: &User, call: &Call, picture: &Picture) -> Result<(), Answer> {
+    pub(super) fn check(self, user: &User, call: &Call, catalog: &Catalog) -> Result<(), Answer> {
         if !is_manager(user) {
             return Err(Answer::not_authorised("Not management user"));
         }
@@ -89,7 +89,7 @@ impl Access {
             let named = call.names.iter().filter(|(key, _)| *key == "vhost");
             let named = named.map(|(_, vhost)| vhost.as_str()).chain(call.header("x-vhost"));
             for vhost in named {
-                if !may_see(user, vhost, picture) {
+                if !may_see(user, vhost, catalog) {
                     return Err(Answer::missing("Not Found"));
                 }
             }
@@ -117,13 +117,13 @@ pub(super) fn is_administrator(user: &User) -> bool {
 }
 
 /// Whether the user may see the objects in the virtual host.
-pub(super) fn may_see(user: &User, vhost: &str, picture: &Picture) -> bool {
-    is_administrator(user) || picture.permission(&user.name, vhost).is_some()
+pub(super) fn may_see(user: &User, vhost: &str, catalog: &Catalog) -> bool {
+    is_administrator(user) || catalog.permission(&user.name, vhost).is_some()
 }
 
 /// Whether the user may see the virtual host itself and its totals.
-pub(super) fn may_list(user: &User, vhost: &str, picture: &Picture) -> bool {
-    is_monitor(user) || may_see(user, vhost, picture)
+pub(super) fn may_list(user: &User, vhost: &str, catalog: &Catalog) -> bool {
+    is_monitor(user) || may_see(user, vhost, catalog)
 }
 
 /// The failed logins and the throttling state of one address.
@@ -178,7 +178,7 @@ impl Logins {
         };
         let digest = self.digest(peer, &name, &password);
         self.throttle(peer, &digest).await?;
-        let attempt = self.view.picture().login_attempt(peer, &name, password.as_bytes());
+        let attempt = self.view.catalog().login_attempt(peer, &name, password.as_bytes());
         let is_right = self.passwords.is_known(&attempt) || {
             // Count the attempt as failed until it is verified. Otherwise a client could guess without limit by
             // disconnecting early or by sending many requests at once.

@@ -12,11 +12,11 @@ use super::vhosts::limit_value;
 use super::{Api, list};
 use crate::admin::protocol::Request;
 use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{Access, AddUser, Change, Picture, USER_LIMITS, User};
+use crate::metadata::{Access, AddUser, Catalog, Change, USER_LIMITS, User};
 use crate::name::UserName;
 
-fn known(picture: &Picture, call: &Call) -> Result<Arc<User>, Answer> {
-    picture.user(call.name("user")).cloned().ok_or_else(Answer::not_found)
+fn known(catalog: &Catalog, call: &Call) -> Result<Arc<User>, Answer> {
+    catalog.user(call.name("user")).cloned().ok_or_else(Answer::not_found)
 }
 
 fn row(user: &User) -> Value {
@@ -35,17 +35,17 @@ async fn answer(call: &Call, users: Vec<&Arc<User>>) -> Answered {
 }
 
 pub(super) async fn users(api: Rc<Api>, call: Call) -> Answered {
-    answer(&call, api.admin.picture().users().collect()).await
+    answer(&call, api.admin.catalog().users().collect()).await
 }
 
 pub(super) async fn without_permissions(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let is_idle = |user: &&Arc<User>| !picture.permissions().any(|(of, ..)| *of == user.name);
-    answer(&call, picture.users().filter(is_idle).collect()).await
+    let catalog = api.admin.catalog();
+    let is_idle = |user: &&Arc<User>| !catalog.permissions().any(|(of, ..)| *of == user.name);
+    answer(&call, catalog.users().filter(is_idle).collect()).await
 }
 
 pub(super) async fn user(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&row(&*known(&api.admin.picture(), &call)?)))
+    Ok(Answer::json(&row(&*known(&api.admin.catalog(), &call)?)))
 }
 
 /// The password hash for the request body. `None` clears the user's password.
@@ -108,7 +108,7 @@ pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete_user(api: Rc<Api>, call: Call) -> Answered {
-    let user = known(&api.admin.picture(), &call)?.name.to_string();
+    let user = known(&api.admin.catalog(), &call)?.name.to_string();
     api.admin.perform(Request::DeleteUser { user }).await?;
     Ok(Answer::done())
 }
@@ -129,15 +129,15 @@ fn matches_path(call: &Call, user: &str, vhost: &str) -> bool {
 }
 
 /// Fails with 404 if the path names a user or a virtual host that does not exist.
-fn check_named(picture: &Picture, call: &Call) -> Result<(), Answer> {
+fn check_named(catalog: &Catalog, call: &Call) -> Result<(), Answer> {
     let (user, vhost) = (call.name("user"), call.name("vhost"));
     let is_there =
-        (user.is_empty() || picture.user(user).is_some()) && (vhost.is_empty() || picture.vhost(vhost).is_some());
+        (user.is_empty() || catalog.user(user).is_some()) && (vhost.is_empty() || catalog.vhost(vhost).is_some());
     is_there.then_some(()).ok_or_else(Answer::not_found)
 }
 
-fn permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
-    let rows = picture
+fn permission_rows(catalog: &Catalog, call: &Call) -> Vec<Value> {
+    let rows = catalog
         .permissions()
         .filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = rows.map(|(user, vhost, permission)| {
@@ -152,8 +152,8 @@ fn permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
     rows.collect()
 }
 
-fn topic_permission_rows(picture: &Picture, call: &Call) -> Vec<Value> {
-    let meant = picture
+fn topic_permission_rows(catalog: &Catalog, call: &Call) -> Vec<Value> {
+    let meant = catalog
         .all_topic_permissions()
         .filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = meant.flat_map(|(user, vhost, permissions)| {
@@ -175,25 +175,25 @@ async fn answer_rows(call: &Call, rows: Vec<Value>) -> Answered {
 }
 
 pub(super) async fn permissions(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    check_named(&picture, &call)?;
-    answer_rows(&call, permission_rows(&picture, &call)).await
+    let catalog = api.admin.catalog();
+    check_named(&catalog, &call)?;
+    answer_rows(&call, permission_rows(&catalog, &call)).await
 }
 
 pub(super) async fn topic_permissions(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    check_named(&picture, &call)?;
-    answer_rows(&call, topic_permission_rows(&picture, &call)).await
+    let catalog = api.admin.catalog();
+    check_named(&catalog, &call)?;
+    answer_rows(&call, topic_permission_rows(&catalog, &call)).await
 }
 
 pub(super) async fn permission(api: Rc<Api>, call: Call) -> Answered {
-    let rows = permission_rows(&api.admin.picture(), &call);
+    let rows = permission_rows(&api.admin.catalog(), &call);
     Ok(Answer::json(rows.first().ok_or_else(Answer::not_found)?))
 }
 
 /// Returns a list, because a user has one topic permission per exchange in a virtual host.
 pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
-    let rows = topic_permission_rows(&api.admin.picture(), &call);
+    let rows = topic_permission_rows(&api.admin.catalog(), &call);
     if rows.is_empty() {
         return Err(Answer::not_found());
     }
@@ -201,13 +201,13 @@ pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// Fails with 400 if the user or the virtual host does not exist.
-fn check_user_and_vhost(picture: &Picture, call: &Call) -> Result<(), Answer> {
-    check_named(picture, call).map_err(|_| Answer::bad_request("vhost_or_user_not_found"))
+fn check_user_and_vhost(catalog: &Catalog, call: &Call) -> Result<(), Answer> {
+    check_named(catalog, call).map_err(|_| Answer::bad_request("vhost_or_user_not_found"))
 }
 
 pub(super) async fn set_permission(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    check_user_and_vhost(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    check_user_and_vhost(&catalog, &call)?;
     let fields = call.fields()?;
     fields.need(&["configure", "write", "read"])?;
     let request = Request::SetPermissions {
@@ -218,11 +218,11 @@ pub(super) async fn set_permission(api: Rc<Api>, call: Call) -> Answered {
         read: fields.text("read")?.to_owned(),
     };
     api.admin.perform(request).await?;
-    Ok(Answer::put(permission_rows(&picture, &call).is_empty()))
+    Ok(Answer::put(permission_rows(&catalog, &call).is_empty()))
 }
 
 pub(super) async fn clear_permission(api: Rc<Api>, call: Call) -> Answered {
-    if permission_rows(&api.admin.picture(), &call).is_empty() {
+    if permission_rows(&api.admin.catalog(), &call).is_empty() {
         return Err(Answer::not_found());
     }
     let (vhost, user) = (call.name("vhost").to_owned(), call.name("user").to_owned());
@@ -231,8 +231,8 @@ pub(super) async fn clear_permission(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn set_topic_permission(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    check_user_and_vhost(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    check_user_and_vhost(&catalog, &call)?;
     let fields = call.fields()?;
     fields.need(&["exchange", "write", "read"])?;
     let request = Request::SetTopicPermissions {
@@ -243,11 +243,11 @@ pub(super) async fn set_topic_permission(api: Rc<Api>, call: Call) -> Answered {
         read: fields.text("read")?.to_owned(),
     };
     api.admin.perform(request).await?;
-    Ok(Answer::put(topic_permission_rows(&picture, &call).is_empty()))
+    Ok(Answer::put(topic_permission_rows(&catalog, &call).is_empty()))
 }
 
 pub(super) async fn clear_topic_permission(api: Rc<Api>, call: Call) -> Answered {
-    if topic_permission_rows(&api.admin.picture(), &call).is_empty() {
+    if topic_permission_rows(&api.admin.catalog(), &call).is_empty() {
         return Err(Answer::not_found());
     }
     let is_named = call.names.iter().any(|(key, _)| *key == "exchange");
@@ -262,7 +262,7 @@ pub(super) async fn clear_topic_permission(api: Rc<Api>, call: Call) -> Answered
 
 /// Administrators may list the limits of all users. Monitors may query any single user, others only themselves.
 pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let (asking, named) = (user_of(&call)?, call.name("user"));
     if named.is_empty() && !is_administrator(asking) {
         return Err(Answer::not_authorised("Not administrator user"));
@@ -270,15 +270,15 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
     if !named.is_empty() && !is_monitor(asking) && *asking.name != *named {
         return Err(Answer::not_authorised("User not authorised to access object"));
     }
-    check_named(&picture, &call)?;
+    check_named(&catalog, &call)?;
     let is_limited = |user: &&Arc<User>| !user.limits.0.is_empty() && matches_path(&call, &user.name, "");
-    let limited = picture.users().filter(is_limited).collect();
+    let limited = catalog.users().filter(is_limited).collect();
     let row = |user: &&Arc<User>| json!({"user": user.name.as_str(), "value": user.limits.0});
     list::answer(&call, limited, |user| user.name.as_str(), row).await
 }
 
 pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Answered {
-    let user = known(&api.admin.picture(), &call)?.name.to_string();
+    let user = known(&api.admin.catalog(), &call)?.name.to_string();
     let value = limit_value(&call, USER_LIMITS)?;
     let limits = json!({call.name("limit"): value}).to_string();
     api.admin.perform(Request::SetUserLimits { user, limits }).await?;
@@ -286,7 +286,7 @@ pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn clear_limit(api: Rc<Api>, call: Call) -> Answered {
-    let user = known(&api.admin.picture(), &call)?.name.to_string();
+    let user = known(&api.admin.catalog(), &call)?.name.to_string();
     let limit = call.name("limit").to_owned();
     api.admin.perform(Request::ClearUserLimits { user, limit }).await?;
     Ok(Answer::done())

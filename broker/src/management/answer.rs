@@ -116,7 +116,7 @@ impl Answer {
 impl From<Failure> for Answer {
     /// Converts the failure of an admin command. Never 404, because handlers look objects up before the command.
     fn from(failure: Failure) -> Self {
-        if failure.is_passing() {
+        if failure.is_retryable() {
             Self::unavailable(failure.text)
         } else {
             Self::bad_request(failure.text)

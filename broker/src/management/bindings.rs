@@ -21,7 +21,7 @@ use super::{Api, list, queues};
 use crate::admin::definitions::arguments::{from_json, to_json};
 use crate::admin::protocol::Arguments;
 use crate::amqp::{Method, Table};
-use crate::metadata::{Binding, Destination, Picture};
+use crate::metadata::{Binding, Catalog, Destination};
 use crate::name::{ExchangeName, QueueName};
 
 /// A binding in a list. Every queue is implicitly bound to the default exchange.
@@ -110,12 +110,12 @@ fn properties_key(routing_key: &str, arguments: &Table) -> String {
     format!("{}~{}", escaped(routing_key), URL_SAFE_NO_PAD.encode(&digest[..4]))
 }
 
-fn implied(picture: &Picture, vhost: &str) -> Vec<Bound> {
+fn implied(catalog: &Catalog, vhost: &str) -> Vec<Bound> {
     let bound = |queue: &Arc<crate::metadata::Queue>| Bound::Implied {
         vhost: vhost.to_owned(),
         queue: queue.name.to_string(),
     };
-    picture.queues(vhost).map(bound).collect()
+    catalog.queues(vhost).map(bound).collect()
 }
 
 async fn answer(call: &Call, rows: Vec<Bound>) -> Answered {
@@ -123,19 +123,19 @@ async fn answer(call: &Call, rows: Vec<Bound>) -> Answered {
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let mut rows = Vec::new();
-    for vhost in queues::vhosts(&picture, &call)? {
-        rows.extend(implied(&picture, &vhost));
-        rows.extend(picture.bindings(&vhost).cloned().map(Bound::Declared));
+    for vhost in queues::vhosts(&catalog, &call)? {
+        rows.extend(implied(&catalog, &vhost));
+        rows.extend(catalog.bindings(&vhost).cloned().map(Bound::Declared));
     }
     answer(&call, rows).await
 }
 
 pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently` relies on that.
-    let Ok(queue) = queues::known(&picture, &call) else {
+    let Ok(queue) = queues::known(&catalog, &call) else {
         return answer(&call, Vec::new()).await;
     };
     let vhost = queue.vhost.to_string();
@@ -144,17 +144,17 @@ pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
         queue: queue.name.to_string(),
     };
     let destination = Destination::Queue(queue.name.clone());
-    let others = picture.bindings_to(&vhost, &destination);
+    let others = catalog.bindings_to(&vhost, &destination);
     let rows = std::iter::once(own).chain(others.cloned().map(Bound::Declared));
     answer(&call, rows.collect()).await
 }
 
 pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
-        "" => implied(&picture, vhost),
-        exchange => picture
+        "" => implied(&catalog, vhost),
+        exchange => catalog
             .bindings_from(vhost, exchange)
             .cloned()
             .map(Bound::Declared)
@@ -164,9 +164,9 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let destination = Destination::Exchange(ExchangeName::from(call.exchange("exchange")));
-    let rows = picture.bindings_to(call.name("vhost"), &destination);
+    let rows = catalog.bindings_to(call.name("vhost"), &destination);
     answer(&call, rows.cloned().map(Bound::Declared).collect()).await
 }
 
@@ -180,18 +180,18 @@ fn destination(call: &Call) -> Destination {
 
 /// The bindings between the source and the destination in the path.
 fn found(api: &Api, call: &Call) -> Vec<Bound> {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let (vhost, source) = (call.name("vhost"), call.exchange("source"));
     let destination = destination(call);
     if source.is_empty() {
-        let is_bound = matches!(&destination, Destination::Queue(queue) if picture.queue(vhost, queue).is_some());
+        let is_bound = matches!(&destination, Destination::Queue(queue) if catalog.queue(vhost, queue).is_some());
         let (vhost, queue) = (vhost.to_owned(), destination.name().to_owned());
         return is_bound
             .then_some(Bound::Implied { vhost, queue })
             .into_iter()
             .collect();
     }
-    let all = picture.bindings_to(vhost, &destination);
+    let all = catalog.bindings_to(vhost, &destination);
     all.filter(|binding| *binding.source == *source)
         .cloned()
         .map(Bound::Declared)
@@ -214,8 +214,8 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let vhost = picture.vhost(call.name("vhost"));
+    let catalog = api.admin.catalog();
+    let vhost = catalog.vhost(call.name("vhost"));
     vhost.ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let fields = call.fields()?;
     let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;

@@ -59,14 +59,14 @@ fn listener(listener: &Listener) -> Value {
 }
 
 pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
-    let (user, picture) = (user_of(&call)?, api.admin.picture());
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let spans = figures::spans(&call)?;
-    let seen: Vec<_> = picture
+    let seen: Vec<_> = catalog
         .vhosts()
-        .filter(|vhost| may_list(user, &vhost.name, &picture))
+        .filter(|vhost| may_list(user, &vhost.name, &catalog))
         .collect();
-    let queues: usize = seen.iter().map(|vhost| picture.queue_count(&vhost.name)).sum();
-    let exchanges: usize = seen.iter().map(|vhost| picture.exchange_count(&vhost.name)).sum();
+    let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
+    let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
     let nodes = api.node_facts.get(api.admin.node_facts());
     let (nodes, figures) = join(nodes, api.node_figures(spans)).await;
     let mut totals = NodeRow::default();
@@ -83,12 +83,12 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         own.retain(|connection| connection.user == *user.name);
         totals.connections = own.len() as u64;
         totals.channels = own.iter().map(|connection| connection.channels).sum();
-        let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| picture.queues(&vhost.name)).collect();
+        let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name)).collect();
         let leaders = api.leaders_of(&call, &queues).await?;
         let counted = queues.iter().filter_map(|queue| leaders.get(&queue.group));
         totals.consumers = counted.map(|led| led.row.gauges.consumers).sum();
     }
-    let tags = picture.global_parameter("cluster_tags").filter(Value::is_object);
+    let tags = catalog.global_parameter("cluster_tags").filter(Value::is_object);
     let mut overview = fields(json!({
         "management_version": RABBITMQ_VERSION,
         "rabbitmq_version": RABBITMQ_VERSION,
@@ -324,7 +324,7 @@ pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Answered {
 pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
-        api.admin.picture().vhost(vhost).ok_or_else(Answer::not_found)?;
+        api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     }
     list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
 }
@@ -412,7 +412,7 @@ pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answere
 
 pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Answered {
     let node = node_id(&api, &call)?;
-    api.admin.forget_logins(node).await;
+    api.admin.reset_login_counts(node).await;
     Ok(Answer::done())
 }
 

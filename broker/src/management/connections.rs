@@ -49,7 +49,7 @@ fn is_visible(call: &Call, owner: &str) -> Result<bool, Answer> {
 async fn visible(api: &Api, call: &Call) -> Result<Vec<ConnectionRow>, Answer> {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
-        api.admin.picture().vhost(vhost).ok_or_else(Answer::not_found)?;
+        api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     }
     let mut rows = api.admin.connections().await;
     let is_meant = |row: &ConnectionRow| vhost.is_empty() || row.vhost == vhost;
@@ -307,9 +307,9 @@ async fn all_consumers(
     clients: &Clients<'_>,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<Vec<Value>, Answer> {
-    let picture = api.admin.picture();
-    let vhosts = picture.vhosts().filter(|vhost| is_meant(&vhost.name));
-    let queues: Vec<&Arc<Queue>> = vhosts.flat_map(|vhost| picture.queues(&vhost.name)).collect();
+    let catalog = api.admin.catalog();
+    let vhosts = catalog.vhosts().filter(|vhost| is_meant(&vhost.name));
+    let queues: Vec<&Arc<Queue>> = vhosts.flat_map(|vhost| catalog.queues(&vhost.name)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
     let replicas = api
         .replicas_of(&queues, &leaders, |_, led| led.row.gauges.consumers > 0)
@@ -324,12 +324,12 @@ async fn all_consumers(
 }
 
 pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let vhosts = queues::vhosts(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    let vhosts = queues::vhosts(&catalog, &call)?;
     let user = user_of(&call)?;
     let clients = api.admin.connections().await;
     let clients: Clients<'_> = clients.iter().map(|client| (client.pid.as_str(), client)).collect();
-    let is_meant = |vhost: &str| vhosts.iter().any(|seen| seen == vhost) && may_see(user, vhost, &picture);
+    let is_meant = |vhost: &str| vhosts.iter().any(|seen| seen == vhost) && may_see(user, vhost, &catalog);
     let rows = all_consumers(&api, &call, &clients, is_meant).await?;
     list::answer(
         &call,

@@ -15,9 +15,9 @@ use crate::amqp::Method;
 use crate::metadata::Exchange;
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let vhosts = queues::vhosts(&picture, &call)?;
-    let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| picture.exchanges(vhost)).collect();
+    let catalog = api.admin.catalog();
+    let vhosts = queues::vhosts(&catalog, &call)?;
+    let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| catalog.exchanges(vhost)).collect();
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
     let figures = api.exchange_figures(vhost, None, figures::spans(&call)?).await;
     let row = |exchange: &&Arc<Exchange>| row(exchange, &figures);
@@ -25,9 +25,9 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
-    let exchange = picture.exchange(vhost, name).ok_or_else(Answer::not_found)?;
+    let exchange = catalog.exchange(vhost, name).ok_or_else(Answer::not_found)?;
     let spans = figures::spans(&call)?;
     let figures = api.exchange_figures(Some(vhost), Some(name), spans).await;
     let mut row = fields(row(exchange, &figures));
@@ -55,9 +55,9 @@ fn row(exchange: &Exchange, figures: &figures::Exchanges) -> Value {
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
-    let picture = api.admin.picture();
-    picture.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    let is_new = picture.exchange(vhost, name).is_none();
+    let catalog = api.admin.catalog();
+    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    let is_new = catalog.exchange(vhost, name).is_none();
     let kind = match fields.text("type")? {
         "" => "direct",
         kind => kind,
@@ -78,8 +78,8 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let name = call.exchange("exchange");
-    let picture = api.admin.picture();
-    picture
+    let catalog = api.admin.catalog();
+    catalog
         .exchange(call.name("vhost"), name)
         .ok_or_else(Answer::not_found)?;
     let delete = Method::ExchangeDelete {

@@ -200,7 +200,7 @@ impl Api {
         leaders: &Leaders,
         needs_query: impl Fn(&Queue, &LeaderStats) -> bool,
     ) -> Rc<Replicas> {
-        if self.admin.picture().all_queues().take(QUERIED_MAX + 1).count() <= QUERIED_MAX {
+        if self.admin.catalog().all_queues().take(QUERIED_MAX + 1).count() <= QUERIED_MAX {
             return self.replicas().await;
         }
         let is_asked = |queue: &&&Arc<Queue>| {

@@ -198,7 +198,7 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
 
 /// The metadata store is available as soon as this API is.
 pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Answered {
-    if api.admin.picture().is_bootstrapped() {
+    if api.admin.catalog().is_bootstrapped() {
         return ok();
     }
     failed("Metadata store has not yet been initialized", json!({}))
@@ -212,14 +212,14 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     };
     let pattern = crate::pattern::Pattern::new(pattern);
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))?;
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let is_meant = |queue: &&Arc<Queue>| {
         queue.kind == crate::metadata::Kind::Quorum
             && !queue.is_hidden()
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
             && pattern.matches(&queue.name)
     };
-    let meant: Vec<&Arc<Queue>> = picture.all_queues().filter(is_meant).collect();
+    let meant: Vec<&Arc<Queue>> = catalog.all_queues().filter(is_meant).collect();
     let leaders = api.leaders_of(&call, &meant).await?;
     let replicas = api.replicas_of(&meant, &leaders, |_, _| false).await;
     let queues: Vec<Value> = meant
@@ -255,7 +255,7 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Answered {
     let vhost = call.name("vhost");
-    api.admin.picture().vhost(vhost).ok_or_else(Answer::not_found)?;
+    api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     api.client(&call, vhost).await?.close().await?;
     ok()
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::answer::{Answer, Answered};
-use super::client::{Client, Received, NACKED, short};
+use super::client::{Client, NACKED, Received, short};
 use super::outage::has_majority;
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
@@ -27,9 +27,9 @@ fn in_full(fault: Fault) -> Answer {
 pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
-    let picture = api.admin.picture();
-    picture.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    picture
+    let catalog = api.admin.catalog();
+    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog
         .exchange(vhost, exchange)
         .ok_or_else(|| Answer::missing("exchange_not_found"))?;
     fields.need(&["routing_key", "properties", "payload", "payload_encoding"])?;
@@ -179,9 +179,9 @@ impl AckMode {
 pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, queue) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
-    let picture = api.admin.picture();
-    picture.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    picture
+    let catalog = api.admin.catalog();
+    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog
         .queue(vhost, queue)
         .ok_or_else(|| Answer::missing("queue_not_found"))?;
     match fields.get("requeue") {

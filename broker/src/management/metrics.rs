@@ -25,7 +25,7 @@ use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
 use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
-use crate::metadata::{Kind, Picture};
+use crate::metadata::{Catalog, Kind};
 use crate::statistics::{ExchangeMessages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals};
 
 mod families;
@@ -215,7 +215,7 @@ impl Scrape {
         let identity = labels([
             ("rabbitmq_node", admin.own_name()),
             ("rabbitmq_cluster", &admin.cluster_name()),
-            ("rabbitmq_cluster_permanent_id", admin.picture().cluster_id()),
+            ("rabbitmq_cluster_permanent_id", admin.catalog().cluster_id()),
             ("rabbitmq_endpoint", self.wanted.endpoint),
         ]);
         let build = labels([
@@ -354,9 +354,9 @@ impl Scrape {
         if self.wanted.per_object && self.wanted.has_any(EXCHANGES) {
             let counted = self.statistics.exchanges(None, None, Spans::default()).into_iter();
             let counted: BTreeMap<_, _> = counted.map(|row| ((row.vhost, row.name), row.messages.now)).collect();
-            let picture = self.api.admin.picture();
-            let all = picture.vhosts().filter(|vhost| self.wanted.has_vhost(&vhost.name));
-            exchanges.extend(all.flat_map(|vhost| picture.exchanges(&vhost.name)).map(|exchange| {
+            let catalog = self.api.admin.catalog();
+            let all = catalog.vhosts().filter(|vhost| self.wanted.has_vhost(&vhost.name));
+            exchanges.extend(all.flat_map(|vhost| catalog.exchanges(&vhost.name)).map(|exchange| {
                 let (vhost, name) = (exchange.vhost.to_string(), exchange.name.to_string());
                 let labels = labels([("vhost", &vhost), ("exchange", &name)]);
                 (labels, counted.get(&(vhost, name)).copied().unwrap_or_default())
@@ -436,8 +436,8 @@ impl Scrape {
         if !self.wanted.is_detailed() {
             return;
         }
-        let picture: std::sync::Arc<Picture> = self.api.admin.picture();
-        let vhosts: Vec<_> = picture
+        let catalog: std::sync::Arc<Catalog> = self.api.admin.catalog();
+        let vhosts: Vec<_> = catalog
             .vhosts()
             .filter(|vhost| self.wanted.has_vhost(&vhost.name))
             .collect();
@@ -461,10 +461,10 @@ impl Scrape {
                 continue;
             }
             text.metric_with("rabbitmq_cluster_", name, Type::Gauge, help);
-            for exchange in vhosts.iter().flat_map(|vhost| picture.exchanges(&vhost.name)) {
+            for exchange in vhosts.iter().flat_map(|vhost| catalog.exchanges(&vhost.name)) {
                 let (vhost, exchange, kind) = (&exchange.vhost, &exchange.name, exchange.kind.name());
                 let value = match family {
-                    "exchange_bindings" => picture.bindings_from(vhost, exchange).count() as u64,
+                    "exchange_bindings" => catalog.bindings_from(vhost, exchange).count() as u64,
                     _ => 1,
                 };
                 let labels = labels([("vhost", vhost), ("exchange", exchange), ("type", kind)]);

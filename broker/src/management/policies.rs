@@ -9,14 +9,14 @@ use super::answer::{Answer, Answered};
 use super::request::Call;
 use super::{Api, list, objects, queues};
 use crate::admin::protocol::Request;
-use crate::metadata::Picture;
+use crate::metadata::Catalog;
 
 async fn list_of(api: &Api, call: &Call, operator: bool) -> Answered {
-    let picture = api.admin.picture();
-    let vhosts = queues::vhosts(&picture, call)?;
+    let catalog = api.admin.catalog();
+    let vhosts = queues::vhosts(&catalog, call)?;
     let policies: Vec<_> = vhosts
         .iter()
-        .flat_map(|vhost| picture.policies(vhost, operator))
+        .flat_map(|vhost| catalog.policies(vhost, operator))
         .collect();
     list::answer(
         call,
@@ -27,8 +27,8 @@ async fn list_of(api: &Api, call: &Call, operator: bool) -> Answered {
     .await
 }
 
-fn found(picture: &Picture, call: &Call, operator: bool) -> Result<Value, Answer> {
-    let mut policies = picture.policies(call.name("vhost"), operator);
+fn found(catalog: &Catalog, call: &Call, operator: bool) -> Result<Value, Answer> {
+    let mut policies = catalog.policies(call.name("vhost"), operator);
     let found = policies.find(|policy| policy.set.name == call.name("policy"));
     found
         .map(|policy| objects::policy(policy))
@@ -36,8 +36,8 @@ fn found(picture: &Picture, call: &Call, operator: bool) -> Result<Value, Answer
 }
 
 async fn put_one(api: &Api, call: &Call, operator: bool) -> Answered {
-    let picture = api.admin.picture();
-    picture
+    let catalog = api.admin.catalog();
+    catalog
         .vhost(call.name("vhost"))
         .ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let fields = call.fields()?;
@@ -56,11 +56,11 @@ async fn put_one(api: &Api, call: &Call, operator: bool) -> Answered {
         definition: Value::Object(fields.object("definition")?).to_string(),
     };
     api.admin.perform(request).await?;
-    Ok(Answer::put(found(&picture, call, operator).is_err()))
+    Ok(Answer::put(found(&catalog, call, operator).is_err()))
 }
 
 async fn delete_one(api: &Api, call: &Call, operator: bool) -> Answered {
-    found(&api.admin.picture(), call, operator)?;
+    found(&api.admin.catalog(), call, operator)?;
     let (vhost, name) = (call.name("vhost").to_owned(), call.name("policy").to_owned());
     api.admin
         .perform(Request::ClearPolicy { vhost, name, operator })
@@ -77,11 +77,11 @@ pub(super) async fn list_operators(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&found(&api.admin.picture(), &call, false)?))
+    Ok(Answer::json(&found(&api.admin.catalog(), &call, false)?))
 }
 
 pub(super) async fn one_operators(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&found(&api.admin.picture(), &call, true)?))
+    Ok(Answer::json(&found(&api.admin.catalog(), &call, true)?))
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
@@ -101,31 +101,31 @@ pub(super) async fn delete_operators(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// The vhost-scoped parameters that match the path. As in RabbitMQ, a virtual host's limits appear as a parameter.
-fn parameter_rows(picture: &Picture, call: &Call) -> Result<Vec<Value>, Answer> {
+fn parameter_rows(catalog: &Catalog, call: &Call) -> Result<Vec<Value>, Answer> {
     let user = user_of(call)?;
     let row = |vhost: &str, component: &str, name: &str, value: Value| json!({"vhost": vhost, "component": component, "name": name, "value": value});
-    let kept = picture.parameters().filter(|(vhost, ..)| !vhost.is_empty());
+    let kept = catalog.parameters().filter(|(vhost, ..)| !vhost.is_empty());
     let kept = kept.map(|(vhost, component, name, value)| {
         row(vhost, component, name, serde_json::from_str(value).unwrap_or_default())
     });
-    let limited = picture.vhosts().filter(|vhost| !vhost.limits.0.is_empty());
+    let limited = catalog.vhosts().filter(|vhost| !vhost.limits.0.is_empty());
     let limits = limited.map(|vhost| row(&vhost.name, "vhost-limits", "limits", json!(vhost.limits.0)));
     let is_meant = |row: &Value| {
         let fits = |key| call.name(key).is_empty() || row[key] == call.name(key);
         fits("component")
             && fits("vhost")
             && fits("name")
-            && may_see(user, row["vhost"].as_str().unwrap_or_default(), picture)
+            && may_see(user, row["vhost"].as_str().unwrap_or_default(), catalog)
     };
     Ok(kept.chain(limits).filter(is_meant).collect())
 }
 
 pub(super) async fn parameters(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     if !call.name("vhost").is_empty() {
-        picture.vhost(call.name("vhost")).ok_or_else(Answer::not_found)?;
+        catalog.vhost(call.name("vhost")).ok_or_else(Answer::not_found)?;
     }
-    let rows = parameter_rows(&picture, &call)?;
+    let rows = parameter_rows(&catalog, &call)?;
     list::answer(
         &call,
         rows,
@@ -136,16 +136,16 @@ pub(super) async fn parameters(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn parameter(api: Rc<Api>, call: Call) -> Answered {
-    let rows = parameter_rows(&api.admin.picture(), &call)?;
+    let rows = parameter_rows(&api.admin.catalog(), &call)?;
     Ok(Answer::json(rows.first().ok_or_else(Answer::not_found)?))
 }
 
 pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    picture
+    let catalog = api.admin.catalog();
+    catalog
         .vhost(call.name("vhost"))
         .ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    let is_new = parameter_rows(&picture, &call)?.is_empty();
+    let is_new = parameter_rows(&catalog, &call)?.is_empty();
     let fields = call.fields()?;
     fields.need(&["value"])?;
     let request = Request::SetParameter {
@@ -159,7 +159,7 @@ pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete_parameter(api: Rc<Api>, call: Call) -> Answered {
-    if parameter_rows(&api.admin.picture(), &call)?.is_empty() {
+    if parameter_rows(&api.admin.catalog(), &call)?.is_empty() {
         return Err(Answer::not_found());
     }
     let request = Request::ClearParameter {
@@ -172,26 +172,26 @@ pub(super) async fn delete_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// The global parameters, including the read-only cluster id.
-fn global_rows(picture: &Picture) -> Vec<Value> {
-    let kept = picture
+fn global_rows(catalog: &Catalog) -> Vec<Value> {
+    let kept = catalog
         .parameters()
         .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty());
     let kept = kept.map(
         |(_, _, name, value)| json!({"name": name, "value": serde_json::from_str::<Value>(value).unwrap_or_default()}),
     );
-    let id = json!({"name": "internal_cluster_id", "value": format!("rabbitmq-cluster-id-{}", picture.cluster_id())});
+    let id = json!({"name": "internal_cluster_id", "value": format!("rabbitmq-cluster-id-{}", catalog.cluster_id())});
     kept.chain([id]).collect()
 }
 
-fn global(picture: &Picture, call: &Call) -> Result<Value, Answer> {
-    let found = global_rows(picture)
+fn global(catalog: &Catalog, call: &Call) -> Result<Value, Answer> {
+    let found = global_rows(catalog)
         .into_iter()
         .find(|row| row["name"] == call.name("name"));
     found.ok_or_else(Answer::not_found)
 }
 
 pub(super) async fn global_parameters(api: Rc<Api>, call: Call) -> Answered {
-    let rows = global_rows(&api.admin.picture());
+    let rows = global_rows(&api.admin.catalog());
     list::answer(
         &call,
         rows,
@@ -202,11 +202,11 @@ pub(super) async fn global_parameters(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn global_parameter(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&global(&api.admin.picture(), &call)?))
+    Ok(Answer::json(&global(&api.admin.catalog(), &call)?))
 }
 
 pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
-    let is_new = global(&api.admin.picture(), &call).is_err();
+    let is_new = global(&api.admin.catalog(), &call).is_err();
     let fields = call.fields()?;
     fields.need(&["value"])?;
     let request = Request::SetParameter {
@@ -220,7 +220,7 @@ pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete_global_parameter(api: Rc<Api>, call: Call) -> Answered {
-    global(&api.admin.picture(), &call)?;
+    global(&api.admin.catalog(), &call)?;
     let request = Request::ClearParameter {
         vhost: String::new(),
         component: String::new(),

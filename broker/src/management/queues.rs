@@ -13,7 +13,7 @@ use super::access::may_see;
 use super::answer::{Answer, Answered};
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
-use super::figures::{Leaders, LeaderStats};
+use super::figures::{LeaderStats, Leaders};
 use super::list::{self, Key};
 use super::objects::fields;
 use super::request::Call;
@@ -22,14 +22,14 @@ use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
 use crate::admin::protocol::Request;
 use crate::amqp::Method;
-use crate::metadata::{Picture, Queue};
+use crate::metadata::{Catalog, Queue};
 
 mod row;
 
 /// What a cached list of queues depends on, apart from statistics.
 pub(super) struct ListKey {
     /// Compared by address: after any change of the metadata, the list is rendered again.
-    picture: Weak<Picture>,
+    catalog: Weak<Catalog>,
     running: Vec<String>,
     vhosts: Vec<String>,
     query: Vec<(String, String)>,
@@ -37,7 +37,7 @@ pub(super) struct ListKey {
 
 impl PartialEq for ListKey {
     fn eq(&self, other: &Self) -> bool {
-        self.picture.ptr_eq(&other.picture)
+        self.catalog.ptr_eq(&other.catalog)
             && self.running == other.running
             && self.vhosts == other.vhosts
             && self.query == other.query
@@ -45,32 +45,32 @@ impl PartialEq for ListKey {
 }
 
 /// The queue, or 404.
-pub(super) fn known(picture: &Picture, call: &Call) -> Result<Arc<Queue>, Answer> {
-    let queue = picture.queue(call.name("vhost"), call.name("queue"));
+pub(super) fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Queue>, Answer> {
+    let queue = catalog.queue(call.name("vhost"), call.name("queue"));
     queue.cloned().ok_or_else(Answer::not_found)
 }
 
 /// The virtual hosts that a list covers: the one in the path, or all that the user may see.
-pub(super) fn vhosts(picture: &Picture, call: &Call) -> Result<Vec<String>, Answer> {
+pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Answer> {
     let named = call.name("vhost");
     if !named.is_empty() {
-        let vhost = picture.vhost(named).ok_or_else(Answer::not_found)?;
+        let vhost = catalog.vhost(named).ok_or_else(Answer::not_found)?;
         return Ok(vec![vhost.name.to_string()]);
     }
     let user = access::user_of(call)?;
-    let seen = picture.vhosts().filter(|vhost| may_see(user, &vhost.name, picture));
+    let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, catalog));
     Ok(seen.map(|vhost| vhost.name.to_string()).collect())
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let vhosts = vhosts(&picture, &call)?;
-    let render = render_list(&api, &call, &picture, &vhosts);
-    if vhosts.iter().map(|vhost| picture.queue_count(vhost)).sum::<usize>() <= UNCACHED_QUEUES_MAX {
+    let catalog = api.admin.catalog();
+    let vhosts = vhosts(&catalog, &call)?;
+    let render = render_list(&api, &call, &catalog, &vhosts);
+    if vhosts.iter().map(|vhost| catalog.queue_count(vhost)).sum::<usize>() <= UNCACHED_QUEUES_MAX {
         return render.await;
     }
     let key = ListKey {
-        picture: Arc::downgrade(&picture),
+        catalog: Arc::downgrade(&catalog),
         running: api.admin.running(),
         vhosts: vhosts.clone(),
         query: call.query.clone(),
@@ -78,8 +78,8 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     api.queue_lists.get(key, &call.outlet, Box::pin(render)).await
 }
 
-async fn render_list(api: &Rc<Api>, call: &Call, picture: &Picture, vhosts: &[String]) -> Answered {
-    let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| picture.queues(vhost)).collect();
+async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[String]) -> Answered {
+    let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| catalog.queues(vhost)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
@@ -133,8 +133,8 @@ fn key(queue: &Queue, led: Option<&LeaderStats>, path: &[String]) -> Option<Key>
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let queue = known(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    let queue = known(&catalog, &call)?;
     let spans = super::figures::spans(&call)?;
     let replicas = api.admin.replicas(vec![queue.group], true);
     let (replicas, figures) = join(replicas, api.queue_figures(vec![queue.group], spans)).await;
@@ -189,13 +189,13 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, name) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
-    let picture = api.admin.picture();
-    picture.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    let catalog = api.admin.catalog();
+    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let node = fields.text("node")?;
     if !node.is_empty() && !api.admin.nodes().values().any(|known| known == node) {
         return Err(Answer::bad_request(format!("Node {node} is not a cluster member")));
     }
-    let is_new = picture.queue(vhost, name).is_none();
+    let is_new = catalog.queue(vhost, name).is_none();
     let declare = Method::QueueDeclare {
         queue: short(name)?,
         passive: false,
@@ -230,7 +230,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
-    let queue = known(&api.admin.picture(), &call)?;
+    let queue = known(&api.admin.catalog(), &call)?;
     let delete = Method::QueueDelete {
         queue: short(&queue.name)?,
         if_unused: call.is_set("if-unused"),
@@ -242,7 +242,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Answered {
-    let queue = known(&api.admin.picture(), &call)?;
+    let queue = known(&api.admin.catalog(), &call)?;
     let queue = short(&queue.name)?;
     api.ask(&call, &Method::QueuePurge { queue, no_wait: false }).await?;
     Ok(Answer::done())

@@ -9,7 +9,7 @@ use crate::admin::protocol::{Growth, Request};
 
 /// Lists a queue's replicas. One that does not respond has an empty string in place of each number.
 pub(super) async fn status(api: Rc<Api>, call: Call) -> Answered {
-    let queue = queues::known(&api.admin.picture(), &call)?;
+    let queue = queues::known(&api.admin.catalog(), &call)?;
     let (vhost, queue) = (queue.vhost.to_string(), queue.name.to_string());
     let mut rows = api.admin.perform(Request::QuorumStatus { vhost, queue }).await?;
     for row in rows.iter_mut().filter_map(serde_json::Value::as_object_mut) {
@@ -31,7 +31,7 @@ fn node(api: &Api, fields: &Fields) -> Result<String, Answer> {
 
 pub(super) async fn add(api: Rc<Api>, call: Call) -> Answered {
     let node = node(&api, &call.fields()?)?;
-    let queue = queues::known(&api.admin.picture(), &call)?;
+    let queue = queues::known(&api.admin.catalog(), &call)?;
     let (vhost, queue) = (queue.vhost.to_string(), queue.name.to_string());
     api.admin.perform(Request::AddMember { vhost, queue, node }).await?;
     Ok(Answer::done())
@@ -39,7 +39,7 @@ pub(super) async fn add(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let node = node(&api, &call.fields()?)?;
-    let queue = queues::known(&api.admin.picture(), &call)?;
+    let queue = queues::known(&api.admin.catalog(), &call)?;
     let (vhost, queue) = (queue.vhost.to_string(), queue.name.to_string());
     api.admin.perform(Request::DeleteMember { vhost, queue, node }).await?;
     Ok(Answer::done())

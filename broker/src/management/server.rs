@@ -348,7 +348,7 @@ impl Server {
         let _large_body;
         if route.access != Access::Anybody {
             let login = self.api.logins.login(peer, call.header("authorization")).await?;
-            route.access.check(&login.user, &call, &self.api.admin.picture())?;
+            route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);
             let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route)).await;
@@ -367,7 +367,7 @@ impl Server {
                 *name = name.replace('+', " ");
             }
             if let Some(login) = &call.login {
-                route.access.check(&login.user, &call, &self.api.admin.picture())?;
+                route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             }
             return run(call).await;
         }

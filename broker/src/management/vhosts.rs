@@ -12,11 +12,11 @@ use super::objects::fields;
 use super::request::Call;
 use super::{Api, figures, list};
 use crate::admin::protocol::Request;
-use crate::metadata::{Picture, VHOST_LIMITS, Vhost};
+use crate::metadata::{Catalog, VHOST_LIMITS, Vhost};
 use crate::statistics::VhostRow;
 
-fn known(picture: &Picture, call: &Call) -> Result<Arc<Vhost>, Answer> {
-    picture.vhost(call.name("vhost")).cloned().ok_or_else(Answer::not_found)
+fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Answer> {
+    catalog.vhost(call.name("vhost")).cloned().ok_or_else(Answer::not_found)
 }
 
 fn row(api: &Api, vhost: &Vhost, figures: Option<&VhostRow>) -> Value {
@@ -48,9 +48,9 @@ fn row(api: &Api, vhost: &Vhost, figures: Option<&VhostRow>) -> Value {
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let user = user_of(&call)?;
-    let seen = picture.vhosts().filter(|vhost| may_list(user, &vhost.name, &picture));
+    let seen = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog));
     let vhosts: Vec<&Arc<Vhost>> = seen.collect();
     let figures = api.vhost_figures(figures::spans(&call)?).await;
     let row = |vhost: &&Arc<Vhost>| row(&api, vhost, figures.get(vhost.name.as_str()));
@@ -58,8 +58,8 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let vhost = known(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    let vhost = known(&catalog, &call)?;
     let figures = api.vhost_figures(figures::spans(&call)?).await;
     let row = row(&api, &vhost, figures.get(vhost.name.as_str()));
     Ok(Answer::json(&list::Columns::of(&call).of_row(row)))
@@ -115,7 +115,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
-    let vhost = known(&api.admin.picture(), &call)?;
+    let vhost = known(&api.admin.catalog(), &call)?;
     if vhost.is_protected {
         let name = &vhost.name;
         let text = format!("Refusing to delete virtual host '{name}' because it is protected from deletion");
@@ -127,12 +127,12 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn protection(api: Rc<Api>, call: Call) -> Answered {
-    let vhost = known(&api.admin.picture(), &call)?;
+    let vhost = known(&api.admin.catalog(), &call)?;
     Ok(Answer::json(&json!({"protected_from_deletion": vhost.is_protected})))
 }
 
 async fn set_protection(api: &Api, call: &Call, protected: bool) -> Answered {
-    let vhost = known(&api.admin.picture(), call)?.name.to_string();
+    let vhost = known(&api.admin.catalog(), call)?.name.to_string();
     let request = Request::UpdateVhost {
         vhost,
         description: None,
@@ -154,20 +154,20 @@ pub(super) async fn unprotect(api: Rc<Api>, call: Call) -> Answered {
 
 /// Every virtual host runs on every node.
 pub(super) async fn start(api: Rc<Api>, call: Call) -> Answered {
-    known(&api.admin.picture(), &call)?;
+    known(&api.admin.catalog(), &call)?;
     let is_known = api.admin.nodes().values().any(|node| node == call.name("node"));
     is_known.then(Answer::done).ok_or_else(Answer::not_found)
 }
 
 pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
+    let catalog = api.admin.catalog();
     let (user, named) = (user_of(&call)?, call.name("vhost"));
     if !named.is_empty() {
-        known(&picture, &call)?;
+        known(&catalog, &call)?;
     }
-    let limited = picture
+    let limited = catalog
         .vhosts()
-        .filter(|vhost| (named.is_empty() || *vhost.name == *named) && may_list(user, &vhost.name, &picture));
+        .filter(|vhost| (named.is_empty() || *vhost.name == *named) && may_list(user, &vhost.name, &catalog));
     let limited: Vec<_> = limited.filter(|vhost| !vhost.limits.0.is_empty()).collect();
     let row = |vhost: &&Arc<Vhost>| json!({"vhost": vhost.name.as_str(), "value": vhost.limits.0});
     list::answer(&call, limited, |vhost| vhost.name.as_str(), row).await
@@ -175,7 +175,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
 
 /// Sets one limit, or clears it if `value` is `None`.
 async fn change_limit(api: &Api, call: &Call, value: Option<i64>) -> Answered {
-    let vhost = known(&api.admin.picture(), call)?;
+    let vhost = known(&api.admin.catalog(), call)?;
     let mut limits: BTreeMap<String, i64> = vhost.limits.0.clone();
     let limit = call.name("limit").to_owned();
     match value {

@@ -14,7 +14,7 @@ use super::facts::{Node, Placement, Resource, Run, User, Vhost};
 use super::limits::Limits;
 use super::permission::Permission;
 use super::policy::{Dialect, Policy};
-use super::{Effect, Kind, Outcome, Picture, Refusal, checks, moves, nodes};
+use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, moves, nodes};
 use crate::exchange;
 
 /// An id is the entry's index followed by a counter of this many bits.
@@ -23,7 +23,7 @@ const ID_BITS: u32 = 16;
 /// The most ids, and so commands, that one entry can hold. Further commands are refused.
 pub const IDS_MAX: u64 = 1 << ID_BITS;
 
-pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out: &mut Vec<Effect>) {
+pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, mut payload: &[u8], out: &mut Vec<Effect>) {
     let mut used = 0;
     while payload.has_remaining() {
         // A command that does not decode was not written by this broker, so the rest cannot be trusted either.
@@ -38,7 +38,7 @@ pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out:
             }),
             Ok(mut change) => {
                 if meta.version >= nodes::OMIT_FORGOTTEN_SINCE {
-                    nodes::omit_forgotten(picture, &mut change);
+                    nodes::omit_forgotten(catalog, &mut change);
                 }
                 if let Change::ForceQueueRecovery { obeyed, .. } = &mut change
                     && meta.version < nodes::EPOCH_CHECK_SINCE
@@ -52,17 +52,17 @@ pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out:
                 };
                 if used > IDS_MAX {
                     Err(Refusal::Malformed("too many commands in one entry"))
-                } else if picture.requests.first_time(request) {
+                } else if catalog.requests.first_time(request) {
                     perform(
                         Edit {
-                            picture,
+                            catalog,
                             out,
                             id: (meta.index << ID_BITS) | first,
                         },
                         change,
                     )
                 } else {
-                    repeated(picture, &change)
+                    repeated(catalog, &change)
                 }
             }
             Err(refusal) => Err(refusal),
@@ -72,16 +72,16 @@ pub(super) fn apply(picture: &mut Picture, meta: &Meta, mut payload: &[u8], out:
     }
 }
 
-impl Picture {
+impl Catalog {
     /// A dry run: returns the metadata as it would be after these changes, or the position of the first change that
     /// would be refused, with the reason.
-    pub fn rehearse<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<Self, Box<(usize, Refusal)>> {
-        let mut picture = self.clone();
+    pub fn dry_run<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<Self, Box<(usize, Refusal)>> {
+        let mut catalog = self.clone();
         let mut told = Vec::new();
         // Any unused ids will do: they never become visible.
-        let first = picture
+        let first = catalog
             .routing_version
-            .max(picture.groups.keys().next_back().copied().unwrap_or(0))
+            .max(catalog.groups.keys().next_back().copied().unwrap_or(0))
             + 1;
         for (at, change) in changes.enumerate() {
             let (since, agreed) = (change.since(), self.version());
@@ -89,22 +89,22 @@ impl Picture {
                 return Err(Box::new((at, Refusal::NotYet { since, agreed })));
             }
             let edit = Edit {
-                picture: &mut picture,
+                catalog: &mut catalog,
                 out: &mut told,
                 id: first + at as u64 * VHOST_IDS,
             };
             perform(edit, change.clone()).map_err(|refusal| Box::new((at, refusal)))?;
             told.clear();
         }
-        Ok(picture)
+        Ok(catalog)
     }
 }
 
 /// The reply to a duplicate request, sent because the requester missed the first reply. The change is not performed
 /// again, because that could undo later changes by others.
-fn repeated(picture: &Picture, change: &Change) -> Result<Outcome, Refusal> {
+fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
     if let Change::DeclareQueue(declare) = change {
-        let queue = picture.check_queue_declare(declare)?;
+        let queue = catalog.check_queue_declare(declare)?;
         return queue
             .map(Outcome::Queue)
             .ok_or_else(|| Refusal::NoQueue(Resource::queue(&declare.vhost, &declare.name)));
@@ -117,12 +117,12 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     match change {
         Change::Bootstrap(bootstrap) => self::bootstrap(edit, bootstrap),
         Change::AddVhost(describe) => {
-            if edit.picture.vhost(&describe.name).is_some() {
+            if edit.catalog.vhost(&describe.name).is_some() {
                 return Err(Refusal::VhostExists(describe.name));
             }
             edit.add_vhost(vhost(describe));
         }
-        Change::SetVhost(describe) => match edit.picture.vhosts.get_mut(&*describe.name) {
+        Change::SetVhost(describe) => match edit.catalog.vhosts.get_mut(&*describe.name) {
             Some(space) => {
                 let limits = space.vhost.limits.clone();
                 space.vhost = Arc::new(Vhost {
@@ -133,27 +133,27 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             None => return Err(Refusal::NoVhost(describe.name)),
         },
         Change::DeleteVhost { name } => {
-            if edit.picture.space(&name)?.vhost.is_protected {
+            if edit.catalog.space(&name)?.vhost.is_protected {
                 return Err(Refusal::VhostProtected);
             }
             edit.remove_vhost(&name);
         }
         Change::AddUser(add) => {
-            if edit.picture.user(&add.name).is_some() {
+            if edit.catalog.user(&add.name).is_some() {
                 return Err(Refusal::UserExists(add.name));
             }
             edit.put_user(user(add));
         }
         Change::ChangePassword { name, password } => {
-            let user = known_user(edit.picture, &name)?;
+            let user = known_user(edit.catalog, &name)?;
             edit.put_user(User { password, ..user });
         }
         Change::SetTags { name, tags } => {
-            let user = known_user(edit.picture, &name)?;
+            let user = known_user(edit.catalog, &name)?;
             edit.put_user(User { tags, ..user });
         }
         Change::DeleteUser { name } => {
-            known_user(edit.picture, &name)?;
+            known_user(edit.catalog, &name)?;
             edit.remove_user(&name);
         }
         Change::SetPermissions(SetPermissions {
@@ -163,17 +163,17 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             write,
             read,
         }) => {
-            known_user(edit.picture, &user)?;
-            edit.picture.space(&vhost)?;
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
             edit.put_permission(user, vhost, Permission::new(&configure, &write, &read));
         }
         Change::ClearPermissions { user, vhost } => {
-            known_user(edit.picture, &user)?;
-            edit.picture.space(&vhost)?;
-            edit.picture.permissions.remove(&(user, vhost));
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
+            edit.catalog.permissions.remove(&(user, vhost));
         }
         Change::DeclareExchange(declare) => {
-            if edit.picture.check_exchange_declare(&declare)?.is_none() {
+            if edit.catalog.check_exchange_declare(&declare)?.is_none() {
                 let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
                     return Err(Refusal::UnknownExchangeType(declare.kind));
                 };
@@ -186,7 +186,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             }
         }
         Change::DeleteExchange(delete) => {
-            if let Some(exchange) = edit.picture.check_exchange_delete(&delete)? {
+            if let Some(exchange) = edit.catalog.check_exchange_delete(&delete)? {
                 edit.remove_exchange(&exchange);
             }
         }
@@ -202,7 +202,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::SkipEntry { group, entry } => {
             if let Some(queue) = edit
-                .picture
+                .catalog
                 .queue_by_group(group)
                 .cloned()
                 .filter(|queue| !queue.is_hidden())
@@ -215,12 +215,12 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::DrainNode { node, draining } => moves::drain_node(edit, node, draining)?,
         Change::Bind(bind) => {
-            if edit.picture.check_bind(&bind)?.is_none() {
+            if edit.catalog.check_bind(&bind)?.is_none() {
                 edit.add_binding(bind);
             }
         }
         Change::Unbind(bind) => {
-            if let Some(binding) = edit.picture.check_unbind(&bind)? {
+            if let Some(binding) = edit.catalog.check_unbind(&bind)? {
                 edit.remove_binding(&binding);
             }
         }
@@ -232,7 +232,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             version,
             sessions_from,
         } => {
-            let agreed = edit.picture.version();
+            let agreed = edit.catalog.version();
             if version < agreed {
                 return Err(Refusal::TooOld {
                     node: name,
@@ -255,13 +255,13 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::RaiseVersion { version, nodes } => {
             // Compare incarnations, not the nodes' versions: snapshots of older builds lack the versions, so replicas
             // may disagree on them.
-            let known = edit.picture.nodes.values().map(|node| node.run);
+            let known = edit.catalog.nodes.values().map(|node| node.run);
             if !known.eq(nodes) {
                 return Err(Refusal::NodesChanged);
             }
-            let before = edit.picture.version();
+            let before = edit.catalog.version();
             if version > before {
-                edit.picture.version = version;
+                edit.catalog.version = version;
                 edit.recompile_policies(before);
                 edit.reconfigure_queues();
             }
@@ -274,7 +274,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             directory,
         } => nodes::join(edit, node, name, address, directory)?,
         Change::NodeForgotten { node } => {
-            nodes::check_forget(edit.picture, node)?;
+            nodes::check_forget(edit.catalog, node)?;
             nodes::forget(&mut edit, node, 0);
         }
         Change::ForceRecovery {
@@ -297,34 +297,34 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
 fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
     match change {
         Change::SetPolicy(set) => {
-            edit.picture.space(&set.vhost)?;
+            edit.catalog.space(&set.vhost)?;
             let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
-            let dialect = Dialect::of(edit.picture.version());
+            let dialect = Dialect::of(edit.catalog.version());
             edit.put_policy(&vhost, operator, &name, Some(Policy::new(set, dialect)));
         }
         Change::ClearPolicy { vhost, name, operator } => {
-            let space = edit.picture.space(&vhost)?;
+            let space = edit.catalog.space(&vhost)?;
             if !space.policies.contains_key(&(operator, name.clone())) {
                 return Err(Refusal::NoParameter);
             }
             edit.put_policy(&vhost, operator, &name, None);
         }
-        Change::SetVhostLimits { vhost, limits } => match edit.picture.vhosts.get_mut(&*vhost) {
+        Change::SetVhostLimits { vhost, limits } => match edit.catalog.vhosts.get_mut(&*vhost) {
             Some(space) => Arc::make_mut(&mut space.vhost).limits = limits,
             None => return Err(Refusal::NoVhost(vhost)),
         },
         Change::SetUserLimits { user, limits } => {
-            let user = known_user(edit.picture, &user)?;
+            let user = known_user(edit.catalog, &user)?;
             edit.put_user(User { limits, ..user });
         }
         Change::SetTopicPermission(set) => {
-            known_user(edit.picture, &set.user)?;
-            edit.picture.space(&set.vhost)?;
+            known_user(edit.catalog, &set.user)?;
+            edit.catalog.space(&set.vhost)?;
             edit.put_topic_permission(set);
         }
         Change::ClearTopicPermission { user, vhost, exchange } => {
-            known_user(edit.picture, &user)?;
-            edit.picture.space(&vhost)?;
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
             edit.remove_topic_permission(user, vhost, exchange);
         }
         Change::SetParameter(parameter) => {
@@ -335,12 +335,12 @@ fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
                 value,
             } = parameter;
             if !(vhost.is_empty() && component.is_empty()) {
-                edit.picture.space(&vhost)?;
+                edit.catalog.space(&vhost)?;
             }
-            edit.picture.parameters.insert((vhost, component, name), value.into());
+            edit.catalog.parameters.insert((vhost, component, name), value.into());
         }
         Change::ClearParameter { vhost, component, name } => {
-            let known = edit.picture.parameters.remove(&(vhost, component, name));
+            let known = edit.catalog.parameters.remove(&(vhost, component, name));
             known.ok_or(Refusal::NoParameter)?;
         }
         // Done by the caller.
@@ -377,19 +377,19 @@ fn user(add: AddUser) -> User {
     }
 }
 
-fn known_user(picture: &Picture, name: &crate::name::UserName) -> Result<User, Refusal> {
-    picture
+fn known_user(catalog: &Catalog, name: &crate::name::UserName) -> Result<User, Refusal> {
+    catalog
         .user(name)
         .map(|user| User::clone(user))
         .ok_or_else(|| Refusal::NoUser(name.clone()))
 }
 
 fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
-    if edit.picture.is_bootstrapped() {
+    if edit.catalog.is_bootstrapped() {
         return;
     }
-    edit.picture.cluster_id = bootstrap.cluster_id;
-    if edit.picture.vhost(&bootstrap.vhost).is_none() {
+    edit.catalog.cluster_id = bootstrap.cluster_id;
+    if edit.catalog.vhost(&bootstrap.vhost).is_none() {
         edit.add_vhost(Vhost {
             name: bootstrap.vhost.clone(),
             ..Vhost::default()
@@ -401,26 +401,26 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
 }
 
 fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, Refusal> {
-    if let Some(existing) = edit.picture.check_queue_declare(&declare)? {
+    if let Some(existing) = edit.catalog.check_queue_declare(&declare)? {
         return Ok(Outcome::Queue(existing));
     }
     // The proposer has validated the arguments by its own build's rules. The machine only reads them.
     checks::check_queue_flags(Kind::of(&declare.arguments), &declare)?;
     match &declare.placement {
-        Placement::Transient { home } if declare.is_transient() => check_alive(edit.picture, *home)?,
+        Placement::Transient { home } if declare.is_transient() => check_alive(edit.catalog, *home)?,
         Placement::Replicated { replicas, .. } if !declare.is_transient() && !replicas.is_empty() => {}
         _ => return Err(Refusal::Malformed("placement does not suit the queue")),
     }
     if let Some(owner) = declare.exclusive_owner {
         check_alive(
-            edit.picture,
+            edit.catalog,
             Run {
                 node: owner.node,
                 incarnation: owner.incarnation,
             },
         )?;
     }
-    let space = edit.picture.space(&declare.vhost)?;
+    let space = edit.catalog.space(&declare.vhost)?;
     if let Some(max) = space.vhost.limits.queues_max()
         && space.queues.len() as u64 >= max
     {
@@ -436,8 +436,8 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
 }
 
 /// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
-fn check_alive(picture: &Picture, run: Run) -> Result<(), Refusal> {
-    match picture.nodes.get(&run.node) {
+fn check_alive(catalog: &Catalog, run: Run) -> Result<(), Refusal> {
+    match catalog.nodes.get(&run.node) {
         Some(node) if node.run.incarnation > run.incarnation => Err(Refusal::NodeDown),
         Some(node) if node.run.incarnation == run.incarnation && !node.live => Err(Refusal::NodeDown),
         _ => Ok(()),
@@ -472,10 +472,10 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         sessions_from,
     } = announcement;
     // A forgotten node has to join again. Until then its announcements are ignored.
-    if edit.picture.is_forgotten(run.node, directory) || edit.picture.is_gone(run.node) {
+    if edit.catalog.is_forgotten(run.node, directory) || edit.catalog.is_gone(run.node) {
         return;
     }
-    let known = edit.picture.nodes.get(&run.node).cloned();
+    let known = edit.catalog.nodes.get(&run.node).cloned();
     let since = match &known {
         // An old command that arrives late.
         Some(known) if known.run.incarnation > run.incarnation => return,
@@ -486,7 +486,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         }
         // Take the latest `since`: an earlier one may belong to an incarnation that has ended unnoticed.
         _ => {
-            let others = edit.picture.nodes.values().filter(|node| node.live);
+            let others = edit.catalog.nodes.values().filter(|node| node.live);
             others.map(|node| node.since).max().unwrap_or(edit.id)
         }
     };
@@ -508,7 +508,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     // A live node also counts as returned if it announces a new `sessions_from`.
     let is_as_known = |known: Arc<Node>| known.run == run && known.live && known.sessions_from == sessions_from;
     let returned = !known.is_some_and(is_as_known);
-    edit.picture.nodes.insert(
+    edit.catalog.nodes.insert(
         run.node,
         Arc::new(Node {
             run,
@@ -535,7 +535,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
 
 pub(super) fn node_down(mut edit: Edit<'_>, run: Run) {
     edit.remove_transient(run.node, run.incarnation);
-    if let Some(known) = edit.picture.nodes.get(&run.node).cloned()
+    if let Some(known) = edit.catalog.nodes.get(&run.node).cloned()
         && known.run.incarnation <= run.incarnation
     {
         mark_down(&mut edit, run.node, &known, run);
@@ -547,7 +547,7 @@ fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, run: Run) {
     if known.live {
         edit.out.push(Effect::NodeDown(known.run));
     }
-    edit.picture.nodes.insert(
+    edit.catalog.nodes.insert(
         id,
         Arc::new(Node {
             run,

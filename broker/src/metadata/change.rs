@@ -187,7 +187,7 @@ impl Change {
             }
             Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
             // Removing lost nodes cannot wait for them to be upgraded. `NodeForgotten` is gated by
-            // `Picture::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
+            // `Catalog::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
             _ => version::FIRST,
         }
     }

@@ -11,7 +11,7 @@ use super::arguments::{self, Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, DeleteExchange};
 use super::facts::{Binding, Destination, Exchange, Queue, Resource};
 use super::refusal::Refusal;
-use super::view::{BindingKey, Picture, Space};
+use super::view::{BindingKey, Catalog, Space};
 use crate::amqp::Value;
 use crate::exchange;
 
@@ -60,7 +60,7 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
 
 /// Validates the declaration of a new queue: first its arguments, then its properties.
 ///
-/// For the proposer, after [`Picture::check_queue_declare`] has answered that the queue is new.
+/// For the proposer, after [`Catalog::check_queue_declare`] has answered that the queue is new.
 pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
     let kind = Kind::of(&declare.arguments);
     let arguments = arguments::validate(kind, &declare.name, &declare.vhost, &declare.arguments)?;
@@ -118,7 +118,7 @@ fn check_len(name: &str) -> Result<(), Refusal> {
     }
 }
 
-impl Picture {
+impl Catalog {
     pub(super) fn space(&self, vhost: &str) -> Result<&Space, Refusal> {
         self.vhosts.get(vhost).ok_or_else(|| Refusal::NoVhost(vhost.into()))
     }

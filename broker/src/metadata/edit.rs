@@ -1,4 +1,4 @@
-//! Mutations of the [`Picture`]. Each keeps the indexes consistent, emits effects and cascades to dependent objects.
+//! Mutations of the [`Catalog`]. Each keeps the indexes consistent, emits effects and cascades to dependent objects.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
 use super::facts::{Binding, Destination, Exchange, Placement, Purpose, Queue, Run, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::{Dialect, Policy};
-use super::view::{BindingKey, Load, Picture, Space};
+use super::view::{BindingKey, Catalog, Load, Space};
 use super::{Effect, memory};
 use crate::amqp::table::PackedTable;
 use crate::exchange::{self, Target};
@@ -35,7 +35,7 @@ pub fn predeclared(name: &str) -> Option<exchange::Kind> {
 
 /// A change under way. Its checks have passed.
 pub(super) struct Edit<'a> {
-    pub(super) picture: &'a mut Picture,
+    pub(super) catalog: &'a mut Catalog,
     pub(super) out: &'a mut Vec<Effect>,
     /// The id for the object that the command creates. Several objects get consecutive ids. Later commands get greater
     /// ones.
@@ -47,7 +47,7 @@ pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
 
 impl Edit<'_> {
     fn routes_changed(&mut self) {
-        self.picture.routing_version = self.id;
+        self.catalog.routing_version = self.id;
     }
 
     pub(super) fn add_vhost(&mut self, vhost: Vhost) {
@@ -67,34 +67,34 @@ impl Edit<'_> {
             space.exchanges.insert(exchange.name.clone(), exchange.clone());
             self.out.push(Effect::ExchangeDeclared(exchange));
         }
-        self.picture.vhosts.insert(name, space);
+        self.catalog.vhosts.insert(name, space);
         self.routes_changed();
     }
 
     pub(super) fn remove_vhost(&mut self, name: &VhostName) {
-        let Some(space) = self.picture.vhosts.remove(name) else {
+        let Some(space) = self.catalog.vhosts.remove(name) else {
             return;
         };
         for queue in space.queues.values() {
             self.forget_queue(queue);
         }
         for exchange in space.exchanges.values() {
-            self.picture
+            self.catalog
                 .transient_exchanges
                 .remove(&(name.clone(), exchange.name.clone()));
             self.out.push(Effect::ExchangeDeleted(exchange.clone()));
             self.remove_hidden_queue(exchange);
         }
-        remove_where(&mut self.picture.permissions, |(_, vhost)| vhost == name);
-        remove_where(&mut self.picture.topics, |(_, vhost)| vhost == name);
-        remove_where(&mut self.picture.parameters, |(vhost, _, _)| vhost == name);
+        remove_where(&mut self.catalog.permissions, |(_, vhost)| vhost == name);
+        remove_where(&mut self.catalog.topics, |(_, vhost)| vhost == name);
+        remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name);
         self.out.push(Effect::VhostDeleted(name.clone()));
         self.routes_changed();
     }
 
     /// Adds or replaces a policy, or removes it.
     pub(super) fn put_policy(&mut self, vhost: &str, operator: bool, name: &str, policy: Option<Policy>) {
-        let Some(space) = self.picture.vhosts.get_mut(vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
             return;
         };
         let key = (operator, name.to_owned());
@@ -107,7 +107,7 @@ impl Edit<'_> {
 
     /// Reapplies a vhost's policies to all its queues and exchanges.
     fn apply_policies(&mut self, vhost: &str) {
-        let Some(space) = self.picture.vhosts.get_mut(vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
             return;
         };
         let queues = space.queues.values().filter_map(|queue| {
@@ -142,14 +142,14 @@ impl Edit<'_> {
 
     /// Recompiles and reapplies all policies if raising the entry version from `before` changed the pattern dialect.
     pub(super) fn recompile_policies(&mut self, before: u16) {
-        let dialect = Dialect::of(self.picture.version());
+        let dialect = Dialect::of(self.catalog.version());
         if dialect == Dialect::of(before) {
             return;
         }
-        let vhosts = self.picture.vhosts.values().filter(|space| !space.policies.is_empty());
+        let vhosts = self.catalog.vhosts.values().filter(|space| !space.policies.is_empty());
         let vhosts: Vec<VhostName> = vhosts.map(|space| space.vhost.name.clone()).collect();
         for vhost in vhosts {
-            if let Some(space) = self.picture.vhosts.get_mut(&*vhost) {
+            if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
                 let policies = space.policies.iter();
                 let again = |(key, policy): (&(bool, String), &Arc<Policy>)| {
                     (key.clone(), Arc::new(Policy::new(policy.set.clone(), dialect)))
@@ -164,7 +164,7 @@ impl Edit<'_> {
     /// entry version can carry more settings, and builds differ in how they interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
         let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
-        let queues = self.picture.groups.values();
+        let queues = self.catalog.groups.values();
         let is_told = |queue: &Queue| queue.configured == self.id;
         let queues = queues.filter(|queue| !queue.is_hidden() && !is_told(queue));
         let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
@@ -181,14 +181,14 @@ impl Edit<'_> {
     fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
         let queue = Arc::new(queue);
         if let Some(space) = self
-            .picture
+            .catalog
             .vhosts
             .get_mut(&*queue.vhost)
             .filter(|_| !queue.is_hidden())
         {
             space.queues.insert(queue.name.clone(), queue.clone());
         }
-        self.picture.groups.insert(queue.group, queue.clone());
+        self.catalog.groups.insert(queue.group, queue.clone());
         queue
     }
 
@@ -201,13 +201,13 @@ impl Edit<'_> {
             read,
         } = set;
         let permission = TopicPermission::new(&user, &vhost, &write, &read);
-        let known = self.picture.topics.entry((user, vhost)).or_default();
+        let known = self.catalog.topics.entry((user, vhost)).or_default();
         Arc::make_mut(known).0.insert(exchange, permission);
     }
 
     pub(super) fn remove_topic_permission(&mut self, user: UserName, vhost: VhostName, exchange: Option<ExchangeName>) {
         let key = (user, vhost);
-        let Some(known) = self.picture.topics.get_mut(&key) else {
+        let Some(known) = self.catalog.topics.get_mut(&key) else {
             return;
         };
         match exchange {
@@ -215,23 +215,23 @@ impl Edit<'_> {
             None => Arc::make_mut(known).0.clear(),
         }
         if known.0.is_empty() {
-            self.picture.topics.remove(&key);
+            self.catalog.topics.remove(&key);
         }
     }
 
     pub(super) fn put_user(&mut self, user: User) {
-        self.picture.users.insert(user.name.clone(), Arc::new(user));
+        self.catalog.users.insert(user.name.clone(), Arc::new(user));
     }
 
     pub(super) fn remove_user(&mut self, name: &UserName) {
-        self.picture.users.remove(name);
-        remove_where(&mut self.picture.permissions, |(user, _)| user == name);
-        remove_where(&mut self.picture.topics, |(user, _)| user == name);
+        self.catalog.users.remove(name);
+        remove_where(&mut self.catalog.permissions, |(user, _)| user == name);
+        remove_where(&mut self.catalog.topics, |(user, _)| user == name);
         self.out.push(Effect::UserDeleted(name.clone()));
     }
 
     pub(super) fn put_permission(&mut self, user: UserName, vhost: VhostName, permission: Permission) {
-        self.picture.permissions.insert((user, vhost), Arc::new(permission));
+        self.catalog.permissions.insert((user, vhost), Arc::new(permission));
     }
 
     /// The caller has checked that an exchange with a hidden queue has a placement.
@@ -246,7 +246,7 @@ impl Edit<'_> {
             arguments,
             delays,
         } = declare;
-        let Some(space) = self.picture.vhosts.get_mut(&*vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
         let exchange = Exchange::new(
@@ -268,13 +268,13 @@ impl Edit<'_> {
         space.memory += memory::of_exchange(&exchange);
         space.exchanges.insert(name.clone(), exchange.clone());
         if !durable {
-            self.picture.transient_exchanges.insert((vhost, name));
+            self.catalog.transient_exchanges.insert((vhost, name));
         }
         self.out.push(Effect::ExchangeDeclared(exchange.clone()));
         if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
             let queue = Arc::new(Queue::of_exchange(&exchange, placement));
-            self.picture.groups.insert(group, queue.clone());
-            self.picture.add_load(&queue.placement);
+            self.catalog.groups.insert(group, queue.clone());
+            self.catalog.add_load(&queue.placement);
             self.out.push(Effect::QueueDeclared(queue));
         }
         self.routes_changed();
@@ -283,7 +283,7 @@ impl Edit<'_> {
     /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
-        let policies = self.picture.policies_of_queue(&declare.vhost, kind, &declare.name);
+        let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
         let settings = policies.settings(kind, &declare.arguments);
         let is_declared = policies.is_none() || settings == Arguments::read(kind, &declare.arguments);
         let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
@@ -312,16 +312,16 @@ impl Edit<'_> {
             purpose: Purpose::Clients,
             skipped_entries: Vec::new(),
         });
-        let space = self.picture.vhosts.get_mut(&*queue.vhost)?;
+        let space = self.catalog.vhosts.get_mut(&*queue.vhost)?;
         space.memory += memory::of_queue(&queue);
         space.queues.insert(queue.name.clone(), queue.clone());
-        self.picture.groups.insert(queue.group, queue.clone());
-        self.picture.add_load(&queue.placement);
+        self.catalog.groups.insert(queue.group, queue.clone());
+        self.catalog.add_load(&queue.placement);
         if let Some(owner) = queue.exclusive_owner {
-            self.picture.exclusive.insert((owner, queue.group));
+            self.catalog.exclusive.insert((owner, queue.group));
         }
         if let Some(home) = queue.home() {
-            self.picture.transient.insert((home, queue.group));
+            self.catalog.transient.insert((home, queue.group));
         }
         self.out.push(Effect::QueueDeclared(queue.clone()));
         self.routes_changed();
@@ -338,29 +338,29 @@ impl Edit<'_> {
     }
 
     pub(super) fn place_queue(&mut self, group: GroupId, placement: Placement) {
-        let Some(known) = self.picture.groups.get(&group).cloned() else {
+        let Some(known) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
         let queue = self.replace_queue(Queue {
             placement,
             ..Queue::clone(&known)
         });
-        self.picture.remove_load(&known);
-        self.picture.add_load(&queue.placement);
+        self.catalog.remove_load(&known);
+        self.catalog.add_load(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
         // Cached routes hold the old placement.
         self.routes_changed();
     }
 
     pub(super) fn remove_queue(&mut self, group: GroupId) {
-        let Some(queue) = self.picture.groups.get(&group).cloned() else {
+        let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
         // A hidden queue is only deleted with its exchange.
         if queue.is_hidden() {
             return;
         }
-        let Some(space) = self.picture.vhosts.get_mut(&*queue.vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
             return;
         };
         space.queues.remove(&*queue.name);
@@ -374,13 +374,13 @@ impl Edit<'_> {
 
     /// Removes a queue from every index but its vhost's.
     fn forget_queue(&mut self, queue: &Arc<Queue>) {
-        self.picture.groups.remove(&queue.group);
-        self.picture.remove_load(queue);
+        self.catalog.groups.remove(&queue.group);
+        self.catalog.remove_load(queue);
         if let Some(owner) = queue.exclusive_owner {
-            self.picture.exclusive.remove(&(owner, queue.group));
+            self.catalog.exclusive.remove(&(owner, queue.group));
         }
         if let Some(home) = queue.home() {
-            self.picture.transient.remove(&(home, queue.group));
+            self.catalog.transient.remove(&(home, queue.group));
         }
         self.out.push(Effect::QueueDeleted(queue.clone()));
     }
@@ -388,7 +388,7 @@ impl Edit<'_> {
     /// Removes the hidden queue of a deleted exchange.
     fn remove_hidden_queue(&mut self, exchange: &Exchange) {
         let group = exchange.own_group();
-        if let Some(queue) = group.and_then(|group| self.picture.groups.get(&group).cloned()) {
+        if let Some(queue) = group.and_then(|group| self.catalog.groups.get(&group).cloned()) {
             self.forget_queue(&queue);
         }
     }
@@ -408,7 +408,7 @@ impl Edit<'_> {
             arguments,
             session: _,
         } = bind;
-        let Some(space) = self.picture.vhosts.get_mut(&*vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
         let Some(exchange) = space.exchanges.get(&*source).cloned() else {
@@ -443,7 +443,7 @@ impl Edit<'_> {
 
     /// Removes a binding. If it was the last one of an auto-delete exchange, adds the exchange to `unused`.
     fn remove_one_binding(&mut self, binding: &Arc<Binding>, unused: &mut Vec<Arc<Exchange>>) {
-        let Some(space) = self.picture.vhosts.get_mut(&*binding.vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(&*binding.vhost) else {
             return;
         };
         space.remove_binding(binding);
@@ -460,7 +460,7 @@ impl Edit<'_> {
     }
 
     fn remove_incoming(&mut self, vhost: &VhostName, destination: &Destination, unused: &mut Vec<Arc<Exchange>>) {
-        let Some(space) = self.picture.vhosts.get(&**vhost) else {
+        let Some(space) = self.catalog.vhosts.get(&**vhost) else {
             return;
         };
         let incoming: Vec<_> = space.incoming(destination).cloned().collect();
@@ -470,7 +470,7 @@ impl Edit<'_> {
     }
 
     fn remove_one_exchange(&mut self, exchange: &Arc<Exchange>, unused: &mut Vec<Arc<Exchange>>) {
-        let Some(space) = self.picture.vhosts.get_mut(&*exchange.vhost) else {
+        let Some(space) = self.catalog.vhosts.get_mut(&*exchange.vhost) else {
             return;
         };
         // An exchange bound to itself comes here twice.
@@ -488,7 +488,7 @@ impl Edit<'_> {
         for binding in outgoing {
             space.remove_binding(&binding);
         }
-        self.picture
+        self.catalog
             .transient_exchanges
             .remove(&(exchange.vhost.clone(), exchange.name.clone()));
         self.out.push(Effect::ExchangeDeleted(exchange.clone()));
@@ -507,7 +507,7 @@ impl Edit<'_> {
 
     pub(super) fn remove_exclusive(&mut self, session: SessionId) {
         let groups: Vec<_> = self
-            .picture
+            .catalog
             .exclusive_queues(session)
             .map(|queue| queue.group)
             .collect();
@@ -521,7 +521,7 @@ impl Edit<'_> {
         let first = (Run { node, incarnation: 0 }, GroupId::MIN);
         let last = (Run { node, incarnation }, GroupId::MAX);
         let groups: Vec<_> = self
-            .picture
+            .catalog
             .transient
             .range(first..=last)
             .map(|(_, group)| *group)
@@ -534,15 +534,15 @@ impl Edit<'_> {
     /// Removes the transient exchanges that are older than every live node's `since`.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
         let alive_since = self
-            .picture
+            .catalog
             .nodes
             .values()
             .filter(|node| node.live)
             .map(|node| node.since)
             .min();
         let orphaned = |exchange: &Arc<Exchange>| alive_since.is_none_or(|since| since > exchange.id);
-        let names = self.picture.transient_exchanges.iter();
-        let exchanges = names.filter_map(|(vhost, name)| self.picture.exchange(vhost, name).cloned());
+        let names = self.catalog.transient_exchanges.iter();
+        let exchanges = names.filter_map(|(vhost, name)| self.catalog.exchange(vhost, name).cloned());
         let gone: Vec<_> = exchanges.filter(orphaned).collect();
         for exchange in gone {
             self.remove_exchange(&exchange);
@@ -557,7 +557,7 @@ fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone:
     }
 }
 
-impl Picture {
+impl Catalog {
     pub(super) fn add_load(&mut self, placement: &Placement) {
         if let Placement::Replicated { replicas, leader, .. } = placement {
             for node in replicas {

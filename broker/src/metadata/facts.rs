@@ -361,7 +361,7 @@ impl Exchange {
     }
 
     /// Whether messages with the same routing key may go to different targets.
-    pub fn looks_beyond_the_key(&self) -> bool {
+    pub fn uses_more_than_the_key(&self) -> bool {
         self.kind.keeps_messages() || self.with_routes(Matcher::uses_more_than_the_key)
     }
 

@@ -4,7 +4,7 @@
 //! because of them, so builds with different estimates can be in one cluster.
 
 use super::edit::predeclared;
-use super::{Exchange, Picture, Queue};
+use super::{Catalog, Exchange, Queue};
 use crate::amqp::Table;
 use crate::exchange::Kind;
 
@@ -56,7 +56,7 @@ pub struct TopologyMemory {
     pub vhosts: usize,
 }
 
-impl Picture {
+impl Catalog {
     /// The estimated memory of what was declared. Predeclared exchanges do not count.
     pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
         TopologyMemory {

@@ -32,7 +32,7 @@ pub(super) fn place_queue(
     if wanted.is_empty() || wanted.len() > REPLICAS_MAX || distinct.len() < wanted.len() || distinct.contains(&0) {
         return Err(Refusal::Malformed("a queue without replicas, or with one twice"));
     }
-    let Some(known) = edit.picture.queue_by_group(group).cloned() else {
+    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
     };
     let Placement::Replicated {
@@ -87,7 +87,7 @@ pub(super) fn place_queue(
 
 /// See [`super::Change::QueueMoved`]. A report for an earlier placement epoch is ignored.
 pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
-    let Some(known) = edit.picture.queue_by_group(group).cloned() else {
+    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return;
     };
     if let Placement::Replicated {
@@ -115,14 +115,14 @@ pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
 
 /// See [`super::Change::DrainNode`].
 pub(super) fn drain_node(edit: Edit<'_>, node: NodeId, draining: bool) -> Result<(), Refusal> {
-    let known = edit.picture.nodes.get(&node).cloned();
+    let known = edit.catalog.nodes.get(&node).cloned();
     let known = known.ok_or(Refusal::Malformed("not a node of the cluster"))?;
     if known.draining != draining {
         let changed = Node {
             draining,
             ..Node::clone(&known)
         };
-        edit.picture.nodes.insert(node, Arc::new(changed));
+        edit.catalog.nodes.insert(node, Arc::new(changed));
         edit.out.push(Effect::NodeDrains(node));
     }
     Ok(())

@@ -20,7 +20,7 @@ use super::change::{Change, DeclareExchange, DeclareQueue};
 use super::edit::Edit;
 use super::facts::{Forgotten, Node, Placement, Queue, Run};
 use super::refusal::Refusal;
-use super::view::Picture;
+use super::view::Catalog;
 use super::{Effect, moves};
 
 /// The entry version that introduced joining and forgetting nodes.
@@ -68,28 +68,28 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
     if node == 0 || name.is_empty() || address.is_empty() {
         return Err(Refusal::Malformed("a node without a name or an address"));
     }
-    if edit.picture.is_forgotten(node, directory) {
+    if edit.catalog.is_forgotten(node, directory) {
         return Err(Refusal::NodeForgotten(name));
     }
-    let others = || edit.picture.nodes.iter().filter(|(id, _)| **id != node);
+    let others = || edit.catalog.nodes.iter().filter(|(id, _)| **id != node);
     if others().any(|(_, other)| other.name == name) {
         return Err(Refusal::NodeExists(name));
     }
     if let Some((_, other)) = others().find(|(_, other)| other.address == address) {
         return Err(Refusal::AddressInUse(address, other.name.clone()));
     }
-    if let Some(known) = edit.picture.nodes.get(&node) {
+    if let Some(known) = edit.catalog.nodes.get(&node) {
         if known.name != name {
             return Err(Refusal::NodeExists(name));
         }
         // A known node rejoins, with or without its old data directory, and will catch up.
-        if edit.picture.comes_back(node, &name, directory) {
+        if edit.catalog.is_rejoining(node, &name, directory) {
             if known.address != address {
                 let moved = Node {
                     address,
                     ..Node::clone(known)
                 };
-                edit.picture.nodes.insert(node, Arc::new(moved));
+                edit.catalog.nodes.insert(node, Arc::new(moved));
                 edit.out.push(Effect::NodesChanged);
             }
             return Ok(());
@@ -106,16 +106,16 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         first_group: edit.id,
         joined: edit.id,
         // The node announces its version only once it runs, but it must support the agreed one.
-        version: edit.picture.version(),
+        version: edit.catalog.version(),
         sessions_from: 0,
     };
-    edit.picture.nodes.insert(node, Arc::new(joined));
+    edit.catalog.nodes.insert(node, Arc::new(joined));
     edit.out.push(Effect::NodesChanged);
     Ok(())
 }
 
 /// Removes nodes that were forgotten meanwhile from a proposed placement. If none remains, the change will be refused.
-pub(super) fn omit_forgotten(picture: &Picture, change: &mut Change) {
+pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     let (replicas, leader) = match change {
         Change::DeclareQueue(DeclareQueue {
             placement: Placement::Replicated { replicas, leader, .. },
@@ -128,20 +128,20 @@ pub(super) fn omit_forgotten(picture: &Picture, change: &mut Change) {
         | Change::PlaceQueue { replicas, leader, .. } => (replicas, leader),
         _ => return,
     };
-    replicas.retain(|node| !picture.is_gone(*node));
-    if picture.is_gone(*leader) {
+    replicas.retain(|node| !catalog.is_gone(*node));
+    if catalog.is_gone(*leader) {
         *leader = replicas.first().copied().unwrap_or(0);
     }
 }
 
 /// Whether that node may be forgotten.
-pub(super) fn check_forget(picture: &Picture, node: NodeId) -> Result<(), Refusal> {
-    if let Some(known) = picture.nodes.get(&node).filter(|known| known.live) {
+pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
+    if let Some(known) = catalog.nodes.get(&node).filter(|known| known.live) {
         return Err(Refusal::NodeRuns(known.name.clone()));
     }
-    let mut queues = picture.all_queues().filter(|queue| queue.replicas().contains(&node));
+    let mut queues = catalog.all_queues().filter(|queue| queue.replicas().contains(&node));
     let Some(first) = queues.next() else { return Ok(()) };
-    let name = picture.node(node).map(|known| known.name.clone());
+    let name = catalog.node(node).map(|known| known.name.clone());
     Err(Refusal::NodeInUse {
         node: name.unwrap_or_else(|| node.to_string()),
         queue: first.resource(),
@@ -151,7 +151,7 @@ pub(super) fn check_forget(picture: &Picture, node: NodeId) -> Result<(), Refusa
 
 /// Removes a node and bans its data directories up to `until` or its last incarnation, whichever is greater.
 pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
-    let Some(known) = edit.picture.nodes.get(&node).cloned() else {
+    let Some(known) = edit.catalog.nodes.get(&node).cloned() else {
         return;
     };
     let all = Run {
@@ -160,21 +160,21 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     };
     node_down(
         Edit {
-            picture: edit.picture,
+            catalog: edit.catalog,
             out: edit.out,
             id: edit.id,
         },
         all,
     );
-    edit.picture.nodes.remove(&node);
-    edit.picture.requests.forget(node);
-    let earlier = edit.picture.forgotten.get(&node).map_or(0, |earlier| earlier.until);
+    edit.catalog.nodes.remove(&node);
+    edit.catalog.requests.forget(node);
+    let earlier = edit.catalog.forgotten.get(&node).map_or(0, |earlier| earlier.until);
     let forgotten = Forgotten {
         name: known.name.clone(),
         until: until.max(known.run.incarnation).max(known.directory).max(earlier),
         at: edit.id,
     };
-    edit.picture.forgotten.insert(node, Arc::new(forgotten));
+    edit.catalog.forgotten.insert(node, Arc::new(forgotten));
     edit.out.push(Effect::NodesChanged);
 }
 
@@ -190,7 +190,7 @@ pub(super) fn force_recovery(
         return Err(Refusal::Malformed("one or two survivors"));
     }
     let gone: Vec<NodeId> = edit
-        .picture
+        .catalog
         .nodes
         .keys()
         .copied()
@@ -203,7 +203,7 @@ pub(super) fn force_recovery(
         forget(&mut edit, node, until);
     }
     let queues: Vec<_> = edit
-        .picture
+        .catalog
         .all_queues()
         .filter(|queue| !queue.is_transient())
         .cloned()
@@ -221,7 +221,7 @@ pub(super) fn force_recovery(
         if queue.moves().is_none() && 2 * there.len() > replicas.len() {
             let leader = leader_among(queue.preferred_leader(), &there);
             let edit = Edit {
-                picture: edit.picture,
+                catalog: edit.catalog,
                 out: edit.out,
                 id: edit.id,
             };
@@ -230,7 +230,7 @@ pub(super) fn force_recovery(
             force_queue_recovery(&mut edit, queue.group, &there, None)?;
         }
     }
-    edit.picture.cluster_id = cluster_id;
+    edit.catalog.cluster_id = cluster_id;
     Ok(())
 }
 
@@ -254,7 +254,7 @@ pub(super) fn force_queue_recovery(
     survivors: &[NodeId],
     obeyed: Option<u64>,
 ) -> Result<(), Refusal> {
-    let Some(queue) = edit.picture.queue_by_group(group).cloned() else {
+    let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
     };
     let distinct: BTreeSet<NodeId> = survivors.iter().copied().collect();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_proto::record::SessionId;
 
-use super::{Outcome, Picture, Run};
+use super::{Catalog, Outcome, Run};
 
 /// The limit for sessions with a deletion in flight. The others wait for a later sweep.
 const IN_FLIGHT_MAX: usize = 256;
@@ -34,13 +34,13 @@ impl Orphans {
     /// previous request has completed or timed out and the queues still exist.
     pub(crate) fn sweep(
         &mut self,
-        picture: &Picture,
+        catalog: &Catalog,
         lives: impl Fn(SessionId) -> bool,
         end: impl Fn(SessionId) -> oneshot::Receiver<Outcome>,
     ) {
         self.asked
             .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
-        for owner in picture.exclusive_owners(self.run) {
+        for owner in catalog.exclusive_owners(self.run) {
             if self.asked.len() >= IN_FLIGHT_MAX {
                 return;
             }

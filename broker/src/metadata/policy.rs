@@ -25,7 +25,7 @@ mod keys;
 mod merge;
 
 pub(super) use self::dialect::Dialect;
-pub use self::keys::{check_definition, is_operators, is_without_effect};
+pub use self::keys::{check_definition, is_operator_key, is_without_effect};
 
 /// The keys and values of a policy, as JSON has them.
 pub type Definition = Map<String, Value>;

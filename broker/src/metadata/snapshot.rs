@@ -1,6 +1,6 @@
 //! The snapshot format of the metadata: length-prefixed rows, in chunks that end at row boundaries.
 //!
-//! Rows are written in the order of the maps, so equal pictures give equal bytes.
+//! Rows are written in the order of the maps, so equal catalogs give equal bytes.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::permission::{Access, Permission};
 use super::policy::{Dialect, Policy, SetPolicy};
 use super::refusal::Refusal;
 use super::requests::Applied;
-use super::view::{Picture, Space};
+use super::view::{Catalog, Space};
 
 /// Raised when rows change their meaning; adding fields needs no new one.
 const FORMAT: u32 = 2;
@@ -63,22 +63,22 @@ impl Writer {
     }
 }
 
-pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
+pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     let mut out = Writer {
         chunks: Vec::new(),
         chunk: BytesMut::new(),
         rows: 0,
     };
     out.push(row::Row::Header(proto::Header {
-        format: match picture.version() {
+        format: match catalog.version() {
             version::FIRST => FORMAT_FIRST,
             _ => FORMAT,
         },
-        cluster_id: picture.cluster_id.clone(),
-        routing_version: picture.routing_version,
-        version: picture.version().into(),
+        cluster_id: catalog.cluster_id.clone(),
+        routing_version: catalog.routing_version,
+        version: catalog.version().into(),
     }));
-    for (node, applied) in &picture.requests.nodes {
+    for (node, applied) in &catalog.requests.nodes {
         out.push(row::Row::AppliedRequests(proto::AppliedRequests {
             run: Some(proto::NodeIncarnation {
                 node: *node,
@@ -88,7 +88,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             ahead: applied.ahead.iter().copied().collect(),
         }));
     }
-    for node in picture.nodes.values() {
+    for node in catalog.nodes.values() {
         out.push(row::Row::Node(proto::Node {
             run: Some(node.run.into()),
             live: node.live,
@@ -103,7 +103,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             sessions_from: node.sessions_from,
         }));
     }
-    for (node, forgotten) in &picture.forgotten {
+    for (node, forgotten) in &catalog.forgotten {
         out.push(row::Row::Forgotten(proto::Forgotten {
             node: *node,
             name: forgotten.name.clone(),
@@ -111,7 +111,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             at: forgotten.at,
         }));
     }
-    for space in picture.vhosts.values() {
+    for space in catalog.vhosts.values() {
         out.push(row::Row::Vhost((&describe(&space.vhost)).into()));
         if space.vhost.limits != Limits::default() {
             out.push(row::Row::VhostLimits(proto::VhostLimits {
@@ -120,7 +120,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             }));
         }
     }
-    for user in picture.users.values() {
+    for user in catalog.users.values() {
         let User {
             name,
             password,
@@ -135,7 +135,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             }));
         }
     }
-    for (user, vhost, permission) in picture.permissions() {
+    for (user, vhost, permission) in catalog.permissions() {
         out.push(row::Row::Permissions(proto::SetPermissions {
             user: user.into(),
             vhost: vhost.into(),
@@ -144,17 +144,17 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             read: permission.text(Access::Read).to_owned(),
         }));
     }
-    write_settings(picture, &mut out);
-    for space in picture.vhosts.values() {
+    write_settings(catalog, &mut out);
+    for space in catalog.vhosts.values() {
         for exchange in space.exchanges.values() {
-            let declared = Some((&declared_exchange(picture, exchange)).into());
+            let declared = Some((&declared_exchange(catalog, exchange)).into());
             out.push(row::Row::Exchange(proto::Exchange {
                 id: exchange.id,
                 declared,
             }));
         }
     }
-    for queue in picture.groups.values().filter(|queue| !queue.is_hidden()) {
+    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden()) {
         let declared = Some((&declared_queue(queue)).into());
         out.push(row::Row::Queue(proto::Queue {
             group: queue.group,
@@ -163,7 +163,7 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
             skipped_entries: queue.skipped_entries.clone(),
         }));
     }
-    for space in picture.vhosts.values() {
+    for space in catalog.vhosts.values() {
         for binding in space.bindings.values() {
             out.push(row::Row::Binding((&bound(binding)).into()));
         }
@@ -175,8 +175,8 @@ pub(super) fn write(picture: &Picture) -> Vec<Bytes> {
 }
 
 /// Policies must be written before the queues and exchanges that they apply to.
-fn write_settings(picture: &Picture, out: &mut Writer) {
-    for (user, vhost, permissions) in picture.all_topic_permissions() {
+fn write_settings(catalog: &Catalog, out: &mut Writer) {
+    for (user, vhost, permissions) in catalog.all_topic_permissions() {
         for (exchange, permission) in permissions.iter() {
             out.push(row::Row::TopicPermission(proto::TopicPermission {
                 user: user.into(),
@@ -187,7 +187,7 @@ fn write_settings(picture: &Picture, out: &mut Writer) {
             }));
         }
     }
-    for ((vhost, component, name), value) in &picture.parameters {
+    for ((vhost, component, name), value) in &catalog.parameters {
         out.push(row::Row::Parameter(proto::Parameter {
             vhost: vhost.into(),
             component: component.clone(),
@@ -195,7 +195,7 @@ fn write_settings(picture: &Picture, out: &mut Writer) {
             value: value.to_string(),
         }));
     }
-    for policy in picture.vhosts.values().flat_map(|space| space.policies.values()) {
+    for policy in catalog.vhosts.values().flat_map(|space| space.policies.values()) {
         out.push(row::Row::Policy((&policy.set).into()));
     }
 }
@@ -218,8 +218,8 @@ fn describe(vhost: &Vhost) -> DescribeVhost {
     }
 }
 
-fn declared_exchange(picture: &Picture, exchange: &Exchange) -> DeclareExchange {
-    let delays = exchange.own_group().and_then(|group| picture.groups.get(&group));
+fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange {
+    let delays = exchange.own_group().and_then(|group| catalog.groups.get(&group));
     DeclareExchange {
         vhost: exchange.vhost.clone(),
         name: exchange.name.clone(),
@@ -255,9 +255,9 @@ fn bound(binding: &Binding) -> Bind {
     }
 }
 
-pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
-    let mut picture = Picture::default();
-    // The edits' effects are discarded. The caller gets the changes from `Picture::changes_since`.
+pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, Error> {
+    let mut catalog = Catalog::default();
+    // The edits' effects are discarded. The caller gets the changes from `Catalog::changes_since`.
     let mut told = Vec::new();
     let mut rows = 0;
     let mut header = None;
@@ -277,7 +277,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
                 }
                 row::Row::Header(row) => {
                     // The version selects the pattern dialect for the policy rows that follow.
-                    picture.version = codec::version(row.version);
+                    catalog.version = codec::version(row.version);
                     header = Some(row);
                 }
                 row::Row::End(end) if end.rows != rows => {
@@ -291,7 +291,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
                     told.clear();
                     read_row(
                         Edit {
-                            picture: &mut picture,
+                            catalog: &mut catalog,
                             out: &mut told,
                             id: 0,
                         },
@@ -308,9 +308,9 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Picture, Error> {
             found: rows,
         });
     };
-    picture.cluster_id = header.cluster_id;
-    picture.routing_version = header.routing_version;
-    Ok(picture)
+    catalog.cluster_id = header.cluster_id;
+    catalog.routing_version = header.routing_version;
+    Ok(catalog)
 }
 
 fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
@@ -325,7 +325,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
                 floor: row.floor,
                 ahead,
             };
-            edit.picture.requests.nodes.insert(run.node, applied);
+            edit.catalog.requests.nodes.insert(run.node, applied);
         }
         row::Row::Node(row) => {
             let run = codec::run(row.run)?;
@@ -342,7 +342,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
                 version: codec::version(row.version),
                 sessions_from: row.sessions_from,
             };
-            edit.picture.nodes.insert(run.node, Arc::new(node));
+            edit.catalog.nodes.insert(run.node, Arc::new(node));
         }
         row::Row::Forgotten(row) => {
             let forgotten = Forgotten {
@@ -350,7 +350,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
                 until: row.until,
                 at: row.at,
             };
-            edit.picture.forgotten.insert(row.node, Arc::new(forgotten));
+            edit.catalog.forgotten.insert(row.node, Arc::new(forgotten));
         }
         row::Row::Vhost(row) => {
             let DescribeVhost {
@@ -368,7 +368,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
                 is_protected,
                 limits: Limits::default(),
             });
-            edit.picture.vhosts.insert(name, Space::new(vhost));
+            edit.catalog.vhosts.insert(name, Space::new(vhost));
         }
         row::Row::User(row) => {
             let AddUser { name, password, tags } = row.try_into()?;
@@ -380,11 +380,11 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
             });
         }
         row::Row::VhostLimits(row) => {
-            let space = edit.picture.vhosts.get_mut(row.vhost.as_str()).ok_or(Error::Order)?;
+            let space = edit.catalog.vhosts.get_mut(row.vhost.as_str()).ok_or(Error::Order)?;
             Arc::make_mut(&mut space.vhost).limits = codec::limits(row.limits);
         }
         row::Row::UserLimits(row) => {
-            let user = edit.picture.users.get_mut(row.user.as_str()).ok_or(Error::Order)?;
+            let user = edit.catalog.users.get_mut(row.user.as_str()).ok_or(Error::Order)?;
             Arc::make_mut(user).limits = codec::limits(row.limits);
         }
         row::Row::TopicPermission(row) => edit.put_topic_permission(row.into()),
@@ -395,12 +395,12 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
                 name,
                 value,
             } = row.into();
-            edit.picture.parameters.insert((vhost, component, name), value.into());
+            edit.catalog.parameters.insert((vhost, component, name), value.into());
         }
         row::Row::Policy(row) => {
             let set: SetPolicy = row.try_into()?;
-            let dialect = Dialect::of(edit.picture.version());
-            let space = edit.picture.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;
+            let dialect = Dialect::of(edit.catalog.version());
+            let space = edit.catalog.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;
             let key = (set.operator, set.name.clone());
             space.policies.insert(key, Arc::new(Policy::new(set, dialect)));
         }
@@ -417,7 +417,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
         row::Row::Exchange(row) => {
             let declare: DeclareExchange = row.declared.ok_or(Error::Row)?.try_into()?;
             let kind = declare.kind.parse().map_err(|_| Error::Row)?;
-            edit.picture.space(&declare.vhost)?;
+            edit.catalog.space(&declare.vhost)?;
             edit.id = row.id;
             edit.add_exchange(kind, declare);
         }
@@ -434,8 +434,8 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
     Ok(())
 }
 
-/// See [`Picture::changes_since`].
-pub(super) fn difference(old: &Picture, new: &Picture, out: &mut Vec<Effect>) {
+/// See [`Catalog::changes_since`].
+pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
     for queue in old
         .all_queues()
         .filter(|queue| new.queue_by_group(queue.group).is_none())
@@ -451,14 +451,14 @@ pub(super) fn difference(old: &Picture, new: &Picture, out: &mut Vec<Effect>) {
     for user in old.users().filter(|user| new.user(&user.name).is_none()) {
         out.push(Effect::UserDeleted(user.name.clone()));
     }
-    let live = |picture: &Picture, run| picture.nodes().any(|(_, node)| node.live && node.run == run);
+    let live = |catalog: &Catalog, run| catalog.nodes().any(|(_, node)| node.live && node.run == run);
     for (_, node) in old.nodes().filter(|(_, node)| node.live && !live(new, node.run)) {
         out.push(Effect::NodeDown(node.run));
     }
     for (_, node) in new.nodes().filter(|(_, node)| node.live && !live(old, node.run)) {
         out.push(Effect::NodeUp(node.run));
     }
-    let draining = |picture: &Picture, id| picture.nodes().any(|(node, known)| node == id && known.draining);
+    let draining = |catalog: &Catalog, id| catalog.nodes().any(|(node, known)| node == id && known.draining);
     for (id, node) in new.nodes() {
         if node.draining != draining(old, id) {
             out.push(Effect::NodeDrains(id));

@@ -45,8 +45,8 @@ impl Node {
         node
     }
 
-    fn picture(&self) -> &Picture {
-        self.machine.picture()
+    fn catalog(&self) -> &Catalog {
+        self.machine.catalog()
     }
 
     fn apply(&mut self, change: &Change) -> Vec<Effect> {
@@ -139,7 +139,7 @@ impl Node {
             request: self.request,
         };
         let mut effects = Vec::new();
-        node.picture().changes_since(&Picture::default(), &mut effects);
+        node.catalog().changes_since(&Catalog::default(), &mut effects);
         node.perform(&effects);
         node
     }
@@ -212,8 +212,8 @@ fn to_queue(name: &str) -> Destination {
 #[test]
 fn a_new_cluster_has_what_clients_expect() {
     let node = Node::bootstrapped();
-    let picture = node.picture();
-    let exchanges: Vec<_> = picture
+    let catalog = node.catalog();
+    let exchanges: Vec<_> = catalog
         .exchanges("/")
         .map(|exchange| format!("{}:{}:{}", exchange.name, exchange.kind.name(), exchange.internal))
         .collect();
@@ -228,14 +228,14 @@ fn a_new_cluster_has_what_clients_expect() {
     ];
     assert_eq!(exchanges, expected);
     assert!(
-        picture
+        catalog
             .exchanges("/")
             .all(|exchange| exchange.durable && !exchange.auto_delete)
     );
-    let guest = picture.user("guest").expect("the first user");
+    let guest = catalog.user("guest").expect("the first user");
     assert!(guest.verify_password(b"guest") && guest.has_tag("administrator"));
     assert!(!guest.verify_password(b"other") && !guest.verify_password(b""));
-    let permission = picture.permission("guest", "/").expect("the first user's permission");
+    let permission = catalog.permission("guest", "/").expect("the first user's permission");
     assert!(
         [Access::Configure, Access::Write, Access::Read]
             .iter()
@@ -249,7 +249,7 @@ fn a_cluster_is_bootstrapped_once() {
     node.apply(&Change::DeleteUser { name: "guest".into() });
     assert!(matches!(node.outcome(&bootstrap()), Outcome::Done));
     assert!(
-        node.picture().user("guest").is_none(),
+        node.catalog().user("guest").is_none(),
         "a deleted user does not come back with the next start"
     );
 }
@@ -271,7 +271,7 @@ fn group_ids_are_never_used_again() {
         payload.extend_from_slice(&Change::DeclareQueue(declare(&name)).encode(Request::default()));
     }
     node.apply_payload(&payload);
-    for queue in node.picture().all_queues() {
+    for queue in node.catalog().all_queues() {
         assert!(seen.insert(queue.group));
         assert_eq!(queue.group >> 16, node.index);
     }
@@ -316,7 +316,7 @@ fn a_protected_vhost_cannot_be_deleted() {
     assert_eq!(node.refused(&delete), Refusal::VhostProtected);
     node.apply(&Change::SetVhost(describe(false)));
     node.apply(&delete);
-    assert!(node.picture().vhost("v").is_none());
+    assert!(node.catalog().vhost("v").is_none());
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn users_and_vhosts() {
     node.apply(&permissions("u", "v"));
     node.apply(&permissions("u", "/"));
     assert!(
-        node.picture()
+        node.catalog()
             .permission("u", "v")
             .is_some_and(|permission| permission.text(Access::Write) == "b")
     );
@@ -358,7 +358,7 @@ fn users_and_vhosts() {
         user: "u".into(),
         vhost: "/".into(),
     });
-    assert!(node.picture().permission("u", "/").is_none());
+    assert!(node.catalog().permission("u", "/").is_none());
     let password = Some(PasswordHash::new(Algorithm::Sha256, [0; 16], b"p"));
     node.apply(&Change::ChangePassword {
         name: "u".into(),
@@ -368,13 +368,13 @@ fn users_and_vhosts() {
         name: "u".into(),
         tags: vec!["monitoring".into()],
     });
-    let user = node.picture().user("u").expect("added").clone();
+    let user = node.catalog().user("u").expect("added").clone();
     assert!(user.verify_password(b"p") && user.has_tag("monitoring"));
     node.apply(&Change::DeleteVhost { name: "v".into() });
-    assert_eq!(node.picture().permissions().count(), 1, "only the guest's");
+    assert_eq!(node.catalog().permissions().count(), 1, "only the guest's");
     node.apply(&permissions("u", "/"));
     node.apply(&Change::DeleteUser { name: "u".into() });
-    assert_eq!(node.picture().permissions().count(), 1);
+    assert_eq!(node.catalog().permissions().count(), 1);
     assert_eq!(
         node.refused(&Change::DeleteUser { name: "u".into() }),
         Refusal::NoUser("u".into())
@@ -408,7 +408,7 @@ fn repeated_requests_are_answered_and_not_repeated() {
         ),
         "{again:?}"
     );
-    assert_eq!(node.picture().bindings("/").count(), 1);
+    assert_eq!(node.catalog().bindings("/").count(), 1);
 
     let declare = Change::DeclareQueue(declare("q")).encode(Request {
         node: 2,
@@ -435,13 +435,13 @@ fn repeated_requests_are_answered_and_not_repeated() {
         incarnation: 0,
         id: 9,
     }));
-    assert!(node.picture().queue("/", "q").is_some());
+    assert!(node.catalog().queue("/", "q").is_some());
     node.apply_payload(&old.encode(Request {
         node: 2,
         incarnation: 2,
         id: 1,
     }));
-    assert!(node.picture().queue("/", "q").is_none());
+    assert!(node.catalog().queue("/", "q").is_none());
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     let restored = node.restored();
     assert_eq!(restored.machine.snapshot(), chunks);
     let queues = restored
-        .picture()
+        .catalog()
         .route("/", "amq.topic", &Arrival::by_key(&["a.b"]))
         .expect("an exchange");
     assert_eq!(queues.len(), 400);
@@ -543,28 +543,28 @@ fn long_chains_end_without_recursion() {
     let last = Change::Bind(bind(&format!("x{}", length - 1), to_queue("q"), ""));
     node.apply(&last);
     assert_eq!(
-        node.picture()
+        node.catalog()
             .route("/", "x0", &Arrival::by_key(&["k"]))
             .map(|queues| queues.len()),
         Ok(1)
     );
     let group = node
-        .picture()
+        .catalog()
         .queue("/", "q")
         .map(|queue| queue.group)
         .expect("declared");
     node.apply(&Change::DeleteQueue { group });
-    assert_eq!(node.picture().exchanges("/").count(), 7);
-    assert_eq!(node.picture().bindings("/").count(), 0);
+    assert_eq!(node.catalog().exchanges("/").count(), 7);
+    assert_eq!(node.catalog().bindings("/").count(), 0);
 }
 
 #[test]
 fn routing_version_changes_with_routes() {
     let mut node = Node::bootstrapped();
-    let mut last = node.picture().routing_version();
+    let mut last = node.catalog().routing_version();
     let mut check = |node: &mut Node, change: Change, expected: bool| {
         node.apply(&change);
-        let version = node.picture().routing_version();
+        let version = node.catalog().routing_version();
         assert_eq!(version > last, expected, "{change:?}");
         last = version;
     };
@@ -594,7 +594,7 @@ fn replicas_that_were_restored_are_told_what_they_missed() {
     node.apply(&Change::DeclareQueue(declare("gone")));
     node.apply(&Change::DeclareQueue(declare("stays")));
     node.apply(&Change::Bind(bind("amq.fanout", to_queue("stays"), "")));
-    let old = node.picture().clone();
+    let old = node.catalog().clone();
     let group = old.queue("/", "gone").map(|queue| queue.group).expect("declared");
     node.apply(&Change::DeleteQueue { group });
     node.apply(&Change::DeclareQueue(declare("new")));
@@ -607,7 +607,7 @@ fn replicas_that_were_restored_are_told_what_they_missed() {
         sessions_from: 0,
     });
     let mut effects = Vec::new();
-    node.restored().picture().changes_since(&old, &mut effects);
+    node.restored().catalog().changes_since(&old, &mut effects);
     let told: Vec<_> = effects
         .iter()
         .filter_map(|effect| match effect {
@@ -635,14 +635,14 @@ fn sessions_that_ended_before_a_run_came_back_are_remembered_as_long_as_it_lasts
             version: version::LATEST,
             sessions_from,
         });
-        let known = |picture: &Picture| {
-            picture
+        let known = |catalog: &Catalog| {
+            catalog
                 .nodes()
                 .find(|(id, _)| *id == 1)
                 .map(|(_, node)| node.sessions_from)
         };
-        let restored = known(node.restored().picture());
-        assert_eq!(restored, known(node.picture()));
+        let restored = known(node.restored().catalog());
+        assert_eq!(restored, known(node.catalog()));
         let is_told = effects.iter().any(|effect| matches!(effect, Effect::NodeUp(_)));
         (restored.expect("it is up"), is_told)
     };
@@ -657,16 +657,16 @@ fn sessions_that_ended_before_a_run_came_back_are_remembered_as_long_as_it_lasts
 }
 
 #[test]
-fn readers_keep_the_picture_they_took() {
+fn readers_keep_the_catalog_they_took() {
     let mut node = Node::bootstrapped();
     let view = View::new();
     assert!(!view.vhost_exists("/"));
-    view.publish(node.picture().clone());
-    let kept = view.picture();
+    view.publish(node.catalog().clone());
+    let kept = view.catalog();
     node.apply(&Change::DeclareQueue(declare("q")));
     assert!(view.queue("/", "q").is_none(), "not published yet");
-    view.publish(node.picture().clone());
-    let route = |vhost, exchange| view.picture().route(vhost, exchange, &Arrival::by_key(&["q"]));
+    view.publish(node.catalog().clone());
+    let route = |vhost, exchange| view.catalog().route(vhost, exchange, &Arrival::by_key(&["q"]));
     assert_eq!(route("/", "").map(|queues| queues.len()), Ok(1));
     assert!(kept.queue("/", "q").is_none());
     assert_eq!(route("/", "nope").err(), Some(Unroutable::NoExchange));
@@ -683,7 +683,7 @@ fn several_keys_name_a_queue_once() {
     }
     let route = |exchange, keys: &[&str]| {
         let queues = node
-            .picture()
+            .catalog()
             .route("/", exchange, &Arrival::by_key(keys))
             .expect("an exchange");
         queues
@@ -705,7 +705,7 @@ async fn exchange_actors_publish_what_they_are_told() {
     node.apply(&Change::DeclareQueue(declare("q")));
     let mut machine = node.machine.clone();
     let exchange = machine
-        .picture()
+        .catalog()
         .exchange("/", "amq.topic")
         .expect("predeclared")
         .clone();
@@ -727,15 +727,15 @@ async fn exchange_actors_publish_what_they_are_told() {
                 _ => None,
             })
             .collect();
-        (updates, machine.picture().clone())
+        (updates, machine.catalog().clone())
     };
     let binding = bind("amq.topic", to_queue("q"), "a.#");
     for (change, bindings) in [(Change::Bind(binding.clone()), 1), (Change::Unbind(binding), 0)] {
-        let (updates, picture) = updates(change);
+        let (updates, catalog) = updates(change);
         for update in updates {
             actor.send(update).await.expect("the actor runs");
         }
-        let routed = picture
+        let routed = catalog
             .route("/", "amq.topic", &Arrival::by_key(&["a.b"]))
             .expect("an exchange");
         assert_eq!(routed.len(), bindings);

@@ -1,6 +1,6 @@
 //! The local, read-only copy of the metadata, which lets a node answer reads without asking other nodes.
 //!
-//! A [`Picture`] is the machine's whole state at one log position. It consists of persistent maps and is cheap to
+//! A [`Catalog`] is the machine's whole state at one log position. It consists of persistent maps and is cheap to
 //! clone, so one is published after each apply. Readers get it through a [`View`].
 
 use std::net::IpAddr;
@@ -39,10 +39,10 @@ pub enum Unroutable {
 /// Routing searches its visited exchanges linearly while there are fewer than this, then uses a hash set.
 const FEW_EXCHANGES: usize = 16;
 
-/// The latest published [`Picture`]. Clones are handles on the same one; any thread may read at any time.
+/// The latest published [`Catalog`]. Clones are handles on the same one; any thread may read at any time.
 #[derive(Clone, Default)]
 pub struct View {
-    picture: Arc<ArcSwap<Picture>>,
+    catalog: Arc<ArcSwap<Catalog>>,
 }
 
 impl View {
@@ -51,58 +51,58 @@ impl View {
         Self::default()
     }
 
-    /// The current picture, for several reads that must be consistent.
-    pub fn picture(&self) -> Arc<Picture> {
-        self.picture.load_full()
+    /// The current catalog, for several reads that must be consistent.
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.catalog.load_full()
     }
 
-    /// Replaces the picture. Only the owner of the machine calls this.
-    pub fn publish(&self, picture: Picture) {
-        self.picture.store(Arc::new(picture));
+    /// Replaces the catalog. Only the owner of the machine calls this.
+    pub fn publish(&self, catalog: Catalog) {
+        self.catalog.store(Arc::new(catalog));
     }
 
     pub fn vhost_exists(&self, vhost: &str) -> bool {
-        self.picture.load().vhost(vhost).is_some()
+        self.catalog.load().vhost(vhost).is_some()
     }
 
     pub fn vhost(&self, vhost: &str) -> Option<Arc<Vhost>> {
-        self.picture.load().vhost(vhost).cloned()
+        self.catalog.load().vhost(vhost).cloned()
     }
 
     pub fn user(&self, name: &str) -> Option<Arc<User>> {
-        self.picture.load().user(name).cloned()
+        self.catalog.load().user(name).cloned()
     }
 
     /// The permissions of `user` in `vhost`. With `None` the user may not even connect to it.
     pub fn permission(&self, user: &str, vhost: &str) -> Option<Arc<Permission>> {
-        self.picture.load().permission(user, vhost).cloned()
+        self.catalog.load().permission(user, vhost).cloned()
     }
 
     pub fn exchange(&self, vhost: &str, name: &str) -> Option<Arc<Exchange>> {
-        self.picture.load().exchange(vhost, name).cloned()
+        self.catalog.load().exchange(vhost, name).cloned()
     }
 
     pub fn queue(&self, vhost: &str, name: &str) -> Option<Arc<Queue>> {
-        self.picture.load().queue(vhost, name).cloned()
+        self.catalog.load().queue(vhost, name).cloned()
     }
 
     pub fn queue_by_group(&self, group: GroupId) -> Option<Arc<Queue>> {
-        self.picture.load().queue_by_group(group).cloned()
+        self.catalog.load().queue_by_group(group).cloned()
     }
 
     /// Increases whenever a route may have changed. A cached route is valid as long as this version stays the same.
     pub fn routing_version(&self) -> u64 {
-        self.picture.load().routing_version()
+        self.catalog.load().routing_version()
     }
 }
 
 /// The metadata at one log position. A clone shares everything.
 #[derive(Clone, Default)]
-pub struct Picture {
+pub struct Catalog {
     /// Empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
     pub(super) routing_version: u64,
-    /// The agreed entry version; 0 in an empty picture.
+    /// The agreed entry version; 0 in an empty catalog.
     pub(super) version: u16,
     pub(super) requests: Requests,
     pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
@@ -254,11 +254,11 @@ impl Space {
     }
 }
 
-impl Picture {
-    /// Appends the effects that lead from `old` to this picture. Used after a snapshot install and, with an empty
+impl Catalog {
+    /// Appends the effects that lead from `old` to this catalog. Used after a snapshot install and, with an empty
     /// `old`, at startup.
     ///
-    /// Every exchange is deleted, declared and bound again, because a restored picture's exchanges have no routes yet.
+    /// Every exchange is deleted, declared and bound again, because a restored catalog's exchanges have no routes yet.
     pub fn changes_since(&self, old: &Self, out: &mut Vec<Effect>) {
         super::snapshot::difference(old, self, out);
     }
@@ -517,7 +517,7 @@ impl Picture {
     }
 
     /// Whether a joining node is already a member, for example one that lost its disk.
-    pub fn comes_back(&self, node: NodeId, name: &str, directory: u64) -> bool {
+    pub fn is_rejoining(&self, node: NodeId, name: &str, directory: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.name == name);
         let was_here = |known: &Arc<Node>| known.directory == directory || known.run.incarnation > 0;
         known.is_some_and(was_here) && !self.is_forgotten(node, directory)
@@ -580,12 +580,12 @@ impl Picture {
             .flat_map(|space| space.queues.values())
     }
 
-    /// The length of [`Picture::queues`], in constant time.
+    /// The length of [`Catalog::queues`], in constant time.
     pub fn queue_count(&self, vhost: &str) -> usize {
         self.vhosts.get(vhost).map_or(0, |space| space.queues.len())
     }
 
-    /// The length of [`Picture::exchanges`], in constant time.
+    /// The length of [`Catalog::exchanges`], in constant time.
     pub fn exchange_count(&self, vhost: &str) -> usize {
         self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
     }

@@ -62,7 +62,7 @@ impl QueueActor {
         }
         self.run_ticks(ctx);
         match self.replica.next_wake(now_ms()) {
-            Some((due, look_ms)) => self.timer.arm(ctx, due, look_ms, |actor, ctx| {
+            Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
                 let is_due = actor.timer.needs_entry(now_ms());
                 let result = actor.replica.wake(is_due, now_ms());
                 actor.after(result, ctx);

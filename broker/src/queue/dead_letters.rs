@@ -240,7 +240,7 @@ impl DeadLetterPublisher {
             return session.delivered.push(id);
         };
         let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
-        let picture = self.view.picture();
+        let catalog = self.view.catalog();
         let arrival = Arrival {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
@@ -249,7 +249,7 @@ impl DeadLetterPublisher {
             work: Work::default(),
             node: self.directory.node(),
         };
-        let mut targets = match picture.route(&queue.vhost, exchange, &arrival) {
+        let mut targets = match catalog.route(&queue.vhost, exchange, &arrival) {
             Ok(targets) => targets,
             Err(Unroutable::NoExchange) => Vec::new(),
             Err(error @ Unroutable::TooMuchWork) => {

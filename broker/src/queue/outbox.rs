@@ -20,7 +20,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_proto::record::{Events, SessionId};
 
 use super::machine::{Effect, LogRef};
-use crate::directory::{Directory, Tenure};
+use crate::directory::{Directory, LeaderEpoch};
 
 /// When the deliveries in a message reach this size, the message is sent and a new one is started.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
@@ -38,7 +38,7 @@ pub(super) struct Outbox {
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
-    tenure: Option<Tenure>,
+    leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their links were full.
     uninformed: BTreeSet<NodeId>,
     /// Whether the queue has ended and the metadata still contains it.
@@ -70,7 +70,7 @@ impl Outbox {
             stalled: FxHashMap::default(),
             deferred: FxHashMap::default(),
             local_bytes: 0,
-            tenure: None,
+            leader_epoch: None,
             uninformed: BTreeSet::new(),
             has_ended: false,
             stream_deliveries: 0,
@@ -78,10 +78,10 @@ impl Outbox {
     }
 
     /// Must be called when this replica becomes the leader. Announces that to all other nodes.
-    pub(super) fn start_leading(&mut self, tenure: Tenure) {
-        self.tenure = Some(tenure);
+    pub(super) fn start_leading(&mut self, leader_epoch: LeaderEpoch) {
+        self.leader_epoch = Some(leader_epoch);
         let own = self.directory.node();
-        self.directory.leader_is(self.group, tenure, Some(own));
+        self.directory.leader_is(self.group, leader_epoch, Some(own));
         for peer in self.directory.peers() {
             self.announce_to(peer);
         }
@@ -89,8 +89,8 @@ impl Outbox {
 
     /// Announces to a node that this replica leads; does nothing if it does not.
     pub(super) fn announce_to(&mut self, node: NodeId) {
-        let Some(tenure) = self.tenure else { return };
-        if self.directory.tell_leader(node, self.group, tenure) {
+        let Some(leader_epoch) = self.leader_epoch else { return };
+        if self.directory.tell_leader(node, self.group, leader_epoch) {
             self.uninformed.remove(&node);
         } else {
             self.uninformed.insert(node);
@@ -252,7 +252,7 @@ impl Outbox {
     /// Must be called when this replica stops leading. The new leader sends everything that is still missing.
     pub(super) fn stop_leading(&mut self) {
         self.deferred.clear();
-        self.tenure = None;
+        self.leader_epoch = None;
         self.uninformed.clear();
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use warren_cluster::NodeId;
 
-use crate::metadata::{Picture, Queue};
+use crate::metadata::{Catalog, Queue};
 
 /// After a node has come back, its queues wait this long before they transfer leadership to it.
 const SETTLE_MS: u64 = 2_000;
@@ -123,13 +123,13 @@ impl PlacementPlan {
     pub(super) fn transfer_target(
         &mut self,
         queue: &Queue,
-        picture: &Picture,
+        catalog: &Catalog,
         own: NodeId,
         voters: &[Voter],
         now_ms: u64,
     ) -> Option<NodeId> {
         self.transfer_check_ms.take_if(|check_ms| *check_ms <= now_ms)?;
-        let drains = |node: NodeId| picture.nodes().any(|(id, known)| id == node && known.draining);
+        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
         let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
         let is_draining = drains(own);
         let may = |voter: &&Voter| {

@@ -27,10 +27,10 @@ use super::readers::{Readers, StreamLog};
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
-use crate::directory::{Directory, Inbound, SessionEvent, Tenure, leader_is};
+use crate::directory::{Directory, Inbound, LeaderEpoch, SessionEvent, leader_is};
 use crate::mailbox::Post;
 use crate::metadata::client::MetadataClient;
-use crate::metadata::{Change, Picture, Queue};
+use crate::metadata::{Catalog, Change, Queue};
 use crate::statistics::Reporter;
 
 mod describe;
@@ -108,12 +108,12 @@ impl QueueReplica {
         let group = queue.group;
         let new = !io.is_stored(group)?;
         let machine = QueueMachine::new(super::declared(&queue));
-        let picture = metadata.view().picture();
-        let may_have_lost_log = may_have_lost_log(&picture, &io, group);
+        let catalog = metadata.view().catalog();
+        let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
         let options = Options {
             placement_epoch: queue.placement_epoch(),
             recovery_epoch: queue.recovery_epoch(),
-            added_since_epoch: added_since_epoch(&picture, &io),
+            added_since_epoch: added_since_epoch(&catalog, &io),
             may_have_lost_log,
             skipped_entries: queue.skipped_entries.clone(),
             ..options
@@ -221,7 +221,7 @@ impl QueueReplica {
             Inbound::Leaves(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
             Inbound::Retire(listener) => {
                 self.dead_letters.stop();
-                self.reporter.abdicate(self.queue.group);
+                self.reporter.step_down(self.queue.group);
                 return self.shell.retire(listener);
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
@@ -276,7 +276,7 @@ impl QueueReplica {
                     self.reporter.deleted(&self.queue);
                     self.shell.drop_group();
                 }
-                self.reporter.abdicate(self.queue.group);
+                self.reporter.step_down(self.queue.group);
                 return Ok(());
             }
         }
@@ -314,7 +314,7 @@ impl QueueReplica {
                     self.unreachable_nodes.next_timeout_ms(disconnected_timeout_ms)
                 }))
                 .chain(self.placement.next_check_ms())
-                .chain(self.reporter.look_ms())
+                .chain(self.reporter.next_check_ms())
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
@@ -357,7 +357,7 @@ impl QueueReplica {
     /// Ends what the replica does outside of its group, after it has crashed.
     pub(super) fn abandon(mut self) {
         self.dead_letters.stop();
-        self.reporter.abdicate(self.queue.group);
+        self.reporter.step_down(self.queue.group);
     }
 
     /// Frees memory that is only needed while the queue is active.
@@ -509,9 +509,9 @@ impl QueueReplica {
 
     /// Checks whether the group's members or its leader have to change.
     fn check_placement(&mut self, reason: TransferReason, now_ms: u64) {
-        let picture = self.metadata.view().picture();
+        let catalog = self.metadata.view().catalog();
         let own = self.io.node;
-        let drains = picture.nodes().any(|(node, known)| node == own && known.draining);
+        let drains = catalog.nodes().any(|(node, known)| node == own && known.draining);
         self.placement.changed(&self.queue, own, drains, reason, now_ms);
     }
 
@@ -557,7 +557,7 @@ impl QueueReplica {
             return;
         }
         let core = self.shell.core();
-        let picture = self.metadata.view().picture();
+        let catalog = self.metadata.view().catalog();
         let voter = |node: &NodeId| Voter {
             node: *node,
             is_up: !core.is_down(*node),
@@ -566,7 +566,7 @@ impl QueueReplica {
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
         let target = self
             .placement
-            .transfer_target(&self.queue, &picture, self.io.node, &voters, now_ms);
+            .transfer_target(&self.queue, &catalog, self.io.node, &voters, now_ms);
         if let Some(target) = target {
             tracing::debug!(queue = %self.queue.name, target, "transfers leadership");
             self.shell.handle(Event::TransferLeader(target));
@@ -598,13 +598,13 @@ impl QueueReplica {
             self.dead_letters.stop();
             self.readers.clear();
             self.outbox.stop_leading();
-            self.reporter.abdicate(self.queue.group);
+            self.reporter.step_down(self.queue.group);
         }
         match role {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
-                    self.outbox.start_leading(self.tenure(term));
+                    self.outbox.start_leading(self.leader_epoch(term));
                     self.check_placement(TransferReason::Automatic, now_ms);
                     let mut effects = Vec::new();
                     self.shell.core().machine().entered_leader(&mut effects);
@@ -633,7 +633,7 @@ impl QueueReplica {
                 // The sessions send these batches again to the next leader.
                 self.pending.clear();
                 if leader != Some(self.io.node) {
-                    self.directory.leader_is(self.group(), self.tenure(term), leader);
+                    self.directory.leader_is(self.group(), self.leader_epoch(term), leader);
                 }
             }
         }
@@ -796,14 +796,15 @@ impl QueueReplica {
             Role::Follower => status.leader.filter(|leader| *leader != self.io.node),
         };
         if from == self.io.node {
-            self.directory.leader_is(self.group(), self.tenure(status.term), leader);
+            self.directory
+                .leader_is(self.group(), self.leader_epoch(status.term), leader);
         } else if let Some(leader) = leader {
-            let tenure = self.tenure(status.term);
-            self.directory.tell(from, leader_is(self.group(), tenure, leader));
+            let leader_epoch = self.leader_epoch(status.term);
+            self.directory.tell(from, leader_is(self.group(), leader_epoch, leader));
         }
     }
 
-    fn tenure(&self, term: u64) -> Tenure {
+    fn leader_epoch(&self, term: u64) -> LeaderEpoch {
         (self.shell.core().recovery_epoch(), term)
     }
 
@@ -900,8 +901,8 @@ fn first_leader(queue: &Queue) -> Option<NodeId> {
 
 /// From this placement epoch on, a decision that adds a replica on this node refers to the present data directory.
 /// Earlier ones refer to a directory that the node has lost.
-fn added_since_epoch(picture: &Picture, io: &Io) -> u64 {
-    match picture.node(io.node) {
+fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
+    match catalog.node(io.node) {
         Some(known) if known.directory == io.data_dir_id => known.first_group,
         // The metadata do not know this data directory yet, so no decision counts; the leader says when the replica has
         // caught up.
@@ -910,8 +911,8 @@ fn added_since_epoch(picture: &Picture, io: &Io) -> u64 {
 }
 
 /// Whether this node may have had a replica of the group before, in a data directory that it has lost.
-fn may_have_lost_log(picture: &Picture, io: &Io, group: GroupId) -> bool {
-    match picture.nodes().find(|(node, _)| *node == io.node) {
+fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
+    match catalog.nodes().find(|(node, _)| *node == io.node) {
         Some((_, known)) if known.directory == io.data_dir_id => group < known.first_group,
         // The metadata only know an earlier data directory of this node, so the group may be older than the present
         // one.

@@ -174,7 +174,11 @@ impl TransientActor {
         });
         self.entries.end_round();
         let resumes = self.outbox.is_pausing().then_some(now);
-        let looks = [resumes, self.dead_letters.next_tick_ms(now), self.reporter.look_ms()];
+        let looks = [
+            resumes,
+            self.dead_letters.next_tick_ms(now),
+            self.reporter.next_check_ms(),
+        ];
         let tick = looks.into_iter().flatten().min();
         self.timer.arm(ctx, due, tick, |actor, ctx| {
             actor.contained(ctx, |actor, ctx| {

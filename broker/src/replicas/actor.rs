@@ -28,14 +28,14 @@ use crate::queue::transient::{PagingFiles, TransientActor};
 
 const MAILBOX: usize = 4_096;
 const TICK: Duration = Duration::from_millis(100);
-/// A minute: see [`Setup::silent_ticks`].
+/// A minute: see [`Setup::down_after_ticks`].
 const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.
 const SWEEP: Duration = Duration::from_secs(1);
 
 /// What the actor needs of the node around it.
 pub struct Environment {
-    /// The published picture.
+    /// The published catalog.
     pub view: View,
     /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
@@ -145,7 +145,7 @@ impl ReplicasActor {
                 recovery: env.recovery,
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
-                silent_ticks: SILENT_TICKS,
+                down_after_ticks: SILENT_TICKS,
                 options: Options {
                     eager_commit: true,
                     effects_everywhere: true,
@@ -271,10 +271,10 @@ impl Actor for ReplicasActor {
             actor.drive(ctx);
         });
         ctx.run_interval(SWEEP, |actor, _| {
-            let picture = actor.client.view().picture();
+            let catalog = actor.client.view().catalog();
             let lives = |session| actor.directory.has_session(session);
             let end = |session| actor.client.ask(Change::SessionEnded { session });
-            actor.orphans.sweep(&picture, lives, end);
+            actor.orphans.sweep(&catalog, lives, end);
         });
         let round = self.metadata.begin();
         self.carry_out(round, ctx);

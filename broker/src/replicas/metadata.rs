@@ -30,7 +30,7 @@ use crate::amqp::ReplyCode;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
 use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::{
-    Bootstrap, Change, Effect, Exchange, GROUP, MetadataMachine, Outcome, Picture, Queue, Request, Run,
+    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, Outcome, Queue, Request, Run,
 };
 
 mod membership;
@@ -85,7 +85,7 @@ pub struct Setup {
     /// This incarnation, and the node's name and address.
     pub announce: (Run, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
-    pub silent_ticks: u32,
+    pub down_after_ticks: u32,
     /// Bounds of the group.
     pub options: Options,
 }
@@ -158,7 +158,7 @@ pub struct Round {
 /// The rest of a [`Round`].
 #[must_use]
 pub struct Applied {
-    picture: Picture,
+    catalog: Catalog,
     index: u64,
     answers: Answers,
 }
@@ -322,7 +322,7 @@ impl MetadataReplica {
             exchanges: Vec::new(),
             updates: Updates::new(),
             applied: Applied {
-                picture: Picture::default(),
+                catalog: Catalog::default(),
                 index: 0,
                 answers: Vec::new(),
             },
@@ -332,7 +332,7 @@ impl MetadataReplica {
     /// The round as it stands after the last applied entry.
     fn finish(&self, mut round: Round) -> Round {
         round.applied.index = self.shell.core().status().applied;
-        round.applied.picture = self.shell.core().machine().picture().clone();
+        round.applied.catalog = self.shell.core().machine().catalog().clone();
         round
     }
 
@@ -367,12 +367,12 @@ impl MetadataReplica {
     /// must apply before [`MetadataReplica::conclude`].
     pub fn publish(&mut self, applied: Applied) -> Vec<Decision> {
         let Applied {
-            picture,
+            catalog,
             index,
             answers,
         } = applied;
-        self.use_version(picture.version());
-        self.setup.client.view().publish(picture);
+        self.use_version(catalog.version());
+        self.setup.client.view().publish(catalog);
         self.publish_membership();
         self.published = index;
         self.answer_barriers();
@@ -441,7 +441,7 @@ impl MetadataReplica {
                 if run == self.setup.announce.0 {
                     self.mark_joined();
                 }
-                let known = self.shell.core().machine().picture();
+                let known = self.shell.core().machine().catalog();
                 let known = known.nodes().find(|(_, node)| node.run == run);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
                 self.setup.directory.marked_alive(run.node, run.incarnation, from);
@@ -515,8 +515,8 @@ impl MetadataReplica {
     /// it.
     fn find_own_run(&mut self) {
         let own = self.setup.announce.0;
-        let picture = self.shell.core().machine().picture();
-        let known = picture.nodes().find(|(id, _)| *id == own.node);
+        let catalog = self.shell.core().machine().catalog();
+        let known = catalog.nodes().find(|(id, _)| *id == own.node);
         let known = known.map(|(_, node)| (node.run.incarnation, node.live));
         match known {
             Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
@@ -538,9 +538,9 @@ impl MetadataReplica {
 
     /// Handles the differences between the published view and a restored state as if they had come from entries.
     fn restored(&mut self, round: &mut Round) {
-        let picture = self.shell.core().machine().picture().clone();
+        let catalog = self.shell.core().machine().catalog().clone();
         let mut effects = Vec::new();
-        picture.changes_since(&self.setup.client.view().picture(), &mut effects);
+        catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
         // The differences include the changes by earlier entries of this round.
         round.exchanges = vec![ExchangeStep::Reset];
         round.updates.clear();
@@ -550,7 +550,7 @@ impl MetadataReplica {
                 self.effect(effect, round);
             }
         }
-        for (id, node) in picture.nodes() {
+        for (id, node) in catalog.nodes() {
             let (directory, incarnation) = (&self.setup.directory, node.run.incarnation);
             if node.live {
                 directory.marked_alive(id, incarnation, node.sessions_from);
@@ -566,12 +566,12 @@ impl MetadataReplica {
             return;
         }
         tracing::info!("leads the cluster's metadata");
-        if !self.shell.core().machine().picture().is_bootstrapped() {
+        if !self.shell.core().machine().catalog().is_bootstrapped() {
             self.setup
                 .client
                 .submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
         }
-        if let Some(recovery) = self.pending_recovery(self.shell.core().machine().picture()) {
+        if let Some(recovery) = self.pending_recovery(self.shell.core().machine().catalog()) {
             let Recovery {
                 survivors,
                 until,
@@ -595,9 +595,9 @@ impl MetadataReplica {
             return;
         }
         let core = self.shell.core();
-        let picture = core.machine().picture();
+        let catalog = core.machine().catalog();
         // A node that is still joining serves no clients yet.
-        let serves = |node: NodeId| core.members().contains(&node) || picture.node(node).is_some_and(|node| node.live);
+        let serves = |node: NodeId| core.members().contains(&node) || catalog.node(node).is_some_and(|node| node.live);
         let nodes: BTreeSet<NodeId> = self
             .peers
             .iter()
@@ -707,11 +707,11 @@ impl MetadataReplica {
     /// Proposes to mark live nodes as down if their incarnation has certainly ended, or if they have been unreachable
     /// for long. That includes nodes that this one never reached.
     fn watch_nodes(&mut self) {
-        let picture = self.setup.client.view().picture();
+        let catalog = self.setup.client.view().catalog();
         let own = self.setup.directory.node();
         let mut absent = std::mem::take(&mut self.unreachable_ticks);
-        absent.retain(|id, _| picture.nodes().any(|(node, known)| node == *id && known.live));
-        for (id, known) in picture.nodes().filter(|(id, known)| known.live && *id != own) {
+        absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
+        for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
             let run = known.run;
             let ended = match self.peers.get(&id) {
                 Some(PeerState::Up { .. }) => {
@@ -725,8 +725,8 @@ impl MetadataReplica {
             *ticks = ticks.saturating_add(1);
             let since = if ended {
                 ticks.saturating_sub(1)
-            } else if *ticks >= self.setup.silent_ticks {
-                *ticks - self.setup.silent_ticks
+            } else if *ticks >= self.setup.down_after_ticks {
+                *ticks - self.setup.down_after_ticks
             } else {
                 continue;
             };
@@ -852,6 +852,6 @@ fn respond(answers: Answers) {
 
 /// Checks that this build supports the agreed entry version, which any leader may use from now on.
 fn check_agreed(setup: &Setup, core: &GroupCore<MetadataMachine>) -> Result<(), Error> {
-    let agreed = core.machine().picture().version();
+    let agreed = core.machine().catalog().version();
     group::check_version(GROUP, core.status().applied, agreed, &setup.io.versions)
 }

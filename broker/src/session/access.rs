@@ -46,8 +46,8 @@ impl Session {
         if topics.allows(access, exchange, routing_key) {
             return Ok(());
         }
-        let picture = self.picture();
-        let known = picture.exchange(&self.vhost, exchange);
+        let catalog = self.catalog();
+        let known = catalog.exchange(&self.vhost, exchange);
         if known.is_none_or(|exchange| exchange.kind != exchange::Kind::Topic) {
             return Ok(());
         }
@@ -64,8 +64,8 @@ impl Session {
         if self.user == *user_id {
             return Ok(());
         }
-        let picture = self.picture();
-        if picture
+        let catalog = self.catalog();
+        if catalog
             .user(&self.user)
             .is_some_and(|user| user.has_tag("impersonator"))
         {
@@ -80,12 +80,12 @@ impl Session {
 
     /// The ids of the consumers whose queue the user may no longer read from, after permissions were changed.
     pub(crate) fn unreadable_consumers(&mut self) -> Vec<u32> {
-        let picture = self.picture();
+        let catalog = self.catalog();
         let mut unreadable = Vec::new();
         let mut consumers: Vec<(u32, u64)> = self.consumers.iter().map(|(id, of)| (*id, of.group)).collect();
         consumers.sort_unstable();
         for (id, group) in consumers {
-            if let Some(queue) = picture.queue_by_group(group)
+            if let Some(queue) = catalog.queue_by_group(group)
                 && !self.is_granted(Access::Read, &queue.name)
             {
                 unreadable.push(id);
@@ -96,9 +96,9 @@ impl Session {
 
     fn is_granted(&mut self, access: Access, name: &str) -> bool {
         if !self.has_read_permission {
-            let picture = self.picture();
-            let permission = picture.permission(&self.user, &self.vhost).cloned();
-            self.topics = picture.topic_permissions(&self.user, &self.vhost).cloned();
+            let catalog = self.catalog();
+            let permission = catalog.permission(&self.user, &self.vhost).cloned();
+            self.topics = catalog.topic_permissions(&self.user, &self.vhost).cloned();
             let is_same = match (&permission, &self.permission) {
                 (Some(new), Some(old)) => Arc::ptr_eq(new, old),
                 _ => false,

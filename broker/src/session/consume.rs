@@ -196,8 +196,8 @@ impl Session {
 
     /// The queue, unless it does not exist or is exclusive to another session.
     fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
-        let picture = self.picture();
-        let queue = picture.expect_queue(&self.vhost, name)?;
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, name)?;
         queue.check_access(self.id)?;
         Ok(Arc::clone(queue))
     }

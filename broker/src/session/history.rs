@@ -44,8 +44,8 @@ pub(crate) struct History {
 impl History {
     /// `None` if the source exchange keeps no history.
     pub(super) fn of(session: &mut Session, bind: &Bind) -> Option<Box<Self>> {
-        let picture = session.picture();
-        let source = picture.exchange(&bind.vhost, &bind.source)?;
+        let catalog = session.catalog();
+        let source = catalog.exchange(&bind.vhost, &bind.source)?;
         Some(Box::new(Self {
             group: source.history_group()?,
             target: bind.destination.clone(),
@@ -141,10 +141,10 @@ impl Session {
             node: self.id.node,
             work: Work::default(),
         };
-        let picture = self.picture();
+        let catalog = self.catalog();
         let targets = match &history.target {
-            Destination::Queue(name) => picture.queue(&self.vhost, name).cloned().into_iter().collect(),
-            Destination::Exchange(name) => picture.route(&self.vhost, name, &arrival).unwrap_or_default(),
+            Destination::Queue(name) => catalog.queue(&self.vhost, name).cloned().into_iter().collect(),
+            Destination::Exchange(name) => catalog.route(&self.vhost, name, &arrival).unwrap_or_default(),
         };
         let hidden = targets.iter().filter(|queue| queue.is_hidden());
         let due_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());

@@ -99,8 +99,8 @@ impl Session {
                 ..Targets::default()
             });
         }
-        let picture = self.picture();
-        let is_cacheable = !self.routes.depends_on_more_than_key(&picture, &self.vhost, exchange);
+        let catalog = self.catalog();
+        let is_cacheable = !self.routes.depends_on_more_than_key(&catalog, &self.vhost, exchange);
         let headers = if is_cacheable { None } else { headers };
         let targets = self.route_by(message, &[routing_key], headers)?;
         if is_cacheable {
@@ -115,9 +115,9 @@ impl Session {
         routing_keys: &[&str],
         headers: Option<&Bytes>,
     ) -> Result<Targets, Refusal> {
-        let picture = self.picture();
+        let catalog = self.catalog();
         let exchange = message.exchange;
-        if picture
+        if catalog
             .exchange(&self.vhost, exchange)
             .is_some_and(|exchange| exchange.internal)
         {
@@ -135,7 +135,7 @@ impl Session {
             work: Work::default(),
             node: self.id.node,
         };
-        let routed = picture.route(&self.vhost, exchange, &arrival);
+        let routed = catalog.route(&self.vhost, exchange, &arrival);
         self.work += arrival.work.steps();
         match routed {
             Ok(queues) => {

@@ -47,8 +47,8 @@ impl Session {
                 Requester::Gone
             };
         }
-        let picture = self.picture();
-        match picture.nodes().find(|(id, _)| *id == other.node) {
+        let catalog = self.catalog();
+        match catalog.nodes().find(|(id, _)| *id == other.node) {
             None => Requester::Gone,
             // The requester's node has restarted and this node does not know that yet: its request was faster than the
             // metadata.

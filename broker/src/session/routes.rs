@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::limits::ROUTE_CACHE_BYTES_MAX;
-use crate::metadata::{Destination, Picture};
+use crate::metadata::{Catalog, Destination};
 use crate::name::ExchangeName;
 
 /// The memory of an entry in addition to its key and its group ids.
@@ -63,12 +63,12 @@ impl Routes {
 
     /// Whether the route of a message published to `exchange` may depend on more than its routing key. That is so if
     /// the exchange, or another one that it leads to, uses headers, properties, chance or delays.
-    pub(crate) fn depends_on_more_than_key(&mut self, picture: &Picture, vhost: &str, exchange: &str) -> bool {
+    pub(crate) fn depends_on_more_than_key(&mut self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
         if exchange.is_empty() {
             return false;
         }
         self.uncacheable
-            .get_or_insert_with(|| uncacheable_exchanges(picture, vhost))
+            .get_or_insert_with(|| uncacheable_exchanges(catalog, vhost))
             .contains(exchange)
     }
 
@@ -83,18 +83,18 @@ impl Routes {
 
 /// The exchanges that route by more than the routing key, and all exchanges that lead to one of them through bindings
 /// or as alternate exchange.
-fn uncacheable_exchanges(picture: &Picture, vhost: &str) -> FxHashSet<ExchangeName> {
+fn uncacheable_exchanges(catalog: &Catalog, vhost: &str) -> FxHashSet<ExchangeName> {
     let mut uncacheable = FxHashSet::default();
-    let mut found: Vec<ExchangeName> = picture
+    let mut found: Vec<ExchangeName> = catalog
         .exchanges(vhost)
-        .filter(|exchange| exchange.looks_beyond_the_key())
+        .filter(|exchange| exchange.uses_more_than_the_key())
         .map(|exchange| exchange.name.clone())
         .collect();
     while let Some(name) = found.pop() {
         let destination = Destination::Exchange(name.clone());
-        let sources = picture.bindings_to(vhost, &destination).map(|binding| &binding.source);
+        let sources = catalog.bindings_to(vhost, &destination).map(|binding| &binding.source);
         found.extend(sources.filter(|source| !uncacheable.contains(*source)).cloned());
-        let diverting = picture
+        let diverting = catalog
             .exchanges(vhost)
             .filter(|exchange| exchange.alternate.as_ref() == Some(&name));
         found.extend(

@@ -18,7 +18,7 @@ use crate::direct_reply::is_reply_name;
 use crate::exchange::Kind;
 use crate::metadata::{
     Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, Placement, Queue, Run,
-    check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type, place_delays,
+    check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type, place_hidden_queue,
     place_replicas,
 };
 use crate::name::{ExchangeName, QueueName, RoutingKey};
@@ -68,7 +68,7 @@ impl Session {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
         self.allow_any("exchange", &name)?;
-        self.picture().expect_exchange(&self.vhost, &name)?;
+        self.catalog().expect_exchange(&self.vhost, &name)?;
         Ok(())
     }
 
@@ -87,19 +87,24 @@ impl Session {
         };
         check_exchange_name(&declare.name)?;
         self.allow(Access::Configure, "exchange", &declare.name)?;
-        let picture = self.picture();
-        if picture.check_exchange_declare(&declare)?.is_some() {
+        let catalog = self.catalog();
+        if catalog.check_exchange_declare(&declare)?.is_some() {
             return Ok(Progress::Done(Answer::Changed));
         }
         if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange") {
             self.allow(Access::Read, "exchange", &declare.name)?;
             self.allow(Access::Write, "exchange", &String::from_utf8_lossy(alternate))?;
         }
-        picture.check_exchanges_max(&declare, self.limits.exchanges_max)?;
+        catalog.check_exchanges_max(&declare, self.limits.exchanges_max)?;
         self.count_declaration(&declare.arguments)?;
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
             let limits = &self.limits;
-            declare.delays = Some(place_delays(&picture, self.id.node, &limits.members, limits.group_size));
+            declare.delays = Some(place_hidden_queue(
+                &catalog,
+                self.id.node,
+                &limits.members,
+                limits.group_size,
+            ));
         }
         Ok(self.change(channel, Change::DeclareExchange(declare), Operation::Change))
     }
@@ -118,7 +123,7 @@ impl Session {
         };
         check_exchange_name(&delete.name)?;
         self.allow(Access::Configure, "exchange", &delete.name)?;
-        if self.picture().check_exchange_delete(&delete)?.is_none() {
+        if self.catalog().check_exchange_delete(&delete)?.is_none() {
             return Ok(Progress::Done(Answer::Changed));
         }
         Ok(self.change(channel, Change::DeleteExchange(delete), Operation::Change))
@@ -157,11 +162,11 @@ impl Session {
             arguments: arguments.detach(),
             session: self.id,
         };
-        let picture = self.picture();
+        let catalog = self.catalog();
         let existing = if is_bound {
-            picture.check_bind(&bind)?
+            catalog.check_bind(&bind)?
         } else {
-            picture.check_unbind(&bind)?
+            catalog.check_unbind(&bind)?
         };
         if existing.is_some() == is_bound {
             return Ok(Progress::Done(Answer::Changed));
@@ -183,8 +188,8 @@ impl Session {
         is_counted: bool,
     ) -> Result<Progress, Refusal> {
         self.allow_any("queue", &name)?;
-        let picture = self.picture();
-        let queue = picture.expect_queue(&self.vhost, &name)?;
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, &name)?;
         queue.check_access(self.id)?;
         Ok(self.count_queue(channel, queue, name, None, is_counted))
     }
@@ -232,15 +237,15 @@ impl Session {
         mut declare: DeclareQueue,
         is_counted: bool,
     ) -> Result<Progress, Refusal> {
-        let picture = self.picture();
-        if let Some(vhost) = picture.vhost(&declare.vhost) {
+        let catalog = self.catalog();
+        if let Some(vhost) = catalog.vhost(&declare.vhost) {
             fill_in_type(&vhost.default_queue_type, self.limits.default_queue_type, &mut declare);
         }
-        if let Some(existing) = picture.check_queue_declare(&declare)? {
+        if let Some(existing) = catalog.check_queue_declare(&declare)? {
             let name = declare.name.clone();
             return Ok(self.count_queue(channel, &existing, name, Some(Box::new(declare)), is_counted));
         }
-        picture.check_queues_max(&declare, self.limits.queues_max)?;
+        catalog.check_queues_max(&declare, self.limits.queues_max)?;
         self.count_declaration(&declare.arguments)?;
         let settings = check_new_queue(&declare)?;
         if let Some(dead_letter_exchange) = &settings.dead_letter_exchange {
@@ -250,7 +255,7 @@ impl Session {
         if !declare.is_transient() {
             let (local, limits) = (self.id.node, &self.limits);
             declare.placement = place_replicas(
-                &picture,
+                &catalog,
                 local,
                 &limits.members,
                 limits.group_size,
@@ -272,7 +277,7 @@ impl Session {
         } else {
             limit
         };
-        let memory = self.picture().topology_memory(&self.vhost);
+        let memory = self.catalog().topology_memory(&self.vhost);
         if memory.total < max || memory.vhost < max / memory.vhosts.max(1) {
             return Ok(());
         }
@@ -310,8 +315,8 @@ impl Session {
     /// Deletes the queue's ready messages.
     pub(crate) fn purge(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
         self.allow(Access::Read, "queue", &name)?;
-        let picture = self.picture();
-        let queue = picture.expect_queue(&self.vhost, &name)?;
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, &name)?;
         queue.check_access(self.id)?;
         refuse_stream("queue.purge", queue)?;
         self.ask(queue.group, channel, Asked::Purge, &Command::Purge);
@@ -321,8 +326,8 @@ impl Session {
     /// Deletes a queue, if it exists.
     pub(crate) fn delete_queue(&mut self, channel: ChannelId, name: &str, delete: Delete) -> Result<Progress, Refusal> {
         self.allow(Access::Configure, "queue", name)?;
-        let picture = self.picture();
-        let Some(queue) = picture.queue(&self.vhost, name) else {
+        let catalog = self.catalog();
+        let Some(queue) = catalog.queue(&self.vhost, name) else {
             return Ok(Progress::Done(Answer::Deleted(0)));
         };
         queue.check_access(self.id)?;

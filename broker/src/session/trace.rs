@@ -76,8 +76,8 @@ impl Session {
         body: &[Bytes],
         groups: &[u64],
     ) {
-        let picture = self.picture();
-        let names = groups.iter().filter_map(|group| picture.queue_by_group(*group));
+        let catalog = self.catalog();
+        let names = groups.iter().filter_map(|group| catalog.queue_by_group(*group));
         let names = names.map(|queue| text(&queue.name)).collect();
         let traced = Traced {
             exchange,
@@ -102,8 +102,8 @@ impl Session {
         if exchange == EXCHANGE {
             return;
         }
-        let picture = self.picture();
-        let Some(queue) = picture.queue_by_group(group) else {
+        let catalog = self.catalog();
+        let Some(queue) = catalog.queue_by_group(group) else {
             return;
         };
         let properties = payload.slice_ref(stored.properties);
@@ -150,8 +150,8 @@ impl Session {
             node: self.id.node,
             ..Arrival::by_key(&routing_keys)
         };
-        let picture = self.picture();
-        let Ok(queues) = picture.route(&self.vhost, EXCHANGE, &arrival) else {
+        let catalog = self.catalog();
+        let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &arrival) else {
             return;
         };
         let publish = Publish {

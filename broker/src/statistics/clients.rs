@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::figures::{ChannelGauges, Churn, ExchangeMessages, Figures, Messages, Tally, Traffic};
 use super::history::Track;
 use super::session::{SessionReport, Sizes};
-use crate::metadata::Picture;
+use crate::metadata::Catalog;
 use crate::name::{ExchangeName, UserName, VhostName};
 
 /// How many login sources are counted separately. All further ones share one entry per protocol.
@@ -197,7 +197,7 @@ impl Clients {
     }
 
     /// Takes a sample and drops the statistics of deleted vhosts and exchanges.
-    pub(super) fn sample(&mut self, tick: u64, picture: &Picture) {
+    pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
         self.all.messages.sample(tick);
         self.all.traffic.sample(tick);
         self.all.churn.sample(tick);
@@ -210,12 +210,12 @@ impl Clients {
         self.vhosts.retain(|name, vhost| {
             vhost.messages.sample(tick);
             vhost.traffic.sample(tick);
-            picture.vhost(name).is_some()
+            catalog.vhost(name).is_some()
         });
         self.exchanges.retain(|vhost, exchanges| {
             exchanges.retain(|name, exchange| {
                 exchange.sample(tick);
-                picture.exchange(vhost, name).is_some()
+                catalog.exchange(vhost, name).is_some()
             });
             !exchanges.is_empty()
         });

@@ -10,7 +10,7 @@ use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges
 use super::history::Track;
 use super::session::Pace;
 use super::{Statistics, clients::Clients};
-use crate::metadata::{Picture, Queue};
+use crate::metadata::{Catalog, Queue};
 use crate::name::VhostName;
 
 /// The statistics that a queue's leader reports.
@@ -113,7 +113,7 @@ impl Queues {
         }
     }
 
-    pub(super) fn sample(&mut self, tick: u64, picture: &Picture) {
+    pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
         self.lengths.sample(tick);
         for queue in self.queues.values_mut() {
             queue.messages.sample(tick);
@@ -121,7 +121,7 @@ impl Queues {
         }
         self.vhosts.retain(|name, vhost| {
             vhost.sample(tick);
-            picture.vhost(name).is_some()
+            catalog.vhost(name).is_some()
         });
     }
 }
@@ -155,12 +155,12 @@ impl Reporter {
     }
 
     /// When to call [`Reporter::note`] again if the queue stays idle.
-    pub(crate) fn look_ms(&self) -> Option<u64> {
-        self.pace.look_ms()
+    pub(crate) fn next_check_ms(&self) -> Option<u64> {
+        self.pace.next_check_ms()
     }
 
     /// Removes the queue's statistics when this replica stops being the leader.
-    pub(crate) fn abdicate(&mut self, group: GroupId) {
+    pub(crate) fn step_down(&mut self, group: GroupId) {
         self.pace = Pace::default();
         if self.last.take().is_some() {
             self.statistics.queues().forget(group);
@@ -177,7 +177,7 @@ impl Reporter {
         if self.last.is_some() {
             self.count(queue, |clients| clients.all.churn.now.queue_deleted += 1);
         }
-        self.abdicate(queue.group);
+        self.step_down(queue.group);
     }
 
     fn count(&self, queue: &Queue, count: impl FnOnce(&mut Clients)) {

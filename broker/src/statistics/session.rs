@@ -20,7 +20,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Whether a report is due now. If not, [`Pace::look_ms`] returns when it will be. Call this after any activity.
+    /// Whether a report is due now. If not, [`Pace::next_check_ms`] returns when it will be. Call this after any activity.
     #[inline]
     pub(crate) fn is_due(&mut self, now_ms: u64) -> bool {
         let is_due = now_ms >= self.next_ms;
@@ -33,7 +33,7 @@ impl Pace {
 
     /// When to call [`Pace::is_due`] again if the actor stays idle.
     #[inline]
-    pub(crate) fn look_ms(&self) -> Option<u64> {
+    pub(crate) fn next_check_ms(&self) -> Option<u64> {
         self.waits.then_some(self.next_ms)
     }
 }
@@ -86,7 +86,7 @@ pub(crate) struct ChannelTally {
 
 /// The routing outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum RoutingOutcome {
     /// Routed to this many queues or direct reply-to consumers.
     Routed(usize),
     /// Unroutable, and returned to the publisher.
@@ -107,7 +107,7 @@ impl ChannelTally {
         session: &mut SessionTally,
         exchange: &str,
         size: usize,
-        fate: Fate,
+        fate: RoutingOutcome,
         confirm: Option<u64>,
     ) {
         session.sizes.note(size as u64);
@@ -116,15 +116,15 @@ impl ChannelTally {
         published.received += 1;
         of_exchange.publish_in += 1;
         match fate {
-            Fate::Routed(copies) => {
+            RoutingOutcome::Routed(copies) => {
                 published.routed += copies as u64;
                 of_exchange.publish_out += copies as u64;
             }
-            Fate::Returned => {
+            RoutingOutcome::Returned => {
                 published.returned += 1;
                 of_exchange.return_unroutable += 1;
             }
-            Fate::Dropped => {
+            RoutingOutcome::Dropped => {
                 published.dropped += 1;
                 of_exchange.drop_unroutable += 1;
             }
@@ -175,7 +175,7 @@ impl ChannelTally {
     }
 
     /// Counts a `basic.get` on an empty queue.
-    pub(crate) fn got_none(&mut self, kind: Kind) {
+    pub(crate) fn count_get_empty(&mut self, kind: Kind) {
         self.tally.delivered[place(kind)].get_empty += 1;
     }
 
@@ -324,7 +324,7 @@ mod tests {
     fn confirms_count_for_the_exchange_that_was_published_to() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "b"), (4, "a"), (5, "c")] {
-            channel.publish(&mut session, exchange, 10, Fate::Routed(2), Some(number));
+            channel.publish(&mut session, exchange, 10, RoutingOutcome::Routed(2), Some(number));
         }
         channel.confirm(&mut session, &[1, 3, 4], 2);
         let first = report(&mut session, 1, &channel);
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn counts_of_a_closed_channel_are_kept() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
-        channel.publish(&mut session, "", 1, Fate::Dropped, None);
+        channel.publish(&mut session, "", 1, RoutingOutcome::Dropped, None);
         channel.deliver(Kind::Classic, true, false);
         channel.got(Kind::Quorum, false, true);
         session.end_channel(&channel);
@@ -365,11 +365,11 @@ mod tests {
     fn an_idle_actor_is_not_woken_and_reports_nothing() {
         let mut pace = Pace::default();
         assert!(pace.is_due(10));
-        assert_eq!(pace.look_ms(), None);
+        assert_eq!(pace.next_check_ms(), None);
         assert!(!pace.is_due(20));
-        assert_eq!(pace.look_ms(), Some(1_010));
+        assert_eq!(pace.next_check_ms(), Some(1_010));
         assert!(pace.is_due(1_010));
-        assert_eq!(pace.look_ms(), None);
+        assert_eq!(pace.next_check_ms(), None);
         let (mut session, traffic) = (SessionTally::default(), Traffic::default());
         assert!(session.report((&"u".into(), &"v".into()), traffic, Vec::new).is_none());
     }

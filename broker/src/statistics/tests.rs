@@ -118,13 +118,13 @@ fn totals_are_those_of_all_connections_and_outlive_them() {
 fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
     let statistics = Statistics::default();
     statistics.connection_opened(SESSION, String::new());
-    let picture = View::new().picture();
+    let catalog = View::new().catalog();
     let sample = |tick| {
         let clock = Clock {
             tick,
             interval_ms: 5_000,
         };
-        statistics.sample(clock, Host::default(), &picture);
+        statistics.sample(clock, Host::default(), &catalog);
         let rates = statistics.node(Spans::default()).messages.rates;
         rates.first().copied().unwrap_or_default()
     };
@@ -197,7 +197,7 @@ fn a_queue_is_counted_only_by_its_leader() {
     second.note(&two, 1, || of(7, 7));
     // This report is throttled.
     first.note(&one, 2, || of(6, 1_001));
-    assert_eq!(first.look_ms(), Some(1_001));
+    assert_eq!(first.next_check_ms(), Some(1_001));
     let node = |statistics: &Statistics| {
         let node = statistics.node(Spans::default());
         (node.lengths.now.messages, node.queues.queues, node.queues.consumers)
@@ -210,7 +210,7 @@ fn a_queue_is_counted_only_by_its_leader() {
             interval_ms: 5_000,
         },
         Host::default(),
-        &view.picture(),
+        &view.catalog(),
     );
     let rows = statistics.queue_rows(&[1], Spans::default());
     assert_eq!(rows[0].messages.now.publish, 1_010);
@@ -218,7 +218,7 @@ fn a_queue_is_counted_only_by_its_leader() {
         rows[0].messages.rates[0], 2.0,
         "what came before it was led from here is no change"
     );
-    first.abdicate(1);
+    first.step_down(1);
     assert_eq!(node(&statistics), (7, 1, 1));
     second.deleted(&two);
     assert_eq!(node(&statistics), (0, 0, 0));

@@ -69,7 +69,7 @@ impl AdminError {
 
 /// Why a row cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AdminGone {
+pub enum AdminRowError {
     /// The operator's tool has disconnected.
     #[error("the operator has gone")]
     Gone,
@@ -80,19 +80,19 @@ pub enum AdminGone {
 
 impl AdminAnswer {
     /// Sends a row, a JSON document. Waits while the tool reads slowly.
-    pub async fn row(&self, row: String) -> Result<(), AdminGone> {
+    pub async fn row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
-            return Err(AdminGone::TooLong);
+            return Err(AdminRowError::TooLong);
         }
-        self.rows.send(row).await.map_err(|_| AdminGone::Gone)
+        self.rows.send(row).await.map_err(|_| AdminRowError::Gone)
     }
 
     /// The blocking variant of [`Self::row`]. Must not be called from async code.
-    pub fn blocking_row(&self, row: String) -> Result<(), AdminGone> {
+    pub fn blocking_row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
-            return Err(AdminGone::TooLong);
+            return Err(AdminRowError::TooLong);
         }
-        self.rows.blocking_send(row).map_err(|_| AdminGone::Gone)
+        self.rows.blocking_send(row).map_err(|_| AdminRowError::Gone)
     }
 
     /// Completes the answer after the last row. Never blocks.

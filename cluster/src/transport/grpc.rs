@@ -21,7 +21,7 @@ use warren_proto::transport as wire;
 use wire::transport_client::TransportClient;
 use wire::transport_server::{Transport as Service, TransportServer};
 
-use super::handshake::{PeerRegistry, Authenticated, Refusal};
+use super::handshake::{Authenticated, PeerRegistry, Refusal};
 use super::listener::{Clock, Meter, accept};
 use super::send_queue::{BATCH_LEN, Queue};
 use super::tls::Connector;

@@ -10,8 +10,8 @@ use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::link_request;
 
-use super::grpc::{IncomingStream, Failure, Link, Shared};
-use super::handshake::{self, PeerRegistry as _, Caller, HandshakeError, Authenticated, Purpose, Refusal};
+use super::grpc::{Failure, IncomingStream, Link, Shared};
+use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
 use super::listener::Meter;
 use super::send_queue::{Reassembler, StreamToken};
 use crate::liveness::Event;

@@ -269,7 +269,8 @@ impl Reassembler {
             self.partial = Some(partial);
             return Ok(None);
         };
-        let fits = partial.port == port && partial.to == to && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
+        let fits =
+            partial.port == port && partial.to == to && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
         if !fits || payload.is_empty() {
             return Err(InvalidFragment);
         }

@@ -15,7 +15,7 @@ use warren_proto::transport as wire;
 use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 
 use super::grpc::{Failure, Link, Shared};
-use super::handshake::{self, Caller, HandshakeError, Authenticated, Purpose};
+use super::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
 use super::send_queue::{BATCH_LEN, total_len};
 use super::{BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, SnapshotError, SnapshotOffer, SnapshotPart};

@@ -175,7 +175,8 @@ fn start(identity: Identity, listen: SocketAddr, peers: Vec<Peer>, options: Opti
         ..Recorder::default()
     });
     let inbox = Arc::new(RecorderInbox(Arc::clone(&recorder)));
-    let handle = GrpcTransport::start(identity, listen, peers, options, inbox, Arc::new(TestAdminHandler)).expect("started");
+    let handle =
+        GrpcTransport::start(identity, listen, peers, options, inbox, Arc::new(TestAdminHandler)).expect("started");
     (handle, recorder)
 }
 

@@ -18,7 +18,7 @@ use warren_broker::directory::{Directory, Inbound, SessionEvent};
 use warren_broker::mailbox::Post;
 use warren_broker::metadata::client::MetadataClient;
 use warren_broker::metadata::{
-    AddUser, Bootstrap, Change, GROUP, Outcome, Picture, Queue, Run, View, recovery_epoch_of,
+    AddUser, Bootstrap, Catalog, Change, GROUP, Outcome, Queue, Run, View, recovery_epoch_of,
 };
 use warren_broker::node::{NodeInbox, Reports};
 use warren_broker::queue::Deadline;
@@ -246,7 +246,7 @@ impl NodeRun {
             }),
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
-            silent_ticks: options.silent_ticks,
+            down_after_ticks: options.down_after_ticks,
             options: GroupOptions {
                 eager_commit: true,
                 effects_everywhere: true,
@@ -363,8 +363,8 @@ impl NodeRun {
 
     /// Queues' groups that have a replica here, as far as this node knows.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
-        let picture = self.view.picture();
-        let here = picture
+        let catalog = self.view.catalog();
+        let here = catalog
             .queues("/")
             .filter(|queue| queue.replicas().contains(&self.io.node));
         here.map(|queue| queue.group).collect()
@@ -372,10 +372,10 @@ impl NodeRun {
 
     /// Groups that are stored here although their queues are no more, or are elsewhere.
     pub(crate) fn left_over(&self) -> Vec<GroupId> {
-        let picture = self.metadata.core().machine().picture();
+        let catalog = self.metadata.core().machine().catalog();
         let mut groups = self.io.store.groups().expect("a healthy store");
         let own = self.io.node;
-        groups.retain(|group| match picture.queue_by_group(*group) {
+        groups.retain(|group| match catalog.queue_by_group(*group) {
             Some(queue) if !queue.replicas().contains(&own) => {
                 let state = self.io.store.state(*group).expect("a healthy store");
                 !state.is_some_and(|state| state.removed)
@@ -394,16 +394,16 @@ impl NodeRun {
     /// Whether that node is part of the cluster as far as this one knows: by which decision, or the greatest number if
     /// it was before, with another directory.
     pub(crate) fn has_joined(&self, node: NodeId, directory: u64) -> Option<Joined> {
-        let picture = self.view.picture();
-        let known = picture.node(node)?;
-        if self.metadata.core().recovery_epoch() > recovery_epoch_of(picture.cluster_id()) {
+        let catalog = self.view.catalog();
+        let known = catalog.node(node)?;
+        if self.metadata.core().recovery_epoch() > recovery_epoch_of(catalog.cluster_id()) {
             // Who is part of the cluster is about to be decided.
             return None;
         }
         let placement_epoch = match known.directory == directory {
             true if known.joined > 0 => known.joined,
             true => u64::MAX,
-            false if known.run.incarnation > 0 && !picture.is_forgotten(node, directory) => u64::MAX,
+            false if known.run.incarnation > 0 && !catalog.is_forgotten(node, directory) => u64::MAX,
             false => return None,
         };
         Some(Joined {
@@ -414,14 +414,14 @@ impl NodeRun {
     }
 
     /// How far it has applied the metadata, and what they are there.
-    pub(crate) fn applied(&self) -> (u64, &Picture) {
+    pub(crate) fn applied(&self) -> (u64, &Catalog) {
         let core = self.metadata.core();
-        (core.status().applied, core.machine().picture())
+        (core.status().applied, core.machine().catalog())
     }
 
     /// What this node knows of the cluster.
-    pub(crate) fn picture(&self) -> Arc<Picture> {
-        self.view.picture()
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.view.catalog()
     }
 
     /// An operator asks for a change; asked for again until it is done.
@@ -447,8 +447,8 @@ impl NodeRun {
 
     /// Has one of the replicated queues move, if there is any; answers which.
     pub(crate) fn place_any_queue(&self, drawn: u64, replicas: Vec<NodeId>, leader: NodeId) -> Option<GroupId> {
-        let picture = self.view.picture();
-        let groups: Vec<GroupId> = picture
+        let catalog = self.view.catalog();
+        let groups: Vec<GroupId> = catalog
             .all_queues()
             .filter(|queue| !queue.is_transient())
             .map(|queue| queue.group)

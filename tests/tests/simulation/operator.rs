@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use warren_broker::metadata::GROUP;
-use warren_broker::metadata::{Change, MetadataMachine, Picture, Queue, recovered_cluster_id};
+use warren_broker::metadata::{Catalog, Change, MetadataMachine, Queue, recovered_cluster_id};
 use warren_broker::queue::replica::QueueReplica;
 use warren_broker::replicas::metadata::Recovery;
 use warren_cluster::group::Role;
@@ -131,15 +131,15 @@ impl World {
     fn forget(&mut self, id: NodeId) {
         let given_up = self.looks > PATIENCE || self.healed;
         let asked = self.some_run();
-        let picture = asked.map(|asked| self.picture_of(asked));
-        let is_gone = picture.as_ref().is_some_and(|picture| picture.is_gone(id));
+        let catalog = asked.map(|asked| self.catalog_of(asked));
+        let is_gone = catalog.as_ref().is_some_and(|catalog| catalog.is_gone(id));
         if given_up && !is_gone {
             self.say(|| format!("node {id} is not forgotten"));
             self.task = Task::Idle;
             self.looks = 0;
             return self.release(id);
         }
-        let (Some(asked), Some(picture)) = (asked, picture) else {
+        let (Some(asked), Some(catalog)) = (asked, catalog) else {
             return;
         };
         if is_gone {
@@ -150,11 +150,11 @@ impl World {
             self.looks = 0;
             return self.release(id);
         }
-        if picture.node(id).is_none_or(|known| known.live) {
+        if catalog.node(id).is_none_or(|known| known.live) {
             return;
         }
         let others: Vec<NodeId> = self.members.iter().copied().filter(|other| *other != id).collect();
-        let queues: Vec<_> = picture
+        let queues: Vec<_> = catalog
             .all_queues()
             .filter(|queue| queue.replicas().contains(&id))
             .cloned()
@@ -184,8 +184,8 @@ impl World {
         }
     }
 
-    pub(crate) fn picture_of(&self, id: NodeId) -> Arc<Picture> {
-        self.nodes[&id].run.as_ref().expect("it runs").picture()
+    pub(crate) fn catalog_of(&self, id: NodeId) -> Arc<Catalog> {
+        self.nodes[&id].run.as_ref().expect("it runs").catalog()
     }
 
     /// The majority is lost for good, all at once.
@@ -215,14 +215,14 @@ impl World {
             let Some(state) = state else { break };
             let mut machine = MetadataMachine::new();
             replay(&*store, GROUP, &state, &mut machine).expect("a healthy store");
-            let picture = machine.picture();
-            let voters = picture.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
-            let knows = left.iter().all(|other| picture.node(*other).is_some());
-            if picture.cluster_id().is_empty() || 2 * left.len() > voters || !knows {
+            let catalog = machine.catalog();
+            let voters = catalog.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
+            let knows = left.iter().all(|other| catalog.node(*other).is_some());
+            if catalog.cluster_id().is_empty() || 2 * left.len() > voters || !knows {
                 break;
             }
             let (cluster_id, placement_epoch) =
-                recovered_cluster_id(picture.cluster_id(), left.iter().fold(0, |id, node| id << 8 | node));
+                recovered_cluster_id(catalog.cluster_id(), left.iter().fold(0, |id, node| id << 8 | node));
             decided.push((
                 *id,
                 store,
@@ -272,8 +272,8 @@ impl World {
     /// After the survivors went on.
     fn mend(&mut self) {
         let Some(asked) = self.some_run() else { return };
-        let picture = self.picture_of(asked);
-        let lost: Vec<GroupId> = picture
+        let catalog = self.catalog_of(asked);
+        let lost: Vec<GroupId> = catalog
             .all_queues()
             .filter(|queue| queue.is_lost())
             .map(|queue| queue.group)
@@ -285,7 +285,7 @@ impl World {
         if self.members.len() < self.options.nodes as usize {
             return;
         }
-        let few: Vec<GroupId> = picture
+        let few: Vec<GroupId> = catalog
             .all_queues()
             .filter(|queue| !queue.is_transient() && !queue.is_lost() && queue.wanted().len() < 3)
             .map(|queue| queue.group)
@@ -315,12 +315,12 @@ impl World {
         if self.members.len() < 5 || !self.is_whole() {
             return false;
         }
-        let picture = self.picture_of(asked);
+        let catalog = self.catalog_of(asked);
         let is_plain = |name: &str| {
             let at: Option<usize> = name.strip_prefix("queue-").and_then(|at| at.parse().ok());
             at.is_some_and(|at| self.options.queues[at].letters.is_none())
         };
-        let queues: Vec<_> = picture
+        let queues: Vec<_> = catalog
             .all_queues()
             .filter(|queue| queue.replicas().len() == 3 && queue.moves().is_none() && is_plain(&queue.name))
             .cloned()
@@ -355,8 +355,8 @@ impl World {
         let Some(run) = self.nodes[&own].run.as_ref().filter(|run| run.is_ready()) else {
             return;
         };
-        let picture = run.picture();
-        let Some(queue) = picture.queue_by_group(group).cloned() else {
+        let catalog = run.catalog();
+        let Some(queue) = catalog.queue_by_group(group).cloned() else {
             return self.end_shrink();
         };
         if queue.founders() == [own] && queue.recovery_epoch() > 0 {
@@ -401,11 +401,11 @@ impl World {
     /// Looks which queues that went on alone have all their replicas again, and nobody who was cut off.
     fn end_pardons(&mut self) {
         let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let Some((_, picture)) = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied) else {
+        let Some((_, catalog)) = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied) else {
             return;
         };
         let is_mended = |at: &usize| {
-            let Some(queue) = picture.queue("/", &format!("queue-{at}")) else {
+            let Some(queue) = catalog.queue("/", &format!("queue-{at}")) else {
                 return false;
             };
             let obeys = |id: &NodeId| {

@@ -105,7 +105,7 @@ pub(crate) struct Options {
     /// The clocks of the nodes differ by up to so much.
     pub(crate) skew_ms: u64,
     /// Ticks after which a node that cannot be reached counts as ended.
-    pub(crate) silent_ticks: u32,
+    pub(crate) down_after_ticks: u32,
     /// One more node joins while things break.
     pub(crate) joins: bool,
     /// One node begins the cluster, and all others join it.
@@ -193,7 +193,7 @@ impl Options {
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
             disk_us: *random.pick(&[(50, 300), (50, 300), (100, 10_000)]),
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),
-            silent_ticks: *random.pick(&[600, 600, 15]),
+            down_after_ticks: *random.pick(&[600, 600, 15]),
             loses_node: random.below(6) == 0,
             joins: false,
             founds_alone: false,

@@ -34,14 +34,14 @@ impl World {
             return false;
         }
         // A node may not know of a queue yet of which it is to have a replica.
-        let pictures = self
+        let catalogs = self
             .nodes
             .values()
             .filter_map(|node| node.run.as_ref())
             .map(NodeRun::applied);
-        let latest = pictures.max_by_key(|(applied, _)| *applied);
-        let missing = latest.is_some_and(|(_, picture)| {
-            picture.all_queues().filter(|queue| !queue.is_transient()).any(|queue| {
+        let latest = catalogs.max_by_key(|(applied, _)| *applied);
+        let missing = latest.is_some_and(|(_, catalog)| {
+            catalog.all_queues().filter(|queue| !queue.is_transient()).any(|queue| {
                 let is_whole = |node: &NodeId| {
                     let state = self.nodes[node]
                         .store
@@ -154,7 +154,7 @@ impl World {
                 let core = replica.core();
                 // Its own queue: what the metadata say by now.
                 let recovery_epoch = run
-                    .picture()
+                    .catalog()
                     .queue_by_group(group)
                     .map_or(0, |queue| queue.recovery_epoch());
                 if core.recovery_epoch() != recovery_epoch {

@@ -509,7 +509,7 @@ impl World {
         let Some(run) = self.nodes.get(&asked).and_then(|node| node.run.as_ref()) else {
             return false;
         };
-        if run.picture().is_forgotten(id, directory) {
+        if run.catalog().is_forgotten(id, directory) {
             // Its clock is behind that of one that was there before: its operator sees to both.
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.directory = 0;
@@ -778,7 +778,7 @@ impl World {
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
         // Nobody joins, or is forgotten, before all have agreed on entries that say so.
         let mut runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let is_agreed = runs.any(|run| run.picture().version() == version::LATEST);
+        let is_agreed = runs.any(|run| run.catalog().version() == version::LATEST);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();
@@ -837,7 +837,7 @@ impl World {
             _ => return,
         }
         // Until the nodes have agreed on a version, which takes all of them, nobody can declare a stream.
-        let have_agreed = |id: &NodeId| self.picture_of(*id).version() == warren_cluster::version::LATEST;
+        let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == warren_cluster::version::LATEST;
         if !self.ready_nodes().iter().any(have_agreed) {
             return;
         }

@@ -3,22 +3,22 @@
 use serde_json::{Map, Value, json};
 
 use super::arguments::to_json;
-use crate::metadata::{Access, Binding, Exchange, Picture, Policy, Queue, Vhost};
+use crate::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
 
 /// The RabbitMQ version whose format the export has.
 const FORMAT_VERSION: &str = crate::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
 /// The definitions of the whole cluster.
-pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
-    let vhosts: Vec<&str> = picture.vhosts().map(|vhost| vhost.name.as_str()).collect();
-    let all = |of: fn(&Picture, &str) -> Vec<Value>| -> Vec<Value> {
+pub(super) fn cluster(catalog: &Catalog, name: &str) -> Value {
+    let vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
+    let all = |of: fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
         vhosts
             .iter()
-            .flat_map(|vhost| in_vhost(of(picture, vhost), vhost))
+            .flat_map(|vhost| in_vhost(of(catalog, vhost), vhost))
             .collect()
     };
-    let permissions = picture.permissions().map(|(user, vhost, permission)| {
+    let permissions = catalog.permissions().map(|(user, vhost, permission)| {
         json!({
             "user": user.as_str(),
             "vhost": vhost.as_str(),
@@ -27,7 +27,7 @@ pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
             "read": permission.text(Access::Read),
         })
     });
-    let global = picture
+    let global = catalog
         .parameters()
         .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty())
         .map(|(_, _, name, value)| json!({"name": name, "value": parsed(value)}));
@@ -39,10 +39,10 @@ pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
         "rabbitmq_definition_format": "cluster",
         "original_cluster_name": name,
         "explanation": EXPLANATION,
-        "users": users(picture),
-        "vhosts": described_vhosts(picture),
+        "users": users(catalog),
+        "vhosts": described_vhosts(catalog),
         "permissions": permissions.collect::<Vec<_>>(),
-        "topic_permissions": topic_permissions(picture),
+        "topic_permissions": topic_permissions(catalog),
         "parameters": all(parameters),
         "global_parameters": global.collect::<Vec<_>>(),
         "policies": all(policies),
@@ -53,8 +53,8 @@ pub(super) fn cluster(picture: &Picture, name: &str) -> Value {
 }
 
 /// The definitions of one vhost, which can be imported into any vhost.
-pub(super) fn vhost(picture: &Picture, vhost: &str) -> Value {
-    let known = picture.vhost(vhost);
+pub(super) fn vhost(catalog: &Catalog, vhost: &str) -> Value {
+    let known = catalog.vhost(vhost);
     let limits = known.map(|vhost| &vhost.limits.0);
     json!({
         "rabbit_version": FORMAT_VERSION,
@@ -67,11 +67,11 @@ pub(super) fn vhost(picture: &Picture, vhost: &str) -> Value {
         "metadata": known.map(|vhost| metadata(vhost)).unwrap_or_default(),
         "limits": limits.map_or_else(|| json!({}), |limits| json!(limits)),
         "explanation": EXPLANATION,
-        "parameters": parameters(picture, vhost),
-        "policies": policies(picture, vhost),
-        "queues": queues(picture, vhost),
-        "exchanges": exchanges(picture, vhost),
-        "bindings": bindings(picture, vhost),
+        "parameters": parameters(catalog, vhost),
+        "policies": policies(catalog, vhost),
+        "queues": queues(catalog, vhost),
+        "exchanges": exchanges(catalog, vhost),
+        "bindings": bindings(catalog, vhost),
     })
 }
 
@@ -87,7 +87,7 @@ fn parsed(value: &str) -> Value {
     serde_json::from_str(value).unwrap_or_default()
 }
 
-fn users(picture: &Picture) -> Vec<Value> {
+fn users(catalog: &Catalog) -> Vec<Value> {
     let row = |user: &std::sync::Arc<crate::metadata::User>| {
         let algorithm = user.password.as_ref().map(|hash| hash.algorithm()).unwrap_or_default();
         json!({
@@ -98,7 +98,7 @@ fn users(picture: &Picture) -> Vec<Value> {
             "limits": user.limits.0,
         })
     };
-    picture.users().map(row).collect()
+    catalog.users().map(row).collect()
 }
 
 fn metadata(vhost: &Vhost) -> Map<String, Value> {
@@ -115,7 +115,7 @@ fn metadata(vhost: &Vhost) -> Map<String, Value> {
     metadata
 }
 
-fn described_vhosts(picture: &Picture) -> Vec<Value> {
+fn described_vhosts(catalog: &Catalog) -> Vec<Value> {
     let row = |vhost: &std::sync::Arc<Vhost>| {
         json!({
             "name": vhost.name.as_str(),
@@ -125,12 +125,12 @@ fn described_vhosts(picture: &Picture) -> Vec<Value> {
             "metadata": metadata(vhost),
         })
     };
-    picture.vhosts().map(row).collect()
+    catalog.vhosts().map(row).collect()
 }
 
-fn topic_permissions(picture: &Picture) -> Vec<Value> {
+fn topic_permissions(catalog: &Catalog) -> Vec<Value> {
     let mut rows = Vec::new();
-    for (user, vhost, permissions) in picture.all_topic_permissions() {
+    for (user, vhost, permissions) in catalog.all_topic_permissions() {
         rows.extend(permissions.iter().map(|(exchange, permission)| {
             json!({
                 "user": user.as_str(),
@@ -145,13 +145,13 @@ fn topic_permissions(picture: &Picture) -> Vec<Value> {
 }
 
 /// The format represents operator policies and vhost limits as parameters.
-fn parameters(picture: &Picture, vhost: &str) -> Vec<Value> {
-    let own = picture
+fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
+    let own = catalog
         .parameters()
         .filter(|(of, component, ..)| *of == vhost && !component.is_empty());
     let own =
         own.map(|(_, component, name, value)| json!({"component": component, "name": name, "value": parsed(value)}));
-    let operators = picture.policies(vhost, true).map(|policy| {
+    let operators = catalog.policies(vhost, true).map(|policy| {
         json!({
             "component": "operator_policy",
             "name": policy.set.name,
@@ -163,12 +163,12 @@ fn parameters(picture: &Picture, vhost: &str) -> Vec<Value> {
             },
         })
     });
-    let limits = picture.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
+    let limits = catalog.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
     let limits = limits.map(|vhost| json!({"component": "vhost-limits", "name": "limits", "value": vhost.limits.0}));
     own.chain(operators).chain(limits).collect()
 }
 
-fn policies(picture: &Picture, vhost: &str) -> Vec<Value> {
+fn policies(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let row = |policy: &std::sync::Arc<Policy>| {
         json!({
             "name": policy.set.name,
@@ -178,10 +178,10 @@ fn policies(picture: &Picture, vhost: &str) -> Vec<Value> {
             "priority": policy.set.priority,
         })
     };
-    picture.policies(vhost, false).map(row).collect()
+    catalog.policies(vhost, false).map(row).collect()
 }
 
-fn queues(picture: &Picture, vhost: &str) -> Vec<Value> {
+fn queues(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let row = |queue: &std::sync::Arc<Queue>| {
         json!({
             "name": queue.name.as_str(),
@@ -191,11 +191,11 @@ fn queues(picture: &Picture, vhost: &str) -> Vec<Value> {
             "arguments": to_json(&queue.arguments.unpack()),
         })
     };
-    let shared = picture.queues(vhost).filter(|queue| queue.exclusive_owner.is_none());
+    let shared = catalog.queues(vhost).filter(|queue| queue.exclusive_owner.is_none());
     shared.map(row).collect()
 }
 
-fn exchanges(picture: &Picture, vhost: &str) -> Vec<Value> {
+fn exchanges(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let row = |exchange: &std::sync::Arc<Exchange>| {
         json!({
             "name": exchange.name.as_str(),
@@ -207,10 +207,10 @@ fn exchanges(picture: &Picture, vhost: &str) -> Vec<Value> {
         })
     };
     let own = |exchange: &&std::sync::Arc<Exchange>| !exchange.name.is_empty() && !exchange.name.starts_with("amq.");
-    picture.exchanges(vhost).filter(own).map(row).collect()
+    catalog.exchanges(vhost).filter(own).map(row).collect()
 }
 
-fn bindings(picture: &Picture, vhost: &str) -> Vec<Value> {
+fn bindings(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let row = |binding: &std::sync::Arc<Binding>| {
         json!({
             "source": binding.source.as_str(),
@@ -221,10 +221,10 @@ fn bindings(picture: &Picture, vhost: &str) -> Vec<Value> {
         })
     };
     let to_shared = |binding: &&std::sync::Arc<Binding>| match &binding.destination {
-        crate::metadata::Destination::Queue(name) => picture
+        crate::metadata::Destination::Queue(name) => catalog
             .queue(vhost, name)
             .is_some_and(|queue| queue.exclusive_owner.is_none()),
         crate::metadata::Destination::Exchange(_) => true,
     };
-    picture.bindings(vhost).filter(to_shared).map(row).collect()
+    catalog.bindings(vhost).filter(to_shared).map(row).collect()
 }

@@ -13,7 +13,7 @@ use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
 use crate::auth::PasswordHash;
 use crate::exchange;
-use crate::metadata::{BulkPlacer, Change, Kind, Limits, Picture, Run};
+use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, Run};
 
 mod accounts;
 mod settings;
@@ -53,7 +53,7 @@ pub(super) struct Plan {
 /// Builds a [`Plan`] from a document.
 struct Importer<'a> {
     /// The metadata before the document's entries are applied.
-    picture: &'a Picture,
+    catalog: &'a Catalog,
     target: &'a Target<'a>,
     /// Existing and planned vhosts, each with its default queue type.
     vhosts: BTreeMap<String, String>,
@@ -73,15 +73,15 @@ struct Importer<'a> {
 }
 
 /// The changes that `document` asks for, or an error for the first invalid entry.
-pub(super) fn plan(picture: &Picture, document: &Value, target: &Target<'_>) -> Checked<Plan> {
+pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> Checked<Plan> {
     let Value::Object(document) = document else {
         return Err("the definitions are no JSON object".to_owned());
     };
-    let mut before = accounts::replace_first(picture, document, target);
-    let begun = picture.rehearse(before.iter().map(|staged| &staged.change));
+    let mut before = accounts::replace_first(catalog, document, target);
+    let begun = catalog.dry_run(before.iter().map(|staged| &staged.change));
     let begun = begun.map_err(|refused| refused.1.to_string())?;
     let mut importer = Importer {
-        picture: &begun,
+        catalog: &begun,
         target,
         vhosts: begun
             .vhosts()

@@ -3,7 +3,7 @@ use warren_cluster::machine::{Machine as _, Meta};
 
 use super::*;
 use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{AddUser, Bootstrap, Effect, Kind, MetadataMachine, Picture, Request};
+use crate::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request};
 
 const HOME: Run = Run {
     node: 1,
@@ -51,8 +51,8 @@ impl World {
         world
     }
 
-    fn picture(&self) -> &Picture {
-        self.machine.picture()
+    fn catalog(&self) -> &Catalog {
+        self.machine.catalog()
     }
 
     fn apply(&mut self, change: &Change) {
@@ -94,8 +94,8 @@ impl World {
             default_queue_type: Kind::Classic,
             first,
         };
-        let plan = import::plan(self.picture(), document, &target)?;
-        rehearse(self.picture(), &plan.stages).map_err(|failure| failure.text)?;
+        let plan = import::plan(self.catalog(), document, &target)?;
+        dry_run(self.catalog(), &plan.stages).map_err(|failure| failure.text)?;
         Ok(plan)
     }
 
@@ -121,7 +121,7 @@ fn an_import_spreads_leaders_over_the_nodes() {
         let queue = |number| json!({"name": format!("q{number}"), "arguments": arguments});
         let mut world = World::new();
         world.import(&json!({"queues": (0..9).map(queue).collect::<Value>()}), Some("/"));
-        let leaders = [1, 2, 3].map(|node| world.picture().load(node).leaders);
+        let leaders = [1, 2, 3].map(|node| world.catalog().load(node).leaders);
         assert_eq!(leaders, expected, "{arguments}");
     }
 }
@@ -165,10 +165,10 @@ fn document() -> Value {
 fn export_and_import_round_trip() {
     let mut world = World::new();
     assert!(world.import(&document(), None) > 10);
-    let queue = world.picture().queue("v", "q").expect("it was imported");
+    let queue = world.catalog().queue("v", "q").expect("it was imported");
     assert_eq!(queue.settings.len_max, Some(3));
     assert_eq!(queue.kind, Kind::Quorum);
-    let exported = export::cluster(world.picture(), "name");
+    let exported = export::cluster(world.catalog(), "name");
     for section in [
         "users",
         "vhosts",
@@ -185,7 +185,7 @@ fn export_and_import_round_trip() {
     }
     let mut other = World::new();
     other.import(&exported, None);
-    assert_eq!(export::cluster(other.picture(), "name"), exported);
+    assert_eq!(export::cluster(other.catalog(), "name"), exported);
     // A second import only repeats the changes that are not compared with the existing state.
     let again = other.plan(&exported, None).expect("every entry does");
     assert!(
@@ -204,7 +204,7 @@ fn export_and_import_round_trip() {
 fn one_vhost_moves_into_another() {
     let mut world = World::new();
     world.import(&document(), None);
-    let exported = export::vhost(world.picture(), "v");
+    let exported = export::vhost(world.catalog(), "v");
     assert!(exported.get("users").is_none());
     assert_eq!(
         world
@@ -215,30 +215,30 @@ fn one_vhost_moves_into_another() {
     );
     let mut other = World::new();
     other.import(&exported, Some("/"));
-    assert!(other.picture().queue("/", "q").is_some());
-    assert_eq!(other.picture().bindings("/").count(), 2);
-    assert_eq!(other.picture().policies("/", true).count(), 1);
+    assert!(other.catalog().queue("/", "q").is_some());
+    assert_eq!(other.catalog().bindings("/").count(), 2);
+    assert_eq!(other.catalog().policies("/", true).count(), 1);
 }
 
 #[test]
 fn existing_objects_are_kept() {
     let mut world = World::new();
     world.import(&document(), None);
-    let before = world.picture().queue("v", "q").expect("it was imported").group;
+    let before = world.catalog().queue("v", "q").expect("it was imported").group;
     let changed = json!({
         "queues": [{"vhost": "v", "name": "q", "type": "classic", "arguments": {"x-max-length": 99}}],
         "exchanges": [{"vhost": "v", "name": "x", "type": "fanout", "arguments": {}}],
         "users": [{"name": "u", "password_hash": "", "tags": ["new"]}],
     });
     world.import(&changed, None);
-    let picture = world.picture();
-    let queue = picture.queue("v", "q").expect("it stays");
+    let catalog = world.catalog();
+    let queue = catalog.queue("v", "q").expect("it stays");
     assert_eq!((queue.group, queue.kind), (before, Kind::Quorum));
     assert_eq!(
-        picture.exchange("v", "x").map(|exchange| exchange.kind.name()),
+        catalog.exchange("v", "x").map(|exchange| exchange.kind.name()),
         Some("topic")
     );
-    let user = picture.user("u").expect("it stays");
+    let user = catalog.user("u").expect("it stays");
     assert_eq!(
         (user.tags.as_slice(), user.password.as_ref()),
         (&["new".to_owned()][..], None)

@@ -136,6 +136,8 @@ impl QueueRow {
 
     /// Whether the leaders have to go through their messages for these columns.
     pub fn asks_in_detail(columns: &[String]) -> bool {
-        columns.iter().any(|column| Self::DETAIL_COLUMNS.contains(&column.as_str()))
+        columns
+            .iter()
+            .any(|column| Self::DETAIL_COLUMNS.contains(&column.as_str()))
     }
 }

@@ -99,7 +99,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             text: format!("Error:\n{text}\n"),
         };
         let directory =
-            joining::number_directory(&config.node.data_dir).map_err(|error| refused(format!("{error:#}")))?;
+            joining::assign_data_dir_id(&config.node.data_dir).map_err(|error| refused(format!("{error:#}")))?;
         if joining::read(&config.node.data_dir).is_ok_and(|joined| joined.is_some()) {
             return Err(refused("the node has joined a cluster already: start it".to_owned()));
         }

@@ -161,7 +161,7 @@ fn the_connection_that_declares_most_is_refused_first() {
             },
         );
     }
-    assert_eq!(broker.view.picture().topology_memory("/").total, 0);
+    assert_eq!(broker.view.catalog().topology_memory("/").total, 0);
 }
 
 #[test]

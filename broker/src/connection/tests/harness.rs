@@ -265,7 +265,7 @@ impl Broker {
         };
         let mut effects = Vec::new();
         self.metadata.apply(&meta, &change.encode(request), &mut effects);
-        self.view.publish(self.metadata.picture().clone());
+        self.view.publish(self.metadata.catalog().clone());
         let mut outcome = Outcome::Done;
         for effect in effects {
             match effect {

@@ -23,7 +23,7 @@ pub(in crate::management) async fn events(api: Rc<Api>, _: Call) -> Answered {
 
 /// The virtual host and name of the queue in the path, or 404.
 fn named(api: &Api, call: &Call) -> Result<(String, String), Answer> {
-    let queue = queues::known(&api.admin.picture(), call)?;
+    let queue = queues::known(&api.admin.catalog(), call)?;
     Ok((queue.vhost.to_string(), queue.name.to_string()))
 }
 
@@ -92,9 +92,9 @@ pub(in crate::management) async fn route(api: Rc<Api>, call: Call) -> Answered {
 
 /// The user's permission patterns, by virtual host.
 pub(in crate::management) async fn rights(api: Rc<Api>, call: Call) -> Answered {
-    let (user, picture) = (user_of(&call)?, api.admin.picture());
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let row = |vhost: &Arc<Vhost>| {
-        let permission = picture.permission(&user.name, &vhost.name)?;
+        let permission = catalog.permission(&user.name, &vhost.name)?;
         let text = |access| permission.text(access);
         Some(json!({
             "vhost": vhost.name.as_str(),
@@ -103,5 +103,5 @@ pub(in crate::management) async fn rights(api: Rc<Api>, call: Call) -> Answered 
             "read": text(Access::Read),
         }))
     };
-    Ok(Answer::json(&picture.vhosts().filter_map(row).collect()))
+    Ok(Answer::json(&catalog.vhosts().filter_map(row).collect()))
 }

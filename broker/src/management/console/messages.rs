@@ -13,7 +13,7 @@ use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::request::Call;
 use crate::management::{Api, queues};
-use crate::metadata::{Access, Destination, Picture, Queue};
+use crate::metadata::{Access, Catalog, Destination, Queue};
 
 const COUNT: u64 = 50;
 /// How many source queues are listed for a dead-letter queue.
@@ -28,9 +28,9 @@ fn number(call: &Call, key: &str) -> Result<Option<u64>, Answer> {
 
 /// The queue in the path, if the user may read it.
 fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Answer> {
-    let picture = api.admin.picture();
-    let queue = queues::known(&picture, call)?;
-    let permission = picture.permission(&user_of(call)?.name, &queue.vhost);
+    let catalog = api.admin.catalog();
+    let queue = queues::known(&catalog, call)?;
+    let permission = catalog.permission(&user_of(call)?.name, &queue.vhost);
     if permission.is_some_and(|permission| permission.allows(Access::Read, &queue.name)) {
         return Ok(queue);
     }
@@ -87,7 +87,7 @@ pub(in crate::management) async fn origins(api: Rc<Api>, call: Call) -> Answered
 
 /// The queues that receive the dead letters of `queue`. Without a dead-letter routing key, messages keep their own, so
 /// every queue bound to the dead-letter exchange counts.
-fn targets(picture: &Picture, queue: &Queue) -> Vec<Arc<Queue>> {
+fn targets(catalog: &Catalog, queue: &Queue) -> Vec<Arc<Queue>> {
     let Some(exchange) = &queue.settings.dead_letter_exchange else {
         return Vec::new();
     };
@@ -101,11 +101,11 @@ fn targets(picture: &Picture, queue: &Queue) -> Vec<Arc<Queue>> {
             work: Work::default(),
             node: 0,
         };
-        return picture.route(&queue.vhost, exchange, &arrival).unwrap_or_default();
+        return catalog.route(&queue.vhost, exchange, &arrival).unwrap_or_default();
     }
-    let bindings = picture.bindings_from(&queue.vhost, exchange);
+    let bindings = catalog.bindings_from(&queue.vhost, exchange);
     let found = bindings.filter_map(|binding| match &binding.destination {
-        Destination::Queue(name) => picture.queue(&queue.vhost, name).cloned(),
+        Destination::Queue(name) => catalog.queue(&queue.vhost, name).cloned(),
         Destination::Exchange(_) => None,
     });
     found.collect()
@@ -113,11 +113,11 @@ fn targets(picture: &Picture, queue: &Queue) -> Vec<Arc<Queue>> {
 
 /// Lists the dead-letter queues, each with its source queues.
 pub(in crate::management) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Answered {
-    let (user, picture) = (user_of(&call)?, api.admin.picture());
-    let seen = picture.vhosts().filter(|vhost| may_see(user, &vhost.name, &picture));
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog));
     let mut found: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
-    for queue in seen.flat_map(|vhost| picture.queues(&vhost.name)) {
-        for target in targets(&picture, queue) {
+    for queue in seen.flat_map(|vhost| catalog.queues(&vhost.name)) {
+        for target in targets(&catalog, queue) {
             let key = (target.vhost.to_string(), target.name.to_string());
             let sources = found.entry(key).or_default();
             if sources.last().is_none_or(|last| **last != *queue.name) {
@@ -127,7 +127,7 @@ pub(in crate::management) async fn dead_letter_queues(api: Rc<Api>, call: Call) 
     }
     let lengths = super::queues::lengths(&api).await;
     let row = |((vhost, name), mut sources): ((String, String), Vec<String>)| {
-        let messages = picture.queue(&vhost, &name).and_then(|queue| lengths.get(&queue.group));
+        let messages = catalog.queue(&vhost, &name).and_then(|queue| lengths.get(&queue.group));
         let source_count = sources.len();
         sources.truncate(SOURCES_MAX);
         json!({

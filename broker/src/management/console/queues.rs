@@ -22,7 +22,7 @@ use crate::management::answer::{Answer, Answered};
 use crate::management::connections::leader_of;
 use crate::management::request::Call;
 use crate::management::{Api, list};
-use crate::metadata::{Binding, Destination, Kind, Picture, Queue};
+use crate::metadata::{Binding, Catalog, Destination, Kind, Queue};
 use crate::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
 /// The maximum number of rows in a response.
@@ -254,7 +254,7 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
         let name: Rc<str> = api.admin.name_of(*node).into();
         leaders.extend(rows.iter().map(|row| (row.group, (name.clone(), row))));
     }
-    let (picture, unknown, nobody) = (api.admin.picture(), QueueRow::default(), Rc::from(""));
+    let (catalog, unknown, nobody) = (api.admin.catalog(), QueueRow::default(), Rc::from(""));
     let running = api.admin.running();
     let down = api
         .admin
@@ -263,8 +263,8 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
         .filter(|(_, name)| !running.contains(name));
     let down: Vec<u64> = down.map(|(node, _)| node).collect();
     let mut lines = Vec::new();
-    for vhost in picture.vhosts() {
-        for queue in picture.queues(&vhost.name) {
+    for vhost in catalog.vhosts() {
+        for queue in catalog.queues(&vhost.name) {
             list::pause(lines.len()).await;
             let (leader, row) = leaders.get(&queue.group).map_or_else(
                 || (Rc::clone(&nobody), &unknown),
@@ -327,8 +327,8 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     let search = call.query("search").unwrap_or_default().to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
     let vhost = call.query("vhost").filter(|vhost| !vhost.is_empty());
-    let (user, picture) = (user_of(&call)?, api.admin.picture());
-    let seen = picture.vhosts().filter(|known| may_see(user, &known.name, &picture));
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let seen = catalog.vhosts().filter(|known| may_see(user, &known.name, &catalog));
     let seen: Vec<_> = seen.collect();
     let all = lines(&api).await;
     let key: ResponseKey = (
@@ -375,7 +375,7 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
     if call.is_set("replicas") {
         add_replicas(&api, &shown, &mut items).await;
     }
-    let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &picture));
+    let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &catalog));
     let answer = Answer::json(&json!({
         "collected_at": all.collected_at,
         "total": total,
@@ -383,7 +383,7 @@ pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered 
         "from": from,
         "attention": counts,
         "nodes": nodes,
-        "bindings": bindings.map(|vhost| bindings_of(&picture, vhost, &shown)),
+        "bindings": bindings.map(|vhost| bindings_of(&catalog, vhost, &shown)),
         "items": items,
     }));
     let mut responses = all.responses.borrow_mut();
@@ -459,9 +459,9 @@ fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
 }
 
 /// The bindings to the shown queues and between exchanges, for the topology.
-fn bindings_of(picture: &Picture, vhost: &str, shown: &[&Line]) -> Vec<Value> {
+fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
     let queues = shown.iter().map(|line| Destination::Queue(line.queue.name.clone()));
-    let exchanges = picture
+    let exchanges = catalog
         .exchanges(vhost)
         .map(|exchange| Destination::Exchange(exchange.name.clone()));
     let destinations: Vec<Destination> = queues.chain(exchanges).collect();
@@ -479,7 +479,7 @@ fn bindings_of(picture: &Picture, vhost: &str, shown: &[&Line]) -> Vec<Value> {
     };
     let bindings = destinations
         .iter()
-        .flat_map(|destination| picture.bindings_to(vhost, destination));
+        .flat_map(|destination| catalog.bindings_to(vhost, destination));
     bindings.map(row).collect()
 }
 

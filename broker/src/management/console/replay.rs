@@ -174,13 +174,13 @@ fn copied(properties: &Properties, user: &str) -> Properties {
 
 /// Starts a replay in the background and responds with its id.
 pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
-    let picture = api.admin.picture();
-    let queue = queues::known(&picture, &call)?;
+    let catalog = api.admin.catalog();
+    let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
     let plan = Plan::read(&fields)?;
     if let Target::Queue(name) = &plan.target {
         let missing = || Answer::missing(format!("queue_not_found: {name}"));
-        let target = picture.queue(&queue.vhost, name).ok_or_else(missing)?;
+        let target = catalog.queue(&queue.vhost, name).ok_or_else(missing)?;
         if target.group == queue.group {
             return Err(Answer::bad_request("the messages are in that queue already"));
         }
@@ -384,9 +384,9 @@ async fn release(mut source: Client) -> Result<(), Fault> {
 
 /// The replays of virtual hosts that the user may see.
 async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Answer> {
-    let (user, picture) = (user_of(call)?, api.admin.picture());
+    let (user, catalog) = (user_of(call)?, api.admin.catalog());
     let mut rows = api.admin.perform(Request::Inspect(InspectCall::Replays)).await?;
-    rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &picture));
+    rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
 

@@ -33,29 +33,29 @@ fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<
 /// Queues, exchanges, virtual hosts, users and nodes whose names contain `text`, as far as the user may see them.
 pub(in crate::management) async fn search(api: Rc<Api>, call: Call) -> Answered {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
-    let (user, picture) = (user_of(&call)?, api.admin.picture());
-    let seen: Vec<_> = picture
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let seen: Vec<_> = catalog
         .vhosts()
-        .filter(|vhost| may_see(user, &vhost.name, &picture))
+        .filter(|vhost| may_see(user, &vhost.name, &catalog))
         .collect();
     let mut found = Vec::new();
     let mut add = |kind: &str, names: Vec<(&str, &str)>| {
         let row = |(vhost, name)| json!({"kind": kind, "vhost": vhost, "name": name});
         found.extend(names.into_iter().map(row));
     };
-    let queues = seen.iter().flat_map(|vhost| picture.queues(&vhost.name));
+    let queues = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name));
     add(
         "queue",
         best(&text, queues.map(|queue| (queue.vhost.as_str(), queue.name.as_str()))),
     );
-    let exchanges = seen.iter().flat_map(|vhost| picture.exchanges(&vhost.name));
+    let exchanges = seen.iter().flat_map(|vhost| catalog.exchanges(&vhost.name));
     let exchanges = exchanges.map(|exchange| (exchange.vhost.as_str(), exchange.name.as_str()));
     add("exchange", best(&text, exchanges.filter(|(_, name)| !name.is_empty())));
     if is_administrator(user) {
         add("vhost", best(&text, seen.iter().map(|vhost| ("", vhost.name.as_str()))));
         add(
             "user",
-            best(&text, picture.users().map(|user| ("", user.name.as_str()))),
+            best(&text, catalog.users().map(|user| ("", user.name.as_str()))),
         );
     }
     let nodes = api.admin.nodes();

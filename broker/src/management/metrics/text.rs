@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use crate::management::body::{ChunkSink, CHUNK_LEN};
+use crate::management::body::{CHUNK_LEN, ChunkSink};
 
 /// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -155,7 +155,7 @@ pub fn is_without_effect(key: &str) -> bool {
 }
 
 /// Whether operators' policies may hold the key.
-pub fn is_operators(key: &str) -> bool {
+pub fn is_operator_key(key: &str) -> bool {
     KEYS.iter().any(|Key(name, _, _, operators)| *name == key && *operators)
 }
 

@@ -26,10 +26,10 @@ fn run_command(node: &mut Node, command: &str) -> String {
             *node = Node::bootstrapped();
             return String::new();
         }
-        ["state"] => return state(node.picture()),
+        ["state"] => return state(node.catalog()),
         ["route", exchange, word] => {
             let queues = node
-                .picture()
+                .catalog()
                 .route("/", &key(exchange), &Arrival::by_key(&[&key(word)]));
             let names: Vec<_> = match &queues {
                 Ok(queues) => queues.iter().map(|queue| &*queue.name).collect(),
@@ -97,7 +97,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
                 .collect(),
         },
         ["delete-queue", name] => {
-            let group = node.picture().queue("/", name).map_or(0, |queue| queue.group);
+            let group = node.catalog().queue("/", name).map_or(0, |queue| queue.group);
             Change::DeleteQueue { group }
         }
         [verb @ ("bind" | "unbind"), source, destination, word, ref flags @ ..] => {
@@ -235,14 +235,14 @@ fn describe_binding(binding: &Binding) -> String {
     )
 }
 
-fn state(picture: &Picture) -> String {
+fn state(catalog: &Catalog) -> String {
     let mut lines = Vec::new();
-    for vhost in picture.vhosts() {
-        let exchanges = picture.exchanges(&vhost.name);
+    for vhost in catalog.vhosts() {
+        let exchanges = catalog.exchanges(&vhost.name);
         let own = exchanges.filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
         lines.extend(own.map(|exchange| exchange.resource().to_string()));
-        lines.extend(picture.queues(&vhost.name).map(|queue| queue.resource().to_string()));
-        lines.extend(picture.bindings(&vhost.name).map(|binding| describe_binding(binding)));
+        lines.extend(catalog.queues(&vhost.name).map(|queue| queue.resource().to_string()));
+        lines.extend(catalog.bindings(&vhost.name).map(|binding| describe_binding(binding)));
     }
     lines.join("\n")
 }

@@ -20,7 +20,7 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
         headers: Some(&headers),
         ..Arrival::by_key(&["k"])
     };
-    let queues = node.picture().route("/", exchange, &arrival).expect("an exchange");
+    let queues = node.catalog().route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_delay() {
         true => format!("({})", queue.name),
         false => queue.name.to_string(),
@@ -56,14 +56,14 @@ fn a_delayed_exchange_holds_back_what_has_a_delay() {
 
 /// Checks that exactly these exchanges have hidden queues, and that those cannot be looked up by name.
 fn check_delays(node: &Node, exchanges: &[&str]) {
-    let picture = node.picture();
-    let hidden = picture.all_queues().filter(|queue| queue.is_hidden());
+    let catalog = node.catalog();
+    let hidden = catalog.all_queues().filter(|queue| queue.is_hidden());
     let hidden: Vec<_> = hidden.map(|queue| queue.name.to_string()).collect();
     assert_eq!(hidden, exchanges);
     for name in exchanges {
-        assert!(picture.queue("/", name).is_none());
-        let group = picture.exchange("/", name).and_then(|exchange| exchange.delay_group());
-        assert!(group.is_some_and(|group| picture.queue_by_group(group).is_some()));
+        assert!(catalog.queue("/", name).is_none());
+        let group = catalog.exchange("/", name).and_then(|exchange| exchange.delay_group());
+        assert!(group.is_some_and(|group| catalog.queue_by_group(group).is_some()));
     }
 }
 
@@ -73,7 +73,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     let effects = node.apply(&delayed("later"));
     let declared = |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay());
     assert!(effects.iter().any(declared));
-    let group = node.picture().exchange("/", "later").expect("declared").id;
+    let group = node.catalog().exchange("/", "later").expect("declared").id;
 
     // The hidden queue cannot be deleted on its own, but moves like any queue.
     node.apply(&Change::DeleteQueue { group });
@@ -86,17 +86,17 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     check_delays(&node, &["later"]);
     let restored = node.restored();
     check_delays(&restored, &["later"]);
-    let placed = restored.picture().queue_by_group(group).expect("placed").clone();
+    let placed = restored.catalog().queue_by_group(group).expect("placed").clone();
     assert_eq!((placed.wanted(), placed.replicas()), (&[2, 3][..], &[1, 2, 3][..]));
     let placement_epoch = placed.moves().expect("a move that is to be carried out");
     node.apply(&Change::QueueMoved { group, placement_epoch });
     check_delays(&node, &["later"]);
-    let placed = node.restored().picture().queue_by_group(group).expect("placed").clone();
+    let placed = node.restored().catalog().queue_by_group(group).expect("placed").clone();
     assert_eq!((placed.replicas(), placed.preferred_leader()), (&[2, 3][..], 3));
 
     // A client's queue with the same name is a separate queue.
     node.apply(&Change::DeclareQueue(declare("later")));
-    let queue = node.picture().queue("/", "later").expect("declared").group;
+    let queue = node.catalog().queue("/", "later").expect("declared").group;
     assert_ne!(queue, group);
     let effects = node.apply(&Change::DeleteExchange(DeleteExchange {
         vhost: "/".into(),
@@ -106,7 +106,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     let deleted = |effect: &Effect| matches!(effect, Effect::QueueDeleted(queue) if queue.group == group);
     assert!(effects.iter().any(deleted));
     check_delays(&node, &[]);
-    assert!(node.picture().queue("/", "later").is_some());
+    assert!(node.catalog().queue("/", "later").is_some());
 
     node.apply(&delayed("later"));
     let effects = node.apply(&Change::DeleteVhost { name: "/".into() });
@@ -114,7 +114,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
         .iter()
         .filter(|effect| matches!(effect, Effect::QueueDeleted(_)));
     assert_eq!(ended.count(), 2);
-    assert_eq!(node.picture().all_queues().count(), 0);
+    assert_eq!(node.catalog().all_queues().count(), 0);
 }
 
 #[test]

@@ -4,14 +4,14 @@
 use super::*;
 
 /// The names of the queues that a message published at `node` is routed to. History queues are in brackets.
-fn routed(picture: &Picture, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
+fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
     let arrival = Arrival {
         headers: Some(headers),
         draw,
         node,
         ..Arrival::by_key(&["k"])
     };
-    let queues = picture.route("/", exchange, &arrival).expect("an exchange");
+    let queues = catalog.route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_history() {
         true => format!("({})", queue.name),
         false => queue.name.to_string(),
@@ -52,7 +52,7 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
     let chosen = |at: u64| -> BTreeSet<Vec<String>> {
         let draws = 0..16;
         draws
-            .map(|draw| routed(node.picture(), "near", at, draw, &none))
+            .map(|draw| routed(node.catalog(), "near", at, draw, &none))
             .collect()
     };
     let one = |name: &str| vec![name.to_owned()];
@@ -113,22 +113,22 @@ fn an_exchange_with_a_history_keeps_what_it_takes() {
     node.apply(&Change::Bind(bind("news", to_queue("q"), "any")));
     let (none, not_stored) = (Table::new(), table(["x-recent-history-no-store=true"]));
     for node in [&node, &node.restored()] {
-        let picture = node.picture();
-        assert_eq!(routed(picture, "news", 1, 0, &none), ["(news)", "q"]);
-        assert_eq!(routed(picture, "news", 1, 0, &not_stored), ["q"]);
-        let group = picture
+        let catalog = node.catalog();
+        assert_eq!(routed(catalog, "news", 1, 0, &none), ["(news)", "q"]);
+        assert_eq!(routed(catalog, "news", 1, 0, &not_stored), ["q"]);
+        let group = catalog
             .exchange("/", "news")
             .and_then(|exchange| exchange.history_group());
-        let history = picture.queue_by_group(group.expect("it keeps one")).expect("placed");
+        let history = catalog.queue_by_group(group.expect("it keeps one")).expect("placed");
         assert_eq!((history.settings.len_max, history.preferred_leader()), (Some(5), 2));
-        assert!(picture.queue("/", "news").is_none());
+        assert!(catalog.queue("/", "news").is_none());
     }
     node.apply(&Change::DeleteExchange(DeleteExchange {
         vhost: "/".into(),
         name: "news".into(),
         if_unused: false,
     }));
-    assert_eq!(node.picture().all_queues().count(), 1);
+    assert_eq!(node.catalog().all_queues().count(), 1);
 }
 
 #[test]

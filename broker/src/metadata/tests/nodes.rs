@@ -45,22 +45,22 @@ fn on(replicas: &[u64]) -> DeclareQueue {
 #[test]
 fn joining_is_idempotent_and_refuses_conflicts() {
     let mut node = cluster(2);
-    assert_eq!(node.picture().membership_epoch(), 0);
+    assert_eq!(node.catalog().membership_epoch(), 0);
     let effects = node.apply(&join(3, "n3", "h:3", 20));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
-    let joined = node.picture().node(3).expect("it joined").joined;
-    assert!(joined > 0 && node.picture().membership_epoch() == joined);
+    let joined = node.catalog().node(3).expect("it joined").joined;
+    assert!(joined > 0 && node.catalog().membership_epoch() == joined);
     // The node asks again, perhaps because it lost the first reply.
     assert!(node.apply(&join(3, "n3", "h:3", 20)).len() == 1, "only the answer");
-    assert_eq!(node.picture().node(3).expect("it joined").joined, joined);
+    assert_eq!(node.catalog().node(3).expect("it joined").joined, joined);
     node.apply(&join(3, "n3", "h:3", 21));
-    let again = node.picture().node(3).expect("it joined").clone();
+    let again = node.catalog().node(3).expect("it joined").clone();
     assert!(again.joined > joined && again.directory == 21 && !again.live);
     // A node that never started gets no replicas.
-    assert_eq!(place(node.picture(), 1, &[1, 2], &[], 3), [1, 2]);
+    assert_eq!(place(node.catalog(), 1, &[1, 2], &[], 3), [1, 2]);
     node.apply(&up(3, 22, "n3", "h:3", 21));
-    assert_eq!(place(node.picture(), 1, &[1, 2, 3], &[], 3), [1, 2, 3]);
-    let here = node.picture().node(3).expect("it joined").clone();
+    assert_eq!(place(node.catalog(), 1, &[1, 2, 3], &[], 3), [1, 2, 3]);
+    let here = node.catalog().node(3).expect("it joined").clone();
     assert!(here.live && here.joined == again.joined && here.first_group == again.first_group);
     // A member that returns without its disk is not a new node.
     assert!(node.apply(&join(3, "n3", "h:3", 30)).len() == 1, "only the answer");
@@ -84,33 +84,33 @@ fn forgetting_a_node_bans_its_data_directory() {
         in_use,
         "node 'n3' is still to hold a replica of queue '13' in vhost '/'"
     );
-    let group = node.picture().queue("/", "13").expect("it was declared").group;
+    let group = node.catalog().queue("/", "13").expect("it was declared").group;
     node.apply(&Change::DeleteQueue { group });
     node.apply(&up(3, 12, "n3", "h:3", 10));
     node.apply(&Change::NodeDown { run: run(3, 12) });
     node.apply(&forget);
-    assert!(node.picture().is_gone(3) && node.picture().node(3).is_none());
+    assert!(node.catalog().is_gone(3) && node.catalog().node(3).is_none());
     // Announcements and join requests with the forgotten directory have no effect.
     node.apply(&up(3, 50, "n3", "h:3", 10));
-    assert!(node.picture().is_gone(3));
+    assert!(node.catalog().is_gone(3));
     assert!(matches!(
         node.refused(&join(3, "n3", "h:3", 12)),
         Refusal::NodeForgotten(_)
     ));
     let members = [1, 2, 3];
-    assert_eq!(place(node.picture(), 1, &[1, 2], &members, 3), [1, 2]);
+    assert_eq!(place(node.catalog(), 1, &[1, 2], &members, 3), [1, 2]);
     // With a new directory it is a new node. The old directory stays banned.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&up(3, 60, "n3", "h:3", 60));
-    assert!(!node.picture().is_gone(3) && node.picture().is_forgotten(3, 12) && !node.picture().is_forgotten(3, 60));
+    assert!(!node.catalog().is_gone(3) && node.catalog().is_forgotten(3, 12) && !node.catalog().is_forgotten(3, 60));
     node.apply(&up(3, 70, "n3", "h:3", 10));
-    assert_eq!(node.picture().node(3).expect("it joined").run, run(3, 60));
+    assert_eq!(node.catalog().node(3).expect("it joined").run, run(3, 60));
     let restored = node.restored();
     assert_eq!(
-        restored.picture().forgotten().collect::<Vec<_>>(),
-        node.picture().forgotten().collect::<Vec<_>>()
+        restored.catalog().forgotten().collect::<Vec<_>>(),
+        node.catalog().forgotten().collect::<Vec<_>>()
     );
-    assert_eq!(restored.picture().membership_epoch(), node.picture().membership_epoch());
+    assert_eq!(restored.catalog().membership_epoch(), node.catalog().membership_epoch());
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     node.apply(&Change::NodeDown { run: run(3, 10) });
     node.apply(&Change::NodeForgotten { node: 3 });
     node.apply(&Change::DeclareQueue(on(&[3, 1, 2])));
-    let queue = node.picture().queue("/", "312").expect("it was declared").clone();
+    let queue = node.catalog().queue("/", "312").expect("it was declared").clone();
     assert_eq!((queue.replicas(), queue.preferred_leader()), (&[1, 2][..], 1));
     let place = |replicas: &[u64]| Change::PlaceQueue {
         group: queue.group,
@@ -127,7 +127,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
         leader: 3,
     };
     node.apply(&place(&[2, 3]));
-    let placed = node.picture().queue("/", "312").expect("it is there").clone();
+    let placed = node.catalog().queue("/", "312").expect("it is there").clone();
     assert_eq!((placed.wanted(), placed.preferred_leader()), (&[2][..], 2));
     assert!(matches!(node.refused(&place(&[3])), Refusal::Malformed(_)));
     let nowhere = Change::DeclareQueue(on(&[3]));
@@ -141,11 +141,11 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     };
     let payload = Change::DeclareQueue(on(&[3, 2])).encode(Request::default());
     node.machine.apply(&before, &payload, &mut Vec::new());
-    assert_eq!(node.picture().queue("/", "32").expect("declared").replicas(), [3, 2]);
+    assert_eq!(node.catalog().queue("/", "32").expect("declared").replicas(), [3, 2]);
     // With another directory it is another node.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&place(&[2, 3]));
-    assert_eq!(node.picture().queue("/", "312").expect("it is there").wanted(), [2, 3]);
+    assert_eq!(node.catalog().queue("/", "312").expect("it is there").wanted(), [2, 3]);
 }
 
 #[test]
@@ -154,11 +154,11 @@ fn a_rejoining_node_can_change_its_address() {
     node.apply(&join(3, "n3", "h:3", 20));
     node.apply(&up(3, 21, "n3", "h:3", 20));
     node.apply(&Change::NodeDown { run: run(3, 21) });
-    let before = node.picture().node(3).expect("it joined").clone();
+    let before = node.catalog().node(3).expect("it joined").clone();
     // Without its disk, on another machine.
     let effects = node.apply(&join(3, "n3", "h:9", 30));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
-    let moved = node.picture().node(3).expect("it joined").clone();
+    let moved = node.catalog().node(3).expect("it joined").clone();
     assert_eq!(
         (moved.address.as_str(), moved.joined, moved.run),
         ("h:9", before.joined, before.run)
@@ -166,7 +166,7 @@ fn a_rejoining_node_can_change_its_address() {
     // It cannot take another node's address.
     let taken = node.refused(&join(3, "n3", "h:1", 30));
     assert!(matches!(taken, Refusal::AddressInUse(..)));
-    assert_eq!(node.restored().picture().node(3).expect("it joined").address, "h:9");
+    assert_eq!(node.restored().catalog().node(3).expect("it joined").address, "h:9");
 }
 
 #[test]
@@ -177,11 +177,11 @@ fn late_commands_of_a_forgotten_node_change_nothing() {
     for (incarnation, directory) in [(10, 10), (11, 10), (99, 10), (99, 99)] {
         let effects = node.apply(&up(3, incarnation, "n3", "h:3", directory));
         assert!(effects.len() == 1, "only the answer, not {effects:?}");
-        assert!(node.picture().is_gone(3) && node.picture().node(3).is_none());
+        assert!(node.catalog().is_gone(3) && node.catalog().node(3).is_none());
         node.apply(&Change::NodeDown {
             run: run(3, incarnation),
         });
-        assert!(node.picture().node(3).is_none());
+        assert!(node.catalog().node(3).is_none());
     }
 }
 
@@ -233,11 +233,11 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         Refusal::Malformed(_)
     ));
     node.apply(&force_recovery(&[4, 5], "second"));
-    let picture = node.picture();
-    assert_eq!(picture.cluster_id(), "second");
-    assert_eq!(picture.nodes().map(|(id, _)| id).collect::<Vec<_>>(), [4, 5]);
-    assert!((1..=3).all(|gone| picture.is_gone(gone) && picture.is_forgotten(gone, 99)));
-    let queue = |name: &str| picture.queue("/", name).expect("none is deleted").clone();
+    let catalog = node.catalog();
+    assert_eq!(catalog.cluster_id(), "second");
+    assert_eq!(catalog.nodes().map(|(id, _)| id).collect::<Vec<_>>(), [4, 5]);
+    assert!((1..=3).all(|gone| catalog.is_gone(gone) && catalog.is_forgotten(gone, 99)));
+    let queue = |name: &str| catalog.queue("/", name).expect("none is deleted").clone();
     // This queue still has its quorum, so an ordinary move removes the lost replica.
     let moves = queue("145");
     assert_eq!((moves.wanted(), moves.recovery_epoch()), (&[4, 5][..], 0));
@@ -253,7 +253,7 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         assert!(queue(lost).is_lost() && queue(lost).moves().is_none(), "{lost}");
         assert!(
             node.restored()
-                .picture()
+                .catalog()
                 .queue("/", lost)
                 .is_some_and(|queue| queue.is_lost())
         );
@@ -267,7 +267,7 @@ fn survivors_go_on_with_the_queues_that_are_left() {
     }
     assert_eq!(
         node.restored()
-            .picture()
+            .catalog()
             .queue("/", "234")
             .expect("it is there")
             .placement,
@@ -278,7 +278,7 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         node.apply(&force_recovery(&[4, 5], "third")).len() == 1,
         "only the answer"
     );
-    assert_eq!(node.picture().cluster_id(), "second");
+    assert_eq!(node.catalog().cluster_id(), "second");
     // A later move does not undo the recovery.
     let group = left.group;
     node.apply(&Change::PlaceQueue {
@@ -286,7 +286,7 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         replicas: vec![4, 5],
         leader: 4,
     });
-    let grown = node.picture().queue("/", "234").expect("it is there").clone();
+    let grown = node.catalog().queue("/", "234").expect("it is there").clone();
     assert_eq!(
         (grown.founders(), grown.recovery_epoch()),
         (&[4][..], left.recovery_epoch())
@@ -300,7 +300,7 @@ fn survivors_go_on_with_the_queues_that_are_left() {
     assert!(matches!(node.refused(&alone(&[1], obeyed)), Refusal::Malformed(_)));
     assert!(matches!(node.refused(&alone(&[5], Some(0))), Refusal::GivenUp(_)));
     node.apply(&alone(&[5], obeyed));
-    let alone = node.picture().queue("/", "234").expect("it is there").clone();
+    let alone = node.catalog().queue("/", "234").expect("it is there").clone();
     assert_eq!((alone.replicas(), alone.founders()), (&[5][..], &[5][..]));
     assert!(alone.recovery_epoch() > left.recovery_epoch());
 }

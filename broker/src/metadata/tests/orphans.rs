@@ -40,7 +40,7 @@ fn deleting_orphaned_queues_is_retried() {
     let open = RefCell::new(Vec::new());
     let mut sweep = |node: &Node, living: u64| {
         let lives = |session: SessionId| session.id == living;
-        orphans.sweep(node.picture(), lives, |session| {
+        orphans.sweep(node.catalog(), lives, |session| {
             let (answer_tx, answer) = oneshot::channel();
             open.borrow_mut().push((session, answer_tx));
             answer

@@ -6,12 +6,12 @@ use super::*;
 fn placement() {
     let mut node = Node::bootstrapped();
     let check = |node: &Node, live: &[u64], size, expected: &[u64]| {
-        assert_eq!(place(node.picture(), 2, live, &[], size), expected);
+        assert_eq!(place(node.catalog(), 2, live, &[], size), expected);
     };
     // Only the first node is known to the metadata.
     check(&node, &[], 3, &[2, 1]);
     // The others are configured, and have not begun yet.
-    assert_eq!(place(node.picture(), 2, &[1], &[1, 2, 3, 4], 3), [2, 1, 3]);
+    assert_eq!(place(node.catalog(), 2, &[1], &[1, 2, 3, 4], 3), [2, 1, 3]);
     for id in 2..=4 {
         node.apply(&Change::NodeUp {
             run: run(id, 1),
@@ -44,7 +44,7 @@ fn a_queue_moves_without_becoming_another() {
         panic!("not declared")
     };
     let group = queue.group;
-    let before = node.picture().routing_version();
+    let before = node.catalog().routing_version();
     assert_eq!(queue.founders(), [1, 2, 3]);
     let place = |replicas: &[u64], leader| Change::PlaceQueue {
         group,
@@ -52,15 +52,15 @@ fn a_queue_moves_without_becoming_another() {
         leader,
     };
     let check = |node: &Node, replicas: &[u64], wanted: &[u64]| {
-        let by_name = node.picture().queue("/", "q").expect("it is there").clone();
+        let by_name = node.catalog().queue("/", "q").expect("it is there").clone();
         assert_eq!((by_name.replicas(), by_name.wanted()), (replicas, wanted));
-        let by_group = node.picture().queue_by_group(group).expect("it is there").clone();
+        let by_group = node.catalog().queue_by_group(group).expect("it is there").clone();
         assert_eq!(by_group.placement, by_name.placement);
         by_name
     };
     let effects = node.apply(&place(&[3, 4, 5], 4));
     assert!(matches!(effects.as_slice(), [Effect::QueuePlaced(queue), _] if queue.group == group));
-    assert!(node.picture().routing_version() > before);
+    assert!(node.catalog().routing_version() > before);
     // Until the group has moved, its replicas are in both places.
     let moving = check(&node, &[1, 2, 3, 4, 5], &[3, 4, 5]);
     assert_eq!((moving.founders(), moving.preferred_leader()), (&[1, 2, 3][..], 4));
@@ -107,7 +107,7 @@ fn a_node_drains_until_its_next_run() {
         version: version::LATEST,
         sessions_from: 0,
     };
-    let drains = |node: &Node| node.picture().nodes().any(|(id, known)| id == 2 && known.draining);
+    let drains = |node: &Node| node.catalog().nodes().any(|(id, known)| id == 2 && known.draining);
     let drain = |draining| Change::DrainNode { node: 2, draining };
     assert!(matches!(node.refused(&drain(true)), Refusal::Malformed(_)));
     node.apply(&up(1));

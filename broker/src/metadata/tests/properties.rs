@@ -1,4 +1,4 @@
-//! Property tests: the picture stays consistent under random changes.
+//! Property tests: the catalog stays consistent under random changes.
 
 use proptest::prelude::*;
 
@@ -219,8 +219,8 @@ fn any_change() -> impl Strategy<Value = Change> {
 }
 
 /// Turns the small numbers that stand for queues into their groups.
-fn resolve(change: &Change, picture: &Picture) -> Change {
-    let groups: Vec<_> = picture.all_queues().map(|queue| queue.group).collect();
+fn resolve(change: &Change, catalog: &Catalog) -> Change {
+    let groups: Vec<_> = catalog.all_queues().map(|queue| queue.group).collect();
     let pick = |number: u64| {
         groups
             .get(usize::try_from(number).unwrap_or_default())
@@ -240,7 +240,7 @@ fn resolve(change: &Change, picture: &Picture) -> Change {
         },
         Change::QueueMoved { group, .. } => {
             let group = pick(group);
-            let placement_epoch = picture.queue_by_group(group).and_then(|queue| queue.moves());
+            let placement_epoch = catalog.queue_by_group(group).and_then(|queue| queue.moves());
             Change::QueueMoved {
                 group,
                 placement_epoch: placement_epoch.unwrap_or_default(),
@@ -264,18 +264,18 @@ fn resolve(change: &Change, picture: &Picture) -> Change {
 }
 
 fn check_invariants(node: &Node) {
-    let picture = node.picture();
+    let catalog = node.catalog();
     let mut queues = 0;
-    for (vhost, space) in &picture.vhosts {
+    for (vhost, space) in &catalog.vhosts {
         assert_eq!(&space.vhost.name, vhost);
         for (name, queue) in &space.queues {
             queues += 1;
             assert_eq!((&queue.vhost, &queue.name), (vhost, name));
             assert_eq!(
-                picture.queue_by_group(queue.group).map(|own| own.group),
+                catalog.queue_by_group(queue.group).map(|own| own.group),
                 Some(queue.group)
             );
-            let routed = picture
+            let routed = catalog
                 .route(vhost, "", &Arrival::by_key(&[name]))
                 .expect("the default exchange is always there");
             assert!(matches!(routed.as_slice(), [own] if own.group == queue.group));
@@ -284,12 +284,12 @@ fn check_invariants(node: &Node) {
             assert!(queue.wanted().iter().all(|node| queue.replicas().contains(node)));
             assert_eq!(queue.moves().is_some(), queue.wanted().len() < queue.replicas().len());
             if let Some(home) = queue.home() {
-                assert!(picture.transient.contains(&(home, queue.group)));
+                assert!(catalog.transient.contains(&(home, queue.group)));
             }
             if let Some(owner) = queue.exclusive_owner {
-                assert!(picture.exclusive.contains(&(owner, queue.group)));
+                assert!(catalog.exclusive.contains(&(owner, queue.group)));
             }
-            check_policies(picture, queue);
+            check_policies(catalog, queue);
         }
         for exchange in space.exchanges.values() {
             assert!(exchange.policies.is_same(&space.policies_of_exchange(&exchange.name)));
@@ -315,11 +315,11 @@ fn check_invariants(node: &Node) {
         }
         assert_eq!(space.bindings.len(), space.incoming.len());
         for exchange in space.exchanges.values() {
-            let transient = picture
+            let transient = catalog
                 .transient_exchanges
                 .contains(&(vhost.clone(), exchange.name.clone()));
             assert_eq!(transient, !exchange.durable);
-            check_routes(picture, space, exchange);
+            check_routes(catalog, space, exchange);
         }
         let all: Vec<_> = space
             .exchanges
@@ -328,13 +328,13 @@ fn check_invariants(node: &Node) {
             .collect();
         assert_eq!(all.len(), space.bindings.len());
     }
-    let delayed = picture.vhosts.values().flat_map(|space| space.exchanges.values());
+    let delayed = catalog.vhosts.values().flat_map(|space| space.exchanges.values());
     let delayed: BTreeSet<_> = delayed.filter_map(|exchange| exchange.delay_group()).collect();
-    let hidden = picture.all_queues().filter(|queue| queue.is_hidden());
+    let hidden = catalog.all_queues().filter(|queue| queue.is_hidden());
     assert_eq!(delayed, hidden.map(|queue| queue.group).collect());
-    assert_eq!(picture.groups.len(), queues + delayed.len());
+    assert_eq!(catalog.groups.len(), queues + delayed.len());
     let mut load = BTreeMap::<u64, view::Load>::new();
-    for queue in picture.all_queues() {
+    for queue in catalog.all_queues() {
         if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
             replicas
                 .iter()
@@ -342,40 +342,40 @@ fn check_invariants(node: &Node) {
             load.entry(*leader).or_default().leaders += 1;
         }
     }
-    assert!(picture.load.iter().eq(load.iter()));
-    let homes = picture.all_queues().filter(|queue| queue.is_transient()).count();
-    assert_eq!(picture.transient.len(), homes);
-    let owned = picture
+    assert!(catalog.load.iter().eq(load.iter()));
+    let homes = catalog.all_queues().filter(|queue| queue.is_transient()).count();
+    assert_eq!(catalog.transient.len(), homes);
+    let owned = catalog
         .all_queues()
         .filter(|queue| queue.exclusive_owner.is_some())
         .count();
-    assert_eq!(picture.exclusive.len(), owned);
-    let exchanges: Vec<_> = picture
+    assert_eq!(catalog.exclusive.len(), owned);
+    let exchanges: Vec<_> = catalog
         .vhosts
         .values()
         .flat_map(|space| space.exchanges.values())
         .collect();
     let transient = exchanges.iter().filter(|exchange| !exchange.durable).count();
-    assert_eq!(picture.transient_exchanges.len(), transient);
+    assert_eq!(catalog.transient_exchanges.len(), transient);
     let ids: BTreeSet<_> = exchanges.iter().map(|exchange| exchange.id).collect();
     assert_eq!(
         ids,
         node.matchers.keys().copied().collect(),
         "an actor for each exchange and no other"
     );
-    for (user, vhost, _) in picture.permissions() {
-        assert!(picture.user(user).is_some() && picture.vhost(vhost).is_some());
+    for (user, vhost, _) in catalog.permissions() {
+        assert!(catalog.user(user).is_some() && catalog.vhost(vhost).is_some());
     }
-    for (user, vhost, topics) in picture.all_topic_permissions() {
-        assert!(picture.user(user).is_some() && picture.vhost(vhost).is_some());
+    for (user, vhost, topics) in catalog.all_topic_permissions() {
+        assert!(catalog.user(user).is_some() && catalog.vhost(vhost).is_some());
         assert!(topics.iter().next().is_some(), "topic permissions of nothing");
     }
-    for (vhost, component, ..) in picture.parameters() {
-        assert!((vhost.is_empty() && component.is_empty()) || picture.vhost(vhost).is_some());
+    for (vhost, component, ..) in catalog.parameters() {
+        assert!((vhost.is_empty() && component.is_empty()) || catalog.vhost(vhost).is_some());
     }
-    for queue in picture.all_queues() {
+    for queue in catalog.all_queues() {
         if let Some(home) = queue.home()
-            && let Some(known) = picture.nodes.get(&home.node)
+            && let Some(known) = catalog.nodes.get(&home.node)
         {
             assert!(
                 home.incarnation >= known.run.incarnation,
@@ -387,20 +387,20 @@ fn check_invariants(node: &Node) {
 }
 
 /// A queue's settings match the current policies.
-fn check_policies(picture: &Picture, queue: &Queue) {
-    let policies = picture.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
+fn check_policies(catalog: &Catalog, queue: &Queue) {
+    let policies = catalog.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
     assert!(policies.is_same(&queue.policies));
     assert_eq!(queue.settings, policies.settings(queue.kind, &queue.arguments.unpack()));
     let is_declared = queue.settings == Arguments::read(queue.kind, &queue.arguments.unpack());
     assert!(is_declared || queue.configured > 0, "settings that nobody was told of");
     assert_eq!(
-        picture.queue_by_group(queue.group).map(|known| known.configured),
+        catalog.queue_by_group(queue.group).map(|known| known.configured),
         Some(queue.configured)
     );
 }
 
 /// The incrementally updated routes equal those built from the current bindings.
-fn check_routes(picture: &Picture, space: &view::Space, exchange: &Exchange) {
+fn check_routes(catalog: &Catalog, space: &view::Space, exchange: &Exchange) {
     let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
     for binding in space.outgoing(&exchange.name) {
         matcher.bind(&binding.routing_key, &binding.arguments.unpack(), &binding.target);
@@ -419,7 +419,7 @@ fn check_routes(picture: &Picture, space: &view::Space, exchange: &Exchange) {
         };
         let found = targets(&exchange.routes());
         assert_eq!(found, targets(&matcher), "{exchange:?} {key}");
-        let queues = picture
+        let queues = catalog
             .route(&exchange.vhost, &exchange.name, &arrival)
             .expect("it is there");
         let groups: BTreeSet<_> = queues.iter().map(|queue| queue.group).collect();
@@ -438,7 +438,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 120, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn pictures_stay_whole(
+    fn catalogs_stay_whole(
         changes in prop::collection::vec(any_change(), 1..80),
         split in any::<prop::sample::Index>(),
     ) {
@@ -450,9 +450,9 @@ proptest! {
             if n == split {
                 late = Some(node.restored());
             }
-            let change = resolve(change, node.picture());
-            let before = node.picture().clone();
-            let bytes = MetadataMachine { picture: before }.snapshot();
+            let change = resolve(change, node.catalog());
+            let before = node.catalog().clone();
+            let bytes = MetadataMachine { catalog: before }.snapshot();
             let effects = node.apply(&change);
             check_invariants(&node);
             let refused = matches!(effects.last(), Some(Effect::Answer { outcome: Outcome::Refused(_), .. }));
@@ -460,10 +460,10 @@ proptest! {
                 prop_assert_eq!(effects.len(), 1, "a refused change has no effects");
                 let mut after = node.machine.clone();
                 // A refused change only records its request id.
-                after.picture.requests = requests::Requests::default();
+                after.catalog.requests = requests::Requests::default();
                 let mut unchanged = MetadataMachine::new();
                 unchanged.restore(&bytes).expect("a snapshot can be restored");
-                unchanged.picture.requests = requests::Requests::default();
+                unchanged.catalog.requests = requests::Requests::default();
                 prop_assert_eq!(after.snapshot(), unchanged.snapshot());
             }
             let again = twin.apply(&change);

@@ -23,17 +23,17 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         nodes: nodes.to_vec(),
     };
     node.apply(&up(1, version::FIRST));
-    assert_eq!(node.picture().supported(&[1]), version::FIRST, "the second is known");
+    assert_eq!(node.catalog().supported(&[1]), version::FIRST, "the second is known");
     node.apply(&up(2, version::LATEST));
-    assert_eq!(node.picture().supported(&[1, 2]), version::LATEST);
+    assert_eq!(node.catalog().supported(&[1, 2]), version::LATEST);
     assert_eq!(
-        node.picture().supported(&[1, 2, 3]),
+        node.catalog().supported(&[1, 2, 3]),
         version::FIRST,
         "nobody knows of the third"
     );
     node.apply(&Change::NodeDown { run: run(2, 2) });
     assert_eq!(
-        node.picture().supported(&[1, 2]),
+        node.catalog().supported(&[1, 2]),
         version::FIRST,
         "the second may return as another build"
     );
@@ -42,7 +42,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     // Proposed before the second node restarted.
     for nodes in [&[run(1, 1), run(2, 2)][..], &[run(1, 1)], &[]] {
         assert_eq!(node.refused(&raise(nodes)), Refusal::NodesChanged);
-        assert_eq!(node.picture().version(), version::FIRST);
+        assert_eq!(node.catalog().version(), version::FIRST);
     }
     node.apply(&Change::DeclareQueue(declare("plain")));
     node.apply(&Change::DeclareQueue(declare("limited")));
@@ -55,10 +55,10 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         priority: 0,
         definition: serde_json::from_str(r#"{"max-length":3}"#).expect("an object"),
     }));
-    let before = node.picture().queue("/", "limited").expect("declared").configured;
+    let before = node.catalog().queue("/", "limited").expect("declared").configured;
     assert!(before > 0);
     let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
-    assert_eq!(node.picture().version(), version::LATEST);
+    assert_eq!(node.catalog().version(), version::LATEST);
     let [Effect::QueueConfigured(queue)] = &configured(&effects)[..] else {
         panic!("older builds passed over a part of the settings of one queue: {effects:?}");
     };
@@ -66,10 +66,10 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     assert!(queue.configured > before, "it is told anew");
     let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
     assert!(configured(&effects).is_empty(), "only once");
-    assert_eq!(node.restored().picture().version(), version::LATEST);
+    assert_eq!(node.restored().catalog().version(), version::LATEST);
 
     assert!(matches!(node.refused(&up(4, version::FIRST)), Refusal::TooOld { .. }));
-    let known = node.picture().nodes().find(|(id, _)| *id == 2).expect("it was there");
+    let known = node.catalog().nodes().find(|(id, _)| *id == 2).expect("it was there");
     assert_eq!(known.1.run, run(2, 3));
 }
 
@@ -95,7 +95,7 @@ fn what_older_nodes_would_not_know_is_refused() {
         ),
         "{effects:?}"
     );
-    assert!(node.picture().queue("/", "q").is_none());
+    assert!(node.catalog().queue("/", "q").is_none());
     let stream = DeclareQueue {
         arguments: [("x-queue-type".into(), Value::from("stream"))].into_iter().collect(),
         ..declare("q")
@@ -140,7 +140,7 @@ fn patterns_are_read_as_the_agreed_version_means_them() {
         }));
     }
     let limits = |node: &Node| {
-        let of = |name| node.picture().queue("/", name).expect("declared").settings.len_max;
+        let of = |name| node.catalog().queue("/", name).expect("declared").settings.len_max;
         [of("oak"), of("oak.dead"), of("höhle")]
     };
     assert_eq!(limits(&node), [None, None, Some(4)], "as builds before did");

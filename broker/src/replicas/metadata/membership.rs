@@ -21,7 +21,7 @@ use warren_cluster::NodeId;
 use warren_cluster::transport::{Introduction, MembershipView, Peer, PeerState, Relation};
 
 use super::MetadataReplica;
-use crate::metadata::{Picture, Vhost, predeclared, recovery_epoch_of};
+use crate::metadata::{Catalog, Vhost, predeclared, recovery_epoch_of};
 
 /// Ticks after which a node without data stops if no node lists it. Until then it may have been told so by a node that
 /// has not yet applied the command that added it.
@@ -103,20 +103,20 @@ impl MetadataReplica {
     /// Has the links tell other nodes what this replica knows now. If that has changed, compares it with all
     /// introductions again.
     pub(super) fn publish_membership(&mut self) {
-        let picture = self.setup.client.view().picture();
+        let catalog = self.setup.client.view().catalog();
         // Nodes of older builds do not tell a node that rejoins the epoch. The cluster id contains it.
-        let recovery_epoch = recovery_epoch_of(picture.cluster_id());
+        let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
         let core = self.shell.core();
         // The group's members too: one of the first nodes may not have announced itself yet.
         let members = core.members().iter().chain(core.learners()).copied();
-        let nodes = picture.nodes().map(|(node, _)| node).chain(members);
-        let recovery = self.pending_recovery(&picture);
+        let nodes = catalog.nodes().map(|(node, _)| node).chain(members);
+        let recovery = self.pending_recovery(&catalog);
         let survives = |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
         let view = MembershipView {
-            cluster_id: picture.cluster_id().to_owned(),
+            cluster_id: catalog.cluster_id().to_owned(),
             recovery_epoch: core.recovery_epoch(),
-            nodes: nodes.filter(|node| survives(node) && !picture.is_gone(*node)).collect(),
+            nodes: nodes.filter(|node| survives(node) && !catalog.is_gone(*node)).collect(),
             is_up_to_date: self.joined,
         };
         if self.setup.membership.set(view) {
@@ -153,16 +153,16 @@ impl MetadataReplica {
             return self.compare_without_cluster(other);
         }
         let lists_us = other.lists_us == Some(true);
-        let picture = self.setup.client.view().picture();
-        let is_known = picture.node(other.node).is_some();
+        let catalog = self.setup.client.view().catalog();
+        let is_known = catalog.node(other.node).is_some();
         match own.relation_to(other) {
-            Relation::OtherCluster if lists_us && !is_known && is_unused(&picture) => {
+            Relation::OtherCluster if lists_us && !is_known && is_unused(&catalog) => {
                 self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
             }
             Relation::NewerEpoch => self.conflict = Some(Conflict::MissedRecovery(other.name.clone())),
             // It joined while this node was down. It may be the leader now, and this node can only catch up if it is
             // connected to the leader.
-            Relation::Same if lists_us && !is_known && !picture.is_forgotten(other.node, other.data_dir_id) => {
+            Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
                 self.learn_peer(other);
             }
             // The transport refuses links between nodes of different clusters or epochs, and logs it.
@@ -240,7 +240,7 @@ impl MetadataReplica {
         let known = self.setup.peers.iter().position(|known| known.node == other.node);
         match known {
             _ if peer.address.is_empty() => return,
-            Some(at) if has_rejoined(&self.setup.client.view().picture(), other) => self.setup.peers[at] = peer,
+            Some(at) if has_rejoined(&self.setup.client.view().catalog(), other) => self.setup.peers[at] = peer,
             // An address from this node's configuration takes precedence: the other node may be reached by a different
             // one from here.
             Some(_) => {}
@@ -253,24 +253,24 @@ impl MetadataReplica {
 
 /// Whether a node that was removed from the cluster has joined it again with a new data directory, and this node's
 /// metadata do not show that yet.
-pub(super) fn has_rejoined(picture: &Picture, other: &Introduction) -> bool {
-    other.lists_us == Some(true) && picture.is_gone(other.node) && !picture.is_forgotten(other.node, other.data_dir_id)
+pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
+    other.lists_us == Some(true) && catalog.is_gone(other.node) && !catalog.is_forgotten(other.node, other.data_dir_id)
 }
 
 /// Whether the cluster has nothing but what it was bootstrapped with.
-fn is_unused(picture: &Picture) -> bool {
-    let mut vhosts = picture.vhosts();
+fn is_unused(catalog: &Catalog) -> bool {
+    let mut vhosts = catalog.vhosts();
     let is_added = |exchange: &str| predeclared(exchange).is_none() && !exchange.is_empty();
     let is_empty = |vhost: &Vhost| {
-        let mut exchanges = picture.exchanges(&vhost.name);
-        let policies = [false, true].map(|operator| picture.policies(&vhost.name, operator).count());
+        let mut exchanges = catalog.exchanges(&vhost.name);
+        let policies = [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());
         !exchanges.any(|exchange| is_added(&exchange.name)) && policies == [0, 0]
     };
     let has_first_vhost_only = vhosts.next().is_none_or(|vhost| is_empty(vhost)) && vhosts.next().is_none();
     has_first_vhost_only
-        && picture.all_queues().next().is_none()
-        && picture.users().count() <= 1
-        && picture.parameters().next().is_none()
+        && catalog.all_queues().next().is_none()
+        && catalog.users().count() <= 1
+        && catalog.parameters().next().is_none()
 }
 
 #[cfg(test)]

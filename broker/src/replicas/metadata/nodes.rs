@@ -7,7 +7,7 @@ use warren_cluster::transport::Peer;
 
 use super::membership::has_rejoined;
 use super::{MetadataReplica, Recovery};
-use crate::metadata::{Change, Picture};
+use crate::metadata::{Catalog, Change};
 
 impl MetadataReplica {
     /// From now on this node's leaders write entries of that version.
@@ -26,48 +26,48 @@ impl MetadataReplica {
     /// Proposes the newest entry version that every node of the cluster supports, if this replica leads.
     pub(super) fn raise_version(&mut self) {
         let core = self.shell.core();
-        let picture = core.machine().picture();
-        let own = picture.node(self.setup.announce.0.node);
+        let catalog = core.machine().catalog();
+        let own = catalog.node(self.setup.announce.0.node);
         if own.is_some_and(|own| own.live && own.version != self.setup.io.versions.supported()) {
             // A snapshot from an older build does not contain what this node supports.
             self.announce();
             return;
         }
         let members: Vec<NodeId> = core.members().iter().chain(core.learners()).copied().collect();
-        let version = picture.supported(&members);
-        if self.role == Role::Leader && version > picture.version() {
-            let nodes = picture.nodes().map(|(_, node)| node.run).collect();
+        let version = catalog.supported(&members);
+        if self.role == Role::Leader && version > catalog.version() {
+            let nodes = catalog.nodes().map(|(_, node)| node.run).collect();
             self.setup.client.submit_later(Change::RaiseVersion { version, nodes });
         }
     }
 
     /// Whether the cluster has removed this node for good.
     pub fn is_forgotten(&self) -> bool {
-        let picture = self.setup.client.view().picture();
-        picture.is_forgotten(self.setup.directory.node(), self.setup.io.data_dir_id)
+        let catalog = self.setup.client.view().catalog();
+        catalog.is_forgotten(self.setup.directory.node(), self.setup.io.data_dir_id)
     }
 
     /// The forced recovery that an operator ordered, as long as the metadata do not show it.
-    pub(super) fn pending_recovery(&self, picture: &Picture) -> Option<&Recovery> {
+    pub(super) fn pending_recovery(&self, catalog: &Catalog) -> Option<&Recovery> {
         let recovery = self.setup.recovery.as_ref();
-        recovery.filter(|recovery| recovery.cluster_id != picture.cluster_id())
+        recovery.filter(|recovery| recovery.cluster_id != catalog.cluster_id())
     }
 
     /// Tells the transport which nodes to connect to: those of the metadata, and those that this node knew before.
     pub(super) fn update_peers(&self) {
-        let picture = self.setup.client.view().picture();
+        let catalog = self.setup.client.view().catalog();
         let own = self.setup.directory.node();
-        let has_joined = |node| picture.node(node).is_some_and(|known| known.joined > 0);
+        let has_joined = |node| catalog.node(node).is_some_and(|known| known.joined > 0);
         let mut peers = self.setup.peers.clone();
         peers.retain(|peer| {
             // The first nodes of a cluster reach each other at the addresses of their configuration. The address of a
             // node that joined later is in the metadata, and such a node learned the addresses of the others only once.
-            let has_newer_address = picture.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
-            let is_back = |introduction| has_rejoined(&picture, introduction);
-            let is_removed = picture.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);
+            let has_newer_address = catalog.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
+            let is_back = |introduction| has_rejoined(&catalog, introduction);
+            let is_removed = catalog.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);
             !is_removed && !has_newer_address
         });
-        for (node, known) in picture.nodes() {
+        for (node, known) in catalog.nodes() {
             if !peers.iter().any(|peer| peer.node == node) {
                 peers.push(Peer {
                     node,
@@ -76,10 +76,10 @@ impl MetadataReplica {
                 });
             }
         }
-        let recovery = self.pending_recovery(&picture);
+        let recovery = self.pending_recovery(&catalog);
         let survives = |node| recovery.is_none_or(|recovery| recovery.survivors.contains(&node));
         peers.retain(|peer| peer.node != own && survives(peer.node));
-        let forgotten = picture.forgotten().map(|(node, forgotten)| (node, forgotten.until));
+        let forgotten = catalog.forgotten().map(|(node, forgotten)| (node, forgotten.until));
         let transport = &self.setup.io.transport;
         transport.set_forgotten(forgotten.collect());
         transport.set_peers(peers);
@@ -92,17 +92,17 @@ impl MetadataReplica {
             return;
         }
         let core = self.shell.core();
-        let picture = core.machine().picture();
+        let catalog = core.machine().catalog();
         let is_up = |node: &NodeId| self.peers.get(node).is_some_and(|state| state.is_up());
-        let nodes = picture.nodes().map(|(node, _)| node).filter(is_up);
+        let nodes = catalog.nodes().map(|(node, _)| node).filter(is_up);
         let mut voters: Vec<NodeId> = core.members().iter().copied().chain(nodes).collect();
-        voters.retain(|node| !picture.is_gone(*node) && !self.leaving.contains_key(node));
+        voters.retain(|node| !catalog.is_gone(*node) && !self.leaving.contains_key(node));
         voters.sort_unstable();
         voters.dedup();
         let target = TargetMembers {
             voters: &voters,
             preferred_leader: 0,
-            placement_epoch: picture.membership_epoch(),
+            placement_epoch: catalog.membership_epoch(),
         };
         self.shell.reconfigure(&target, &voters);
     }
@@ -110,8 +110,8 @@ impl MetadataReplica {
     /// Whether this node is in maintenance mode.
     pub fn drains(&self) -> bool {
         let own = self.setup.directory.node();
-        let picture = self.setup.client.view().picture();
-        picture.nodes().any(|(node, known)| node == own && known.draining)
+        let catalog = self.setup.client.view().catalog();
+        catalog.nodes().any(|(node, known)| node == own && known.draining)
     }
 
     /// Transfers the leadership of the metadata's group away from a node in maintenance mode, if another node can lead.
@@ -119,10 +119,10 @@ impl MetadataReplica {
         if self.role != Role::Leader || !self.drains() {
             return;
         }
-        let picture = self.setup.client.view().picture();
+        let catalog = self.setup.client.view().catalog();
         let own = self.setup.directory.node();
         let core = self.shell.core();
-        let drains = |node: NodeId| picture.nodes().any(|(id, known)| id == node && known.draining);
+        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
         let can_lead = |node: &NodeId| *node != own && !drains(*node) && core.has_caught_up(*node);
         if let Some(successor) = core.members().iter().copied().find(can_lead) {
             self.shell.handle(Event::TransferLeader(successor));

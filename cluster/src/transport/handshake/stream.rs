@@ -10,7 +10,7 @@ use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake}
 
 use super::super::grpc::{Failure, Shared};
 use super::super::listener::Meter;
-use super::{Callee, Caller, Verdict, Authenticated, Purpose, Refusal, check_relation};
+use super::{Authenticated, Callee, Caller, Purpose, Refusal, Verdict, check_relation};
 
 /// The other end's reason for a refusal is truncated to this many characters in the log.
 const REASON_LEN_MAX: usize = 300;
@@ -293,7 +293,9 @@ async fn refuse<Q: CallerMessage, A: CalleeMessage>(
     HandshakeError::Refused(refusal)
 }
 
-async fn next_response<A: CalleeMessage>(responses: &mut Streaming<A>) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
+async fn next_response<A: CalleeMessage>(
+    responses: &mut Streaming<A>,
+) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
     match responses.message().await? {
         Some(response) => Ok(response.into_handshake().and_then(|handshake| handshake.kind)),
         None => Err(HandshakeError::Failed(Failure {

@@ -125,7 +125,14 @@ fn another_node_with_this_nodes_id_is_refused() {
 fn configurations_that_cannot_work_are_refused() {
     let check = |identity: Identity, listen: SocketAddr, peers: Vec<Peer>, text: &str| {
         let inbox = Arc::new(RecorderInbox(Arc::default()));
-        let error = GrpcTransport::start(identity, listen, peers, Options::default(), inbox, Arc::new(TestAdminHandler));
+        let error = GrpcTransport::start(
+            identity,
+            listen,
+            peers,
+            Options::default(),
+            inbox,
+            Arc::new(TestAdminHandler),
+        );
         assert_eq!(error.err().map(|error| error.to_string()).as_deref(), Some(text));
     };
     let at = free();

@@ -118,7 +118,10 @@ fn a_source_that_fails_aborts() {
     let error = send(&h1, 2, "news", vec![state(100), Err("lost an entry".into()), state(1)]).expect_err("aborted");
     assert_eq!(error.to_string(), "its source failed: lost an entry");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
-    assert_eq!(sunk(&r2), [SinkEvent::Begun(1, 42), SinkEvent::State(100), SinkEvent::Aborted]);
+    assert_eq!(
+        sunk(&r2),
+        [SinkEvent::Begun(1, 42), SinkEvent::State(100), SinkEvent::Aborted]
+    );
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{Checked, Entry, Importer, Picture, Stage, Staged, Target};
+use super::{Catalog, Checked, Entry, Importer, Stage, Staged, Target};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::metadata::{
     AddUser, Change, DescribeVhost, Kind, Limits, Permission, SetPermissions, SetTopicPermission, TopicPermission,
@@ -21,10 +21,10 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
 
 /// The changes to a new cluster's default user and vhost. If the document lists users, the default user is deleted, and
 /// so is the default vhost if it has no queues and only others are listed. Otherwise the user gets its password.
-pub(super) fn replace_first(picture: &Picture, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
+pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
     let Some(first) = target.first else { return Vec::new() };
     let is_untouched = |user: &crate::metadata::User| user.password.is_none() && user.tags.is_empty();
-    if picture.users().count() != 1 || !picture.user(&first.user).is_some_and(|user| is_untouched(user)) {
+    if catalog.users().count() != 1 || !catalog.user(&first.user).is_some_and(|user| is_untouched(user)) {
         return Vec::new();
     }
     let listed = |section: &str| {
@@ -46,7 +46,7 @@ pub(super) fn replace_first(picture: &Picture, document: &Map<String, Value>, ta
             name.as_str() == Some(&first.vhost)
         };
         let vhost_goes = listed("vhosts").is_some_and(|vhosts| !vhosts.iter().any(is_first));
-        let vhost_goes = vhost_goes && picture.queues(&first.vhost).next().is_none();
+        let vhost_goes = vhost_goes && catalog.queues(&first.vhost).next().is_none();
         let vhost = vhost_goes.then(|| Change::DeleteVhost {
             name: first.vhost.as_str().into(),
         });
@@ -82,7 +82,7 @@ impl Importer<'_> {
             _ => entry.tags(entry.fields)?,
         };
         let password = self.password(entry, name)?;
-        match self.picture.user(name) {
+        match self.catalog.user(name) {
             None => {
                 let add = AddUser {
                     name: name.into(),
@@ -166,7 +166,7 @@ impl Importer<'_> {
             return Ok(());
         }
         let metadata = entry.object("metadata")?;
-        let known = self.picture.vhost(name);
+        let known = self.catalog.vhost(name);
         let field = |key: &str| metadata.get(key).or_else(|| entry.fields.get(key));
         // Fields that the entry omits keep their values.
         let text = |key: &str, known: Option<&String>| -> Checked<String> {
@@ -227,8 +227,8 @@ impl Importer<'_> {
     /// queues only fit under the new limits.
     pub(super) fn stage_limits(&mut self) -> Checked<()> {
         for (vhost, new) in &self.new_queues {
-            let there = self.picture.queues(vhost).count() as u64;
-            let known = self.picture.vhost(vhost).map(|vhost| vhost.limits.clone());
+            let there = self.catalog.queues(vhost).count() as u64;
+            let known = self.catalog.vhost(vhost).map(|vhost| vhost.limits.clone());
             let fits = |limits: &Limits| limits.queues_max().is_none_or(|max| there + new <= max);
             let known = known.unwrap_or_default();
             if fits(&known) {
@@ -271,7 +271,7 @@ impl Importer<'_> {
         let permission = Permission::new(configure, write, read);
         permission.check().or_else(|refusal| entry.fault(refusal))?;
         if self
-            .picture
+            .catalog
             .permission(&user, &vhost)
             .is_none_or(|known| **known != permission)
         {

@@ -65,7 +65,7 @@ impl Importer<'_> {
                 format!("policy '{name}' in vhost '{vhost}' is kept, but these of its keys have no effect: {idle}");
             self.note(note);
         }
-        let known = self.picture.policies(&vhost, operator);
+        let known = self.catalog.policies(&vhost, operator);
         if !known.into_iter().any(|known| known.set == set) {
             self.stage(Stage::Settings, entry, Change::SetPolicy(set), false);
         }

@@ -5,7 +5,7 @@ use crate::admin::definitions::entry::NAME_LEN_MAX;
 use crate::exchange;
 use crate::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
-    fill_in_type, place_delays, predeclared, validate_exchange,
+    fill_in_type, place_hidden_queue, predeclared, validate_exchange,
 };
 
 impl Importer<'_> {
@@ -13,7 +13,7 @@ impl Importer<'_> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
         // The default exchange and the `amq.*` exchanges are predeclared in every vhost.
-        if name.is_empty() || name.starts_with("amq.") || self.picture.exchange(&vhost, name).is_some() {
+        if name.is_empty() || name.starts_with("amq.") || self.catalog.exchange(&vhost, name).is_some() {
             return Ok(());
         }
         let kind = entry.text("type")?;
@@ -33,7 +33,7 @@ impl Importer<'_> {
         let declare = DeclareExchange {
             delays: parsed
                 .keeps_messages()
-                .then(|| place_delays(self.picture, home.node, members, group_size)),
+                .then(|| place_hidden_queue(self.catalog, home.node, members, group_size)),
             vhost: vhost.as_str().into(),
             name: name.into(),
             kind: kind.to_owned(),
@@ -51,7 +51,7 @@ impl Importer<'_> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
         let key = (vhost.clone(), name.to_owned());
-        if self.picture.queue(&vhost, name).is_some() || self.queues.contains_key(&key) {
+        if self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&key) {
             return Ok(());
         }
         if name.is_empty() || name.starts_with("amq.") {
@@ -109,7 +109,7 @@ impl Importer<'_> {
         }
         let exchange = |name: &str| {
             let known = self
-                .picture
+                .catalog
                 .exchange(&vhost, name)
                 .map(|exchange| exchange.kind.matching(&exchange.arguments.unpack()));
             known
@@ -117,7 +117,7 @@ impl Importer<'_> {
                 .or_else(|| predeclared(name))
         };
         let has_queue = |name: &str| {
-            self.picture.queue(&vhost, name).is_some() || self.queues.contains_key(&(vhost.clone(), name.to_owned()))
+            self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&(vhost.clone(), name.to_owned()))
         };
         let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
             "queue" => (
@@ -149,7 +149,7 @@ impl Importer<'_> {
             arguments,
             session: warren_proto::record::SessionId::SYSTEM,
         };
-        if !self.picture.check_bind(&bind).is_ok_and(|known| known.is_some()) {
+        if !self.catalog.check_bind(&bind).is_ok_and(|known| known.is_some()) {
             self.stage(Stage::Bindings, entry, Change::Bind(bind), false);
         }
         Ok(())

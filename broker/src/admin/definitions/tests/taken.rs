@@ -4,9 +4,9 @@ use super::*;
 use crate::metadata::Access;
 
 /// Describes the metadata line by line, without the defaults that every cluster has.
-fn facts(picture: &Picture) -> Vec<String> {
+fn facts(catalog: &Catalog) -> Vec<String> {
     let mut facts = Vec::new();
-    for vhost in picture.vhosts() {
+    for vhost in catalog.vhosts() {
         let name = &vhost.name;
         if &**name != "/" {
             facts.push(
@@ -18,17 +18,17 @@ fn facts(picture: &Picture) -> Vec<String> {
         for (limit, value) in &vhost.limits.0 {
             facts.push(format!("limit {name} {limit} {value}"));
         }
-        for exchange in picture.exchanges(name) {
+        for exchange in catalog.exchanges(name) {
             if !exchange.name.is_empty() && !exchange.name.starts_with("amq.") {
                 facts.push(format!("exchange {name} {} {}", exchange.name, exchange.kind.name()));
             }
         }
-        for queue in picture.queues(name) {
+        for queue in catalog.queues(name) {
             let length = queue.settings.len_max.map(|max| format!(" at most {max}"));
             let (kind, length) = (queue.kind.name(), length.unwrap_or_default());
             facts.push(format!("queue {name} {} {kind}{length}", queue.name));
         }
-        for binding in picture.bindings(name) {
+        for binding in catalog.bindings(name) {
             let (source, destination, key) = (&binding.source, binding.destination.name(), &binding.routing_key);
             facts.push(
                 format!("binding {name} {source} {destination} {key}")
@@ -36,19 +36,19 @@ fn facts(picture: &Picture) -> Vec<String> {
                     .to_owned(),
             );
         }
-        for policy in picture.policies(name, false) {
+        for policy in catalog.policies(name, false) {
             facts.push(format!("policy {name} {} {}", policy.set.name, policy.set.priority));
         }
     }
-    for user in picture.users().filter(|user| &*user.name != "guest") {
+    for user in catalog.users().filter(|user| &*user.name != "guest") {
         let login = if user.verify_password(b"mole") { "mole" } else { "none" };
         facts.push(format!("user {} {:?} {login}", user.name, user.tags));
     }
-    for (user, vhost, permission) in picture.permissions().filter(|(user, ..)| &***user != "guest") {
+    for (user, vhost, permission) in catalog.permissions().filter(|(user, ..)| &***user != "guest") {
         let [configure, write, read] = [Access::Configure, Access::Write, Access::Read].map(|of| permission.text(of));
         facts.push(format!("permission {user} {vhost} {configure} {write} {read}"));
     }
-    for (_, component, name, _) in picture.parameters() {
+    for (_, component, name, _) in catalog.parameters() {
         facts.push(format!("parameter {component} {name}"));
     }
     facts
@@ -64,7 +64,7 @@ fn check(document: &str, expected: &[&str], notes: &[&str]) {
     for staged in plan.stages.into_values().flatten() {
         world.apply(&staged.change);
     }
-    assert_eq!(facts(world.picture()), expected, "{document}");
+    assert_eq!(facts(world.catalog()), expected, "{document}");
 }
 
 const OAK: &str = r#"{"name": "oak", "vhost": "/", "durable": true, "auto_delete": false, "arguments": {}}"#;
@@ -350,7 +350,7 @@ fn vhost_limits_do_not_restrict_their_own_import() {
         "queue m ash classic",
         "queue m oak classic",
     ];
-    assert_eq!(facts(world.picture()), there);
+    assert_eq!(facts(world.catalog()), there);
     world.import(&file(&limits(1), &["ash", "oak"]), None);
     let refused = "Adding 1 queue(s) to virtual host \"m\" would exceed the limit of 1 queue(s).\n\n\
                    This virtual host currently has 2 queue(s) defined.\n\nImport aborted!";
@@ -358,7 +358,7 @@ fn vhost_limits_do_not_restrict_their_own_import() {
         assert_eq!(world.plan(&file(limit, &["elm"]), None), Err(refused.to_owned()));
     }
     world.import(&file(&limits(3), &["elm"]), None);
-    assert_eq!(world.picture().queues("m").count(), 3);
+    assert_eq!(world.catalog().queues("m").count(), 3);
 }
 
 #[test]
@@ -373,9 +373,9 @@ fn omitted_vhost_fields_are_kept() {
         &json!({"vhosts": [{"name": "m"}], "queues": [{"name": "oak", "vhost": "m"}]}),
         None,
     );
-    assert_eq!(facts(world.picture()), ["vhost m quorum", "queue m oak quorum"]);
+    assert_eq!(facts(world.catalog()), ["vhost m quorum", "queue m oak quorum"]);
     world.import(&vhost(json!({"tags": [], "default_queue_type": null})), None);
-    let known = world.picture().vhost("m").expect("imported");
+    let known = world.catalog().vhost("m").expect("imported");
     assert_eq!((known.description.as_str(), known.tags.len()), ("d", 0));
     assert_eq!(known.default_queue_type, "");
 }
@@ -400,22 +400,22 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
         }
         world
     };
-    let users = |world: &World| -> Vec<String> { world.picture().users().map(|user| user.name.to_string()).collect() };
+    let users = |world: &World| -> Vec<String> { world.catalog().users().map(|user| user.name.to_string()).collect() };
     let mole = r#""users": [{"name": "mole", "password": "mole", "tags": ["administrator"]}]"#;
 
     let world = imported(&format!(r#"{{{mole}, "vhosts": [{{"name": "/"}}]}}"#));
     assert_eq!(users(&world), ["mole"]);
-    assert!(world.picture().vhost("/").is_some());
+    assert!(world.catalog().vhost("/").is_some());
     let world = imported(&format!(r#"{{{mole}, "vhosts": [{{"name": "m"}}]}}"#));
-    assert!(world.picture().vhost("/").is_none(), "nobody has asked for it");
+    assert!(world.catalog().vhost("/").is_none(), "nobody has asked for it");
 
     let guest = r#"{"users": [{"name": "guest", "password": "other", "tags": []}]}"#;
     let world = imported(guest);
-    let known = world.picture().user("guest").expect("the file names it");
+    let known = world.catalog().user("guest").expect("the file names it");
     assert!(known.verify_password(b"other"));
-    assert!(world.picture().permission("guest", "/").is_none());
+    assert!(world.catalog().permission("guest", "/").is_none());
 
     let world = imported(r#"{"queues": [{"name": "oak", "vhost": "/"}]}"#);
-    let known = world.picture().user("guest").expect("nobody else could come");
+    let known = world.catalog().user("guest").expect("nobody else could come");
     assert!(known.verify_password(b"guest") && known.has_tag("administrator"));
 }

@@ -11,7 +11,7 @@
 # WARREN_CLUSTER_DIR (.cluster): data, logs, the cluster's secret. Delete it to begin anew.
 # WARREN_BIN: a directory with the program `warren` to run, instead of building it.
 # WARREN_NODES (3): how many nodes a new cluster has, 1 to 9.
-# WARREN_AMQP_BASE (5672), WARREN_CLUSTER_BASE (7101): the first of so many ports each, on 127.0.0.1.
+# WARREN_AMQP_BASE (5672), WARREN_CLUSTER_BASE (7101): the first of consecutive ports, one per node, on 127.0.0.1.
 # WARREN_HTTP_BASE (15672, or WARREN_AMQP_BASE + 70 if that is set): the same for the HTTP API.
 # WARREN_METRICS_BASE (15692, or WARREN_HTTP_BASE + 20): the same for metrics.
 # WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
@@ -29,7 +29,7 @@ CLUSTER_BASE=${WARREN_CLUSTER_BASE:-7101}
 HTTP_BASE=${WARREN_HTTP_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 15672 || echo $((AMQP_BASE + 70)))}
 METRICS_BASE=${WARREN_METRICS_BASE:-$((HTTP_BASE + 20))}
 HTTPS_BASE=${WARREN_HTTPS_BASE:-$((METRICS_BASE + 10))}
-# A cluster that is there keeps its size.
+# An existing cluster keeps its size.
 TLS_BASE=${WARREN_TLS_BASE:-}
 SIZE=$(compgen -G "$DIR/node*/warren.toml" | wc -l || true)
 if [ "$SIZE" -eq 0 ]; then
@@ -185,11 +185,11 @@ await() {
   die "Node $n is not ready after $READY_S s: $why"
 }
 
-# Whether the process ends within so many seconds.
+# Whether the process exits within the given number of seconds.
 ends() {
   local pid=$1 until=$((SECONDS + $2))
   while [ -d "/proc/$pid" ]; do
-    # One whose parent has not looked yet has ended all the same, once its last thread has: until then it holds its files.
+    # A zombie counts as exited once its last thread is gone; until then it holds its files.
     if grep -q '^State:[[:space:]]*Z' "/proc/$pid/status" 2>/dev/null &&
        [ "$(find "/proc/$pid/task" -mindepth 1 -maxdepth 1 2>/dev/null | wc -l)" -le 1 ]; then return 0; fi
     [ $SECONDS -lt $until ] || return 1

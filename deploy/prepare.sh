@@ -1,4 +1,4 @@
-# What a build needs, for the scripts that source this: system packages, Rust, a compiler cache, one target directory.
+# Build prerequisites, for scripts to source: system packages, Rust, a compiler cache, one target directory.
 # shellcheck shell=bash
 
 say() { printf '%s\n' "$*" >&2; }
@@ -68,7 +68,7 @@ build_program() {
   if [ "$status" -eq 0 ]; then
     say "Built in $(minutes $((SECONDS - began)))"
   else
-    # What was compiled without complaint is of no interest.
+    # Hide cargo's progress lines.
     grep -vE '^ +(Compiling|Downloaded|Downloading|Locking|Updating) ' "$log" >&2 || true
   fi
   rm -f "$log"
@@ -77,8 +77,8 @@ build_program() {
 
 minutes() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
 
-# progress LOG SECONDS: one line on a first build that has run for so long. Parts of the whole, as measured: the crates
-# that others wrote 35 %, RocksDB 35 %, Warren's own crates 30 %, most of it for the last one.
+# progress LOG SECONDS: prints a progress line SECONDS into a first build. Measured shares of the build time:
+# third-party crates 35 %, RocksDB 35 %, Warren's own crates 30 %, most of it for the last one.
 progress() {
   local crates begun groups own now percent what rest=''
   crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
@@ -89,7 +89,7 @@ progress() {
   now=$(awk '/^ *Compiling / { crate = $2 } END { print crate }' "$1")
   percent=$((35 * begun / crates + 35 * groups / 6 + own))
   if [ "$now" = warren-broker ]; then
-    # Nothing tells how far it is but the time, of which it takes a quarter.
+    # The last crate reports no progress, so estimate by time: it takes a quarter of the build.
     LAST_BEGAN=${LAST_BEGAN:-$2}
     percent=$((75 + 75 * ($2 - LAST_BEGAN) / (LAST_BEGAN + 1)))
     [ "$percent" -lt 98 ] || percent=98

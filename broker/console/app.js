@@ -5,7 +5,7 @@ import { setTheme, theme } from "./chart.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, RANGES, range, route, to } from "./route.js";
 import { farewell, isAdministrator, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
-import { Failure, Notes, Question } from "./ui.js";
+import { confirmation, Failure, Notes } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
 setTheme(theme.value);
@@ -46,6 +46,21 @@ const destinations = () => [
 ];
 
 const pages = signal({});
+let styles;
+
+/** Loads a page's module, and the style sheet that all pages but the overview share. */
+function withStyles(load) {
+  styles ??= new Promise((resolve, reject) => {
+    const link = Object.assign(document.createElement("link"), { rel: "stylesheet", href: "pages.css", onload: resolve });
+    link.onerror = (error) => {
+      link.remove();
+      styles = undefined;
+      reject(error);
+    };
+    document.head.append(link);
+  });
+  return Promise.all([load(), styles]).then(([module]) => module);
+}
 
 function Place() {
   const [first = "", ...rest] = route.value.segments;
@@ -55,7 +70,7 @@ function Place() {
   useLayoutEffect(() => {
     error.value = null;
     if (!place?.load || pages.value[first]) return;
-    place.load().then(
+    withStyles(place.load).then(
       ({ default: loaded }) => (pages.value = { ...pages.value, [first]: loaded }),
       () => (error.value = new Error("This page could not be loaded from the node. Load it again.")),
     );
@@ -74,7 +89,7 @@ function Menu() {
   return html`<nav aria-label="Pages">
     ${visible().map(
       ([name, { title, load }]) =>
-        html`<a key=${name} href=${to(name ? [name] : [])} onPointerEnter=${() => isConnected.value && load?.().catch(() => {})} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
+        html`<a key=${name} href=${to(name ? [name] : [])} onPointerEnter=${() => isConnected.value && load && withStyles(load).catch(() => {})} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
     )}
   </nav>`;
 }
@@ -134,6 +149,8 @@ function SignIn() {
   </main>`;
 }
 
+const Confirmation = () => confirmation.value && html`<${confirmation.value} />`;
+
 function App() {
   useEffect(() => {
     scrollTo(0, 0);
@@ -151,7 +168,7 @@ function App() {
       ${route.value.segments.length > 0 && isMonitor.value && html`<${Alarms} />`}
       <${Place} />
     </main>
-    <${Question} />
+    <${Confirmation} />
     <${Palette} pages=${destinations()} />
     <${Notes} />`;
 }

@@ -588,14 +588,14 @@ impl OtherNodes for Admin {
 impl Forwarded for Admin {
     fn asked(&self, from: NodeId, forward: AdminForward) {
         let Ok(question) = serde_json::from_str::<local::Question>(&forward.call) else {
-            tracing::warn!(from, "a node asked what this one does not understand");
+            tracing::warn!(from, "another node sent an unknown request");
             return;
         };
         let inner = self.inner.clone();
         self.inner.arbiter.spawn(async move {
             let rows = contain_future(inner.answer_locally(&question)).await;
             let rows = rows.unwrap_or_else(|panic| {
-                tracing::error!(%panic, from, "another node's question has crashed");
+                tracing::error!(%panic, from, "a request from another node has crashed");
                 Vec::new()
             });
             inner.directory.tell(

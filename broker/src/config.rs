@@ -617,13 +617,9 @@ impl fmt::Display for Origin {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{origin}: there is no option {key}{}; {known}", shown(value))]
-    Unknown {
-        origin: Origin,
-        key: String,
-        value: String,
-        known: String,
-    },
+    /// Omits the value, because the key may be the misspelt name of a secret.
+    #[error("{origin}: there is no option {key}; {known}")]
+    Unknown { origin: Origin, key: String, known: String },
     #[error("{origin}: {key}{}: {reason}", shown(value))]
     Value {
         origin: Origin,

@@ -275,8 +275,8 @@ impl Invocation {
             let answering = plan.answering(config)?;
             if !answering.is_empty() {
                 anyhow::bail!(
-                    "{report}These nodes are to be given up, and run: {}. Stop them first; or start them all, if they are a \
-                     majority together.",
+                    "{report}These nodes would be removed, but are running: {}. Stop them first; or start them all, \
+                     if they are a majority together.",
                     answering.join(", ")
                 );
             }

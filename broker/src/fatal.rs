@@ -77,11 +77,11 @@ pub fn forgotten(reason: &str) -> ! {
 /// Ends the process because this node has a membership conflict with an existing cluster of the same name.
 pub fn misplaced(reason: &dyn Display) -> ! {
     if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
-        tracing::warn!(%reason, "a node that was reset joins the cluster that there is");
+        tracing::warn!(%reason, "a node that was reset joins the existing cluster");
         let error = reset::try_again(data_dir);
-        tracing::error!(%error, "the node cannot begin once more");
+        tracing::error!(%error, "the node cannot start over");
     }
-    tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: it cannot be part of the cluster that there is");
+    tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: it cannot be part of the existing cluster");
     exit(EXIT_FORGOTTEN)
 }
 

@@ -67,7 +67,7 @@ pub enum Error {
 
 /// Reads the stored result of joining; `None` if this node never joined an existing cluster.
 pub fn read(data_dir: &Path) -> anyhow::Result<Option<Joined>> {
-    data_dir::stored_json(&data_dir.join(JOINED), "what joining has left")
+    data_dir::stored_json(&data_dir.join(JOINED), "a valid join record")
 }
 
 /// Stores the result of joining.
@@ -178,7 +178,7 @@ pub(crate) async fn ask(
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
     row.ok_or_else(|| AdminError {
         status: status::SOFTWARE.into(),
-        text: format!("the node at {address} does not know what joining is"),
+        text: format!("the node at {address} does not support join requests"),
     })
 }
 

@@ -48,7 +48,7 @@ pub enum Error {
     Silent { address: String, seconds: u64 },
     #[error("connection lost: {0}")]
     Io(#[from] io::Error),
-    #[error("the server closed the connection without a word")]
+    #[error("the server closed the connection without giving a reason")]
     Closed,
     #[error("the server speaks another protocol: it offers {0:02x?}")]
     Protocol(Vec<u8>),

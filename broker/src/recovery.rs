@@ -44,7 +44,7 @@ pub enum Error {
     NoData(String),
     #[error("the data in {0} know nothing of a cluster: this node cannot go on without the others")]
     NoCluster(String),
-    #[error("this node had lost its disk and was not brought up again: what it holds is not whole; choose another one")]
+    #[error("this node had lost its disk and has not been restored: its data is incomplete; choose another one")]
     LogLoss,
     #[error("'{0}' is not one of the cluster's nodes: {1}")]
     Unknown(String, String),
@@ -242,7 +242,7 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
     );
     if !lost.is_empty() {
         list(
-            "Queues of which what this node should hold is not whole, because it had lost its disk; what there is of them \
+            "Queues that are incomplete on this node, because it had lost its disk; their remaining data \
              is on the other survivor, if anywhere",
             &|queue| lost.contains(&queue.group),
         );
@@ -272,7 +272,7 @@ impl RecoveryRecord {
 
 /// Reads the record of the latest forced recovery; `None` if there was none on this node.
 pub fn read(data_dir: &Path) -> anyhow::Result<Option<RecoveryRecord>> {
-    data_dir::stored_json(&data_dir.join(RECOVERED), "what a recovery has left")
+    data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")
 }
 
 /// Stores the record of a forced recovery.

@@ -27,10 +27,10 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
                 let Ok((outcome, one)) = looked else { continue };
                 let file = one.files().cert.display();
                 match outcome {
-                    Ok(true) => tracing::info!(%file, "a certificate was taken anew"),
-                    Ok(false) if asked => tracing::info!(%file, "a certificate is as it was"),
+                    Ok(true) => tracing::info!(%file, "a certificate was reloaded"),
+                    Ok(false) if asked => tracing::info!(%file, "a certificate is unchanged"),
                     Ok(false) => {}
-                    Err(error) => tracing::error!(%error, "a changed certificate is not taken; the one before goes on"),
+                    Err(error) => tracing::error!(%error, "a changed certificate was rejected; keeping the old one"),
                 }
             }
         }

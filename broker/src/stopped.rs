@@ -229,7 +229,7 @@ impl StoppedNode {
             node: Some(own),
         };
         let found = naming::find(wanted, here, &known);
-        let name = found.ok_or_else(|| (status::UNAVAILABLE, format!("{wanted} is no node that {own} knows")))?;
+        let name = found.ok_or_else(|| (status::UNAVAILABLE, format!("{wanted} is not a node that {own} knows")))?;
         let address = others.iter().find(|other| other.name == name);
         Ok(vec![row(&MemberRow {
             name: name.to_owned(),

@@ -112,7 +112,7 @@ pub enum Effect {
 
 /// An incarnation that is older than one already seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("run {claimed} of that node has ended: run {seen} was seen")]
+#[error("incarnation {claimed} of that node has ended: incarnation {seen} was seen")]
 pub struct Stale {
     /// The incarnation in the handshake.
     pub claimed: u64,

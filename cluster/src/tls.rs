@@ -266,7 +266,7 @@ fn roots(path: &Path, bytes: &[u8]) -> Result<Arc<RootCertStore>, Error> {
     for certificate in certificates(path, bytes)? {
         roots
             .add(certificate)
-            .map_err(|error| unfit(path, format_args!("holds what is no authority's certificate: {error}")))?;
+            .map_err(|error| unfit(path, format_args!("holds an invalid CA certificate: {error}")))?;
     }
     Ok(Arc::new(roots))
 }

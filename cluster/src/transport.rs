@@ -182,7 +182,7 @@ pub trait Transport: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
     /// The send queue is full, possibly because the link is down. [`Inbox::link_writable`] signals when to retry.
-    #[error("too much waits for the link already")]
+    #[error("the link's send queue is full")]
     Full(Envelope),
     /// Longer than [`PAYLOAD_LEN_MAX`]: never to be retried.
     #[error("an envelope's payload is longer than {PAYLOAD_LEN_MAX} bytes")]

@@ -27,7 +27,7 @@ failed=0
 running=''
 sync_ms=${sync_ms:-0}
 
-# prepare ONLY: what is to be measured, into `brokers`; what measures it; the report's directory.
+# prepare ONLY: lists the brokers to measure in `brokers`, and sets up the tools and the report's directory.
 prepare() {
   brokers=(warren rabbitmq)
   if [ -n "$1" ]; then brokers=("$1"); fi
@@ -46,7 +46,7 @@ prepare() {
   SLOW_DISK=$BENCH/slow_disk.so
   mkdir -p "$BENCH"
   cc -shared -fPIC -O2 -o "$SLOW_DISK" "$TOP/tests/bench/slow_disk.c" -ldl || die "Could not compile slow_disk.c"
-  # By this name it is the load generator.
+  # Under this name the program acts as the load generator.
   PERF=$BENCH/warren-perf
   ln -sf "$(realpath "$WARREN_BIN/warren")" "$PERF"
   mkdir -p "$out/runs" "$BENCH"
@@ -57,7 +57,7 @@ prepare() {
   trap 'exit 143' TERM
 }
 
-# What the report says of the machine and the run. Further facts may be appended.
+# Describes the machine and the run for the report. Further facts may be appended.
 facts() {
   echo "date=$(date -u +%FT%TZ)"
   echo "cores=$(nproc)"

@@ -11,7 +11,7 @@
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
 # go to the first node, or are spread over the nodes with --spread. Messages are persistent and the queues durable where
 # nothing else is said; RabbitMQ's are quorum queues on three nodes and classic queues on one. With --sync-ms every sync
-# takes so much longer, as on a network volume.
+# takes MS milliseconds longer, as on a network volume.
 # Writes DIR/compare.md, DIR/compare.json and each run's result to DIR/runs. The status is 0 if every run succeeded.
 # The environment: see brokers.sh.
 set -euo pipefail
@@ -45,10 +45,10 @@ done
   [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 
-# What a broker may still have to do after the last confirm, before its memory is looked at.
+# Time for a broker to settle after the last confirm, before its memory is measured.
 SETTLE_S=5
 
-# Acknowledgements, where nothing else is said.
+# Default acknowledgement options.
 ACKS=(--prefetch 500 --ack-every 100)
 
 # run NAME OPTION...: one run of this round; its result goes to runs/ROUND-BROKER-NAME.json.
@@ -59,7 +59,7 @@ run() {
   perf "$out/runs/$round-$broker-$name" "${ACKS[@]}" "$@"
 }
 
-# timed NAME OPTION...: so many seconds, in queues of its own.
+# timed NAME OPTION...: a run of fixed duration, on its own queues.
 timed() {
   local name=$1
   shift
@@ -121,7 +121,7 @@ prepare "$only"
 { facts; echo "rounds=$rounds"; echo "seconds=$seconds"; echo "warmup=$warmup"; echo "waiting=$waiting"; } >"$out/runs/facts"
 for round in $(seq "$rounds"); do
   order=("${brokers[@]}")
-  # Neither is always the first.
+  # Alternate which broker goes first.
   if [ "${#order[@]}" -eq 2 ] && [ $((round % 2)) -eq 0 ]; then order=("${brokers[1]}" "${brokers[0]}"); fi
   for broker in "${order[@]}"; do
     say "== round $round: starting $broker"

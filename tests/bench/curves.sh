@@ -36,7 +36,7 @@ for curve in ${curves//,/ }; do
   [[ ,$ALL, == *,$curve,* ]] || { say "No such curve: $curve"; usage >&2; exit 64; }
 done
 
-# Acknowledgements, where nothing else is said.
+# Default acknowledgement options.
 ACKS=(--prefetch 500 --ack-every 100)
 
 # point CURVE VALUE OPTION...: one run; its result goes to runs/CURVE-BROKER-VALUE.json.
@@ -92,7 +92,7 @@ for broker in "${brokers[@]}"; do
   fi
   if [[ ,$curves, == *,nodes,* ]]; then
     for nodes in 1 3 5; do
-      # RabbitMQ's script may not have so many.
+      # RabbitMQ's script may not support more than three nodes.
       if [ "$broker" = rabbitmq ] && [ "$nodes" -gt 3 ]; then continue; fi
       say "== starting $broker, $nodes nodes"
       start "$broker"

@@ -45,7 +45,7 @@ class Cluster:
                 rows = json.loads(self.ctl("list_queues", "name", "leader", "--formatter", "json"))
                 leader = next((row["leader"] for row in rows if row["name"] == queue), None)
                 return leader and int(leader[-1]) - 1
-            # Its tool takes longer than what is measured.
+            # The command-line tool takes longer than the interval being measured, so use HTTP.
             url = f"http://127.0.0.1:1{self.base}/api/queues/%2F/{queue}"
             with_auth = urllib.request.Request(url, headers={"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="})
             leader = json.load(urllib.request.urlopen(with_auth)).get("leader")
@@ -196,7 +196,7 @@ def measure_idle(cluster, options):
     count = options.queues if cluster.broker == "warren" else options.queues // 10
     before = cluster.rss_mib()
     declare(cluster, count)
-    # What a broker still has to do after the last answer is not idleness.
+    # Let background work finish before measuring the idle broker.
     time.sleep(20)
     after, cpu, began = cluster.rss_mib(), cluster.cpu_s(), time.monotonic()
     time.sleep(30)

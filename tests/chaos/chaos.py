@@ -33,7 +33,7 @@ NET = "10.211.7"
 BRIDGE = "wchaos"
 USER, PASSWORD = "chaos", "chaos"
 READY_S = 60
-# How long the cluster may take to be itself again, and to hand out what it holds.
+# Time limit for the cluster to recover and deliver its messages.
 HEAL_S = 120
 # Dead-lettered messages are this old.
 TTL_MS = 1_000
@@ -153,7 +153,7 @@ class Cluster:
         return [node for node, process in self.processes.items() if process.poll() is not None]
 
     def block(self, sender, receiver):
-        """What `sender` says does not reach `receiver`."""
+        """Drops packets from `sender` to `receiver`."""
         sh(*self.inside(receiver, "iptables", "-w", "-A", "INPUT", "-s", address(sender), "-j", "DROP"))
 
     def hears(self, receiver, sender):
@@ -165,7 +165,7 @@ class Cluster:
             sh(*self.inside(node, "iptables", "-w", "-F", "INPUT"))
 
     def check_filters(self):
-        """That what is cut is cut, and what is healed is healed."""
+        """Checks that partitioning and healing take effect."""
         whole = self.hears(1, 2)
         self.block(2, 1)
         cut = not self.hears(1, 2)
@@ -174,7 +174,7 @@ class Cluster:
             raise Failure("packet filters do not cut nodes off from each other here")
 
     def partition(self, kind, chance):
-        """Answers what was cut, in words."""
+        """Partitions the network and returns a description of the partition."""
         nodes = list(range(1, NODES + 1))
         if kind in ("halves", "random-halves"):
             if kind == "random-halves":
@@ -279,7 +279,7 @@ class Publisher(Client):
 
 
 class Consumer(Client):
-    """Keeps what it gets; acknowledges it."""
+    """Records and acknowledges deliveries."""
 
     def __init__(self, node, queue, polling, dead_letters):
         super().__init__(node)

@@ -167,7 +167,12 @@ export class Stage {
   async vhost(name = `console ${Date.now()}`) {
     const path = `vhosts/${encodeURIComponent(name)}`;
     await this.api("PUT", path, {});
-    this.undo(() => this.api("DELETE", path));
+    // The deletion can fail just after a node's restart, and leftover queues would show in later cases.
+    const remove = async () => {
+      if ((await this.api("GET", "vhosts?columns=name")).some((vhost) => vhost.name === name)) await this.api("DELETE", path);
+      return true;
+    };
+    this.undo(() => until(remove, `the deletion of ${name}`));
     await this.everywhere(`permissions/${encodeURIComponent(name)}/guest`);
     return name;
   }
@@ -195,7 +200,7 @@ export class Stage {
   async end() {
     await Promise.allSettled(this.#contexts.map((context) => context.close()));
     for (const action of this.#undo.reverse()) {
-      await Promise.resolve(action()).catch((error) => console.log(`        afterwards: ${error.message}`));
+      await Promise.resolve().then(action).catch((error) => console.log(`        afterwards: ${error.message}`));
     }
     // Deleting their virtual host has closed most of them.
     await Promise.allSettled(this.#connections.map(async (connection) => connection.close()));

@@ -419,7 +419,7 @@ def run(case, environment):
 
 
 def main():
-    # Programs inherit what is ignored, and a shell has what it starts in the background ignore this one.
+    # A shell starts background jobs with SIGINT ignored, and our child processes would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--amqp", default=os.environ.get("WARREN_TEST_AMQP"), help="brokers, HOST:PORT[,HOST:PORT...]")

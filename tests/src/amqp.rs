@@ -17,7 +17,7 @@ use method::*;
 pub use socket::{BODY, Frame, HEADER, HEARTBEAT, Input, METHOD, Socket, endpoints};
 use wire::{Properties, Reader, Table, Wire};
 
-/// How long anything that must happen may take.
+/// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// The eight bytes a client starts with.
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
@@ -165,7 +165,7 @@ impl Closed {
     }
 }
 
-/// How a connection attempt ended that did not succeed.
+/// How a failed connection attempt ended.
 #[derive(Debug, Clone, PartialEq)]
 pub enum End {
     /// With a close from the broker.
@@ -179,7 +179,7 @@ pub enum End {
 pub struct Delivery {
     /// The consumer's name.
     pub consumer_tag: String,
-    /// The number to settle it by.
+    /// Delivery tag.
     pub tag: u64,
     /// Whether it may have been handed out before.
     pub redelivered: bool,
@@ -198,12 +198,12 @@ impl Delivery {
     }
 }
 
-/// What to say in the handshake.
+/// Handshake parameters.
 #[derive(Debug, Clone)]
 pub struct Login {
     /// Which of the endpoints.
     pub endpoint: usize,
-    /// Instead of these: `host:port`.
+    /// A `host:port` that overrides `endpoint`.
     pub address: Option<String>,
     /// SASL mechanism.
     pub mechanism: String,
@@ -339,17 +339,17 @@ impl Login {
 
 /// A connection with its channels' incoming methods kept in order.
 pub struct Client {
-    /// For bytes that no method makes.
+    /// The underlying socket, for sending raw bytes.
     pub socket: Socket,
-    /// What the broker said first.
+    /// The broker's connection.start.
     pub start: ConnectionStart,
     /// What the broker proposed.
     pub tune: ConnectionTune,
-    /// What was agreed.
+    /// The negotiated maximum frame size.
     pub frame_max: u32,
     /// Heartbeat frames seen.
     pub heartbeats: u32,
-    /// What was said in the handshake.
+    /// The handshake parameters used.
     login: Option<Login>,
     inbox: VecDeque<Incoming>,
     unfinished: HashMap<u16, (Incoming, Option<u64>)>,
@@ -443,7 +443,7 @@ impl Client {
         self.settle_close(&answer, "a close")
     }
 
-    /// Awaits the end of the connection, with or without a word.
+    /// Awaits the end of the connection, with or without connection.close.
     #[track_caller]
     pub fn ended(&mut self) -> End {
         let deadline = Instant::now() + PATIENCE;
@@ -615,21 +615,21 @@ impl Client {
         nacked
     }
 
-    /// Whatever arrived on a channel so far and was not asked for.
+    /// The unsolicited methods received on a channel so far.
     pub fn pending(&mut self, channel: u16) -> Vec<Incoming> {
         let (of_channel, others) = self.inbox.drain(..).partition(|incoming| incoming.channel == channel);
         self.inbox = others;
         Vec::from_iter::<VecDeque<_>>(of_channel)
     }
 
-    /// Takes in what arrives within a short time.
+    /// Reads incoming frames for the given time.
     pub fn pump(&mut self, within: Duration) {
         if let Input::Frame(frame) = self.socket.frame(within) {
             self.accept(frame);
         }
     }
 
-    /// Runs `check` until it answers something, taking in what arrives in between.
+    /// Polls `check` until it returns a value, reading incoming frames in between.
     #[track_caller]
     pub fn until<T>(&mut self, what: &str, mut check: impl FnMut(&mut Self) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
@@ -642,7 +642,7 @@ impl Client {
         }
     }
 
-    /// Closes the connection in the ordinary way; whoever gets the close-ok ends the TCP connection.
+    /// Closes the connection gracefully; the receiver of close-ok closes the socket.
     #[track_caller]
     pub fn close(mut self) {
         self.call(

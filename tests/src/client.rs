@@ -1,7 +1,7 @@
 //! A blocking AMQP client for brokers that die: every wait has a limit, and every end is a value, not a panic.
 //!
-//! One connection with one channel. What arrives unasked comes out of [`Session::next`] in the order it arrived,
-//! also what arrived while a call waited for its answer.
+//! One connection with one channel. [`Session::next`] returns asynchronous events in arrival order, including those
+//! that arrived while a call waited for its reply.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,12 +16,12 @@ use crate::amqp::wire::{Properties, Reader, Table, Wire};
 use crate::amqp::{BODY, Frame, HEADER, Login, METHOD, PROTOCOL_HEADER};
 
 const CHANNEL: u16 = 1;
-/// A socket that takes nothing for so long is as good as lost.
+/// Write timeout, after which the connection counts as lost.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 /// Larger than any frame that is agreed.
 const FRAME_MAX: u32 = 1 << 20;
 
-/// Something that arrived without being asked for.
+/// An asynchronous event from the broker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     /// The broker took these publishes.
@@ -43,7 +43,7 @@ pub enum Event {
 /// One publish, or all up to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tags {
-    /// Of the last one.
+    /// Delivery tag of the last publish.
     pub tag: u64,
     /// All up to it.
     pub multiple: bool,
@@ -52,7 +52,7 @@ pub struct Tags {
 /// A message as a consumer gets it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Delivery {
-    /// The number to settle it by.
+    /// Delivery tag.
     pub tag: u64,
     /// Whether it may have been handed out before.
     pub redelivered: bool,
@@ -60,7 +60,7 @@ pub struct Delivery {
     pub body: Vec<u8>,
 }
 
-/// Why a session is over, or a wait.
+/// Why a session ended or a wait failed.
 #[derive(Debug, Clone, PartialEq)]
 pub enum End {
     /// The connection broke, or was never made.
@@ -238,7 +238,7 @@ impl Session {
         self.send(CHANNEL, &method)
     }
 
-    /// What arrived unasked and was not yet looked at, or arrives within the time.
+    /// Returns the next event, waiting up to `within` for one.
     pub fn next(&mut self, within: Duration) -> Result<Option<Event>, End> {
         let deadline = Instant::now() + within;
         loop {
@@ -286,7 +286,7 @@ impl Session {
         }
     }
 
-    /// Sorts a frame in: what is an answer comes back, what comes unasked is queued, a close is the end.
+    /// Dispatches a frame: returns a reply, queues an asynchronous event, or fails on a close.
     #[expect(clippy::type_complexity, reason = "a method's number and its arguments")]
     fn take_in(&mut self, frame: Frame) -> Result<Option<((u16, u16), Vec<u8>)>, End> {
         let mut reader = Reader::new(&frame.payload);
@@ -393,7 +393,7 @@ impl Session {
             if let Some(frame) = self.frame()? {
                 return Ok(Input::Frame(frame));
             }
-            // What has arrived is read, whatever the time.
+            // Read data that has already arrived even after the deadline.
             let left = deadline.saturating_duration_since(Instant::now());
             self.stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
             match self.stream.read(&mut chunk) {

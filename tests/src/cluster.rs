@@ -18,13 +18,13 @@ use serde_json::Value;
 
 /// Nodes that a cluster begins with.
 pub const NODES: usize = 3;
-/// Nodes that it can have: those beyond [`NODES`] join it.
+/// Maximum number of nodes; those beyond [`NODES`] join later.
 pub const SLOTS: usize = 5;
-/// How long anything that must happen may take.
+/// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// How long a call of the operator's tool may take.
 const CALL_S: u64 = 2;
-/// Between two looks at the same condition.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
 /// Below the range that outgoing connections take their ports from.
 const FIRST_PORT: u16 = 28_000;
@@ -40,10 +40,10 @@ pub struct Cluster {
     binaries: PathBuf,
     ports: u16,
     nodes: [Option<Child>; SLOTS],
-    /// Its members, as they should be.
+    /// The expected members.
     members: Vec<usize>,
     variables: Vec<(String, String)>,
-    /// Its end was orderly, and nothing is left to look into.
+    /// The test finished cleanly, so the directory need not be kept.
     finished: bool,
     _alone: MutexGuard<'static, ()>,
 }
@@ -115,12 +115,12 @@ impl Cluster {
         self.members.push(node);
     }
 
-    /// From now on the cluster has these members.
+    /// Sets the expected members.
     pub fn has_members(&mut self, members: &[usize]) {
         self.members = members.to_vec();
     }
 
-    /// Its members, as they should be.
+    /// The expected members.
     pub fn members(&self) -> &[usize] {
         &self.members
     }
@@ -236,7 +236,7 @@ impl Cluster {
         self.await_ready(node);
     }
 
-    /// Starts a node that must not be able to: its end and what it said.
+    /// Starts a node that must fail to start, and returns its exit status and log.
     #[track_caller]
     pub fn refused(&mut self, node: usize, variables: &[(&str, &str)]) -> Failed {
         let before = self.log(node).len();
@@ -421,8 +421,8 @@ impl Cluster {
         })
     }
 
-    /// Makes `node`, which has a replica, lead a queue, where it does not: it leads what was declared there, unless the
-    /// machine was so busy then that others did not hear it.
+    /// Transfers a queue's leadership to the replica on `node` if necessary. A node normally leads the queues declared
+    /// on it, but may lose leadership on a busy machine.
     #[track_caller]
     pub fn lead(&self, asked: usize, queue: &str, node: usize) {
         let to = name(node);
@@ -498,7 +498,7 @@ impl Cluster {
             let queue = row["name"].as_str().unwrap_or_default();
             let replicas = self.rows(asked, &["quorum_status", queue])?;
             let number = |row: &Value, key: &str| row[key].as_u64().unwrap_or(0);
-            // Traffic goes on meanwhile: a replica that is behind by little is not behind.
+            // Traffic continues meanwhile, so tolerate a small replication lag.
             let commit = replicas
                 .iter()
                 .map(|row| number(row, "Commit Index"))
@@ -518,7 +518,7 @@ impl Cluster {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// The end of a test: as [`Cluster::stop_all`], after which nothing is left to look into.
+    /// Ends a test: calls [`Cluster::stop_all`] and marks the directory for removal.
     #[track_caller]
     pub fn finish(mut self) {
         self.stop_all();
@@ -582,7 +582,7 @@ pub fn name(node: usize) -> String {
     format!("warren{}", node + 1)
 }
 
-/// Asks until there is an answer, and panics with the last reason why not.
+/// Polls until the check succeeds; panics with its last error on timeout.
 #[track_caller]
 pub fn await_some<T>(what: &str, within: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + within;
@@ -595,7 +595,7 @@ pub fn await_some<T>(what: &str, within: Duration, mut look: impl FnMut() -> Res
     }
 }
 
-/// Between two looks at a condition that nothing announces.
+/// Sleeps for one polling interval.
 pub fn pause() {
     std::thread::park_timeout(PAUSE);
 }

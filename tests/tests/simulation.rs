@@ -1,5 +1,5 @@
 //! The whole cluster in one thread: the production cores on a simulated clock, network and disk, everything from a
-//! seed. Safety while things break; then everything works again, and all must be consumed.
+//! seed. Checks safety under faults; then the faults heal, and all messages must be consumed.
 //!
 //! ```sh
 //! SIMULATION_SEEDS=5000 cargo test --release --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
@@ -50,21 +50,21 @@ use mutation::Mutation;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use world::{Summary, World};
 
-/// Seeds that found a mistake once.
+/// Regression seeds: each once found a bug.
 const KEPT: &[u64] = &[
     963, 4908, 32654, 18, 42, 374, 1053, 2848, 396, 482, 2401, 38, 93, 127, 178, 239, 251, 303, 477, 490, 573, 650,
     1184, 1246, 1361, 1374, 1422, 1874, 1941, 101, 361, 372, 469, 801, 1029, 4957, 925, 1098, 1272, 3321, 3865, 4500,
     5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
     4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874,
 ];
-/// Seeds that find a mistake that is not mended yet. One that finds nothing any more is to be moved to [`KEPT`].
+/// Seeds that find a bug that is not fixed yet. Move a seed to [`KEPT`] once it passes.
 ///
 /// - 9682: a forced recovery chose survivors of a queue that hold nothing of it, because an earlier forced recovery
 ///   had left all of it to another node. The queue stays without a leader until it is deleted.
 /// - 34874: the survivor of a forced recovery had just received a snapshot. Messages that were settled in the part of the
 ///   log that is lost are still in its queue, without their bodies, and their consumer waits.
 const OPEN: &[u64] = &[9682];
-/// A mistake made on purpose must be found within so many seeds.
+/// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 
 fn number(variable: &str) -> Option<u64> {
@@ -178,7 +178,7 @@ fn seeds_find_nothing() {
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }
 
-/// What the nodes log bears the time of the world that they are in.
+/// Stamps the nodes' log lines with simulated time.
 struct SimulatedTime;
 
 impl FormatTime for SimulatedTime {
@@ -187,7 +187,7 @@ impl FormatTime for SimulatedTime {
     }
 }
 
-/// The seed of `SIMULATION_SEED` step by step, else the first one without a word.
+/// Runs `SIMULATION_SEED` verbosely, or the first seed quietly if it is unset.
 #[test]
 fn one_seed() {
     let wanted = number("SIMULATION_SEED");
@@ -271,7 +271,7 @@ fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
     None
 }
 
-/// That of `SIMULATION_MISTAKE`.
+/// The mutation named by `SIMULATION_MISTAKE`.
 fn mistake() -> Option<Mutation> {
     let name = std::env::var("SIMULATION_MISTAKE").ok()?;
     let known = mutation::ALL.into_iter().find(|known| format!("{known:?}") == name);

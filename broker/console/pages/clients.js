@@ -4,7 +4,8 @@ import { path, usePoll } from "../api.js";
 import { bytes, count, date, duration, many, rate } from "../format.js";
 import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { ask } from "../actions.js";
 
 const SCREEN = 50;
 const STATES = { running: "good", flow: "warn", blocked: "bad", blocking: "warn" };
@@ -82,6 +83,8 @@ function Connection({ name }) {
       button: "Close the connection",
       isDangerous: true,
       request: ["DELETE", path(["connections", name])],
+      // warrenctl needs the pid of the connection, which the HTTP API does not report.
+      admin: ["close connection", { name }],
       done: "The connection was closed.",
       then: () => go(["connections"]),
     });

@@ -2,7 +2,8 @@
 import { html, useSignal } from "../lib.js";
 import { get, path, send, usePoll } from "../api.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Failure, Same, tell } from "../ui.js";
+import { Awaiting, Badge, Card, Failure, tell } from "../ui.js";
+import { ask, Same } from "../actions.js";
 
 const enable = (name) =>
   ask({

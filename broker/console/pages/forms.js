@@ -1,13 +1,14 @@
 // Forms that change something at the node, and say how to do the same without the page.
 import { html, useSignal } from "../lib.js";
 import { send } from "../api.js";
-import { Card, Failure, Same, tell } from "../ui.js";
+import { Card, Failure, tell } from "../ui.js";
+import { Same } from "../actions.js";
 
 /**
- * `fields`: `{ name, label, type, hint, options, isWide, isRequired }`; `request(values)` and `ctl(values)` say what is sent. What
- * was typed stays if the node refuses it.
+ * `fields`: `{ name, label, type, hint, options, isWide, isRequired }`; `request`, `ctl` and `admin` map the values to the
+ * properties of `Same`. What was typed stays if the node refuses it.
  */
-export function Form({ title, fields, start = {}, button, request, ctl, done, children }) {
+export function Form({ title, fields, start = {}, button, request, ctl, admin, done, children }) {
   const empty = Object.fromEntries(fields.map(({ name }) => [name, start[name] ?? ""]));
   const values = useSignal(empty);
   const error = useSignal(null);
@@ -42,7 +43,7 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
       ${children?.(values.value)}
       <${Failure} error=${error.value} />
       <footer>
-        ${!(line instanceof Error) && html`<${Same} request=${line} ctl=${ctl?.(values.value)} />`}
+        ${!(line instanceof Error) && html`<${Same} request=${line} ctl=${ctl?.(values.value)} admin=${admin?.(values.value)} />`}
         <button class="main">${button}</button>
       </footer>
     </form>

@@ -6,7 +6,8 @@ import { bytes, count, duration, many } from "../format.js";
 import { to } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page } from "../ui.js";
+import { ask } from "../actions.js";
 import { spans, useEvents } from "./overview.js";
 import { Restart } from "./restart.js";
 

@@ -4,7 +4,8 @@ import { get, path, usePoll } from "../api.js";
 import { many } from "../format.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Link } from "../ui.js";
+import { Awaiting, Badge, Link } from "../ui.js";
+import { ask } from "../actions.js";
 import { Form, settingsFrom } from "./forms.js";
 
 const POLICIES = [

@@ -7,7 +7,8 @@ import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { ask, bindingCommand } from "../actions.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { spans, useEvents } from "./overview.js";
 import { QueueTail } from "./tail.js";
@@ -37,6 +38,7 @@ const unbind = (binding, queue) =>
     button: "Delete binding",
     isDangerous: true,
     request: ["DELETE", path(["bindings", binding.vhost, "e", binding.source, "q", queue, binding.properties_key])],
+    admin: bindingCommand("delete", binding),
     done: "The binding was deleted.",
   });
 

@@ -96,6 +96,7 @@ function New({ vhosts }) {
       { name: "settings", label: "Settings, one per line", type: "lines", isWide: true, hint: "max-length: 100000\ndead-letter-exchange: dead" },
     ]}
     request=${(values) => ["PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) }]}
+    admin=${(values) => ["declare queue", { vhost: values.vhost, name: values.name, type: values.type, durable: values.lives === "durable", arguments: argumentsOf(values) }]}
   />`;
 }
 

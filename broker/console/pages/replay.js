@@ -3,7 +3,8 @@ import { html, signal, useEffect, useSignal } from "../lib.js";
 import { get, path, send, usePoll } from "../api.js";
 import { count, date, many } from "../format.js";
 import { may } from "../rights.js";
-import { ask, Badge, Card, Failure, tell } from "../ui.js";
+import { Badge, Card, Failure, tell } from "../ui.js";
+import { ask } from "../actions.js";
 
 const options = signal({});
 

@@ -2,7 +2,8 @@
 import { html, useEffect, useSignal } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { duration } from "../format.js";
-import { ask, Awaiting, Badge, Card, Copied, Empty, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Link, Page } from "../ui.js";
+import { ask, Copied } from "../actions.js";
 import { drain, Loss, revive } from "./nodes.js";
 
 const KEY = "warren.restart";

@@ -4,7 +4,8 @@ import { path, usePoll } from "../api.js";
 import { count, short } from "../format.js";
 import { go, to } from "../route.js";
 import { Table } from "../table.js";
-import { ask, Awaiting, Badge, Card, Copied, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Link, Page } from "../ui.js";
+import { ask, Copied } from "../actions.js";
 import { Form } from "./forms.js";
 
 const TAGS = [
@@ -14,6 +15,8 @@ const TAGS = [
   ["monitoring", "monitoring: also nodes and all connections"],
   ["administrator", "administrator: may do everything"],
 ];
+
+const setTags = (user, tag) => ["set_user_tags", user, ...(tag ? [tag] : [])];
 
 const USERS = [
   { name: "name", title: "User", value: ({ name }) => name, cell: ({ name }) => html`<${Link} class="name" at=${["admin", "users", name]}>${name}<//>` },
@@ -46,7 +49,7 @@ export function Users() {
         { name: "tags", label: "Console role", options: TAGS },
       ]}
       request=${({ name, password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
-      ctl=${({ name }) => ["add_user", name]}
+      ctl=${({ name, tags }) => [["add_user", name], setTags(name, tags)]}
     />`;
 }
 
@@ -72,6 +75,53 @@ const permissions = (user) => [
     },
   },
 ];
+
+const clearTopicPermissions = ({ user, vhost, exchange }) =>
+  ask({
+    title: `Clear the topic permissions of ${user} on ${exchange}?`,
+    text: `The user may then use any routing key on this exchange in ${vhost}.`,
+    button: "Clear",
+    isDangerous: true,
+    request: ["DELETE", path(["topic-permissions", vhost, user, exchange || "amq.default"])],
+    ctl: ["-p", vhost, "clear_topic_permissions", user, exchange],
+    done: "The topic permissions were cleared.",
+  });
+
+const TOPIC_PERMISSIONS = [
+  { name: "vhost", title: "Virtual host", value: ({ vhost }) => vhost, cell: ({ vhost }) => html`<span class="name">${vhost}</span>` },
+  { name: "exchange", title: "Exchange", value: ({ exchange }) => exchange, cell: ({ exchange }) => html`<span class="name">${exchange || "(default)"}</span>` },
+  { name: "write", title: "Write", cell: ({ write }) => html`<code>${write || "nothing"}</code>` },
+  { name: "read", title: "Read", cell: ({ read }) => html`<code>${read || "nothing"}</code>` },
+  {
+    name: "clear",
+    title: html`<span class="hidden">Clear</span>`,
+    cell: (row) => html`<button type="button" class="quiet" onClick=${() => clearTopicPermissions(row)}>Clear</button>`,
+  },
+];
+
+function TopicPermissions({ user }) {
+  const state = usePoll(path(["users", user, "topic-permissions"]));
+  return html`<${Card} title="Topic permissions">
+    ${state.value.data
+      ? html`<${Table} caption="Topic permissions" columns=${TOPIC_PERMISSIONS} rows=${state.value.data} keyOf=${({ vhost, exchange }) => path([vhost, exchange])} empty="None: routing keys are not restricted." />`
+      : html`<${Awaiting} state=${state} />`}
+  <//>`;
+}
+
+const SetTopicPermissions = ({ user, vhosts }) => html`<${Form}
+  title="Set topic permissions"
+  button="Set the topic permissions"
+  done="The topic permissions were set."
+  start=${{ vhost: vhosts[0]?.name, exchange: "amq.topic", write: ".*", read: ".*" }}
+  fields=${[
+    { name: "vhost", label: "Virtual host", options: vhosts.map(({ name }) => [name, name]) },
+    { name: "exchange", label: "Topic exchange", isRequired: true },
+    { name: "write", label: "Write (routing key pattern)" },
+    { name: "read", label: "Read (routing key pattern)" },
+  ]}
+  request=${({ vhost, ...rights }) => ["PUT", path(["topic-permissions", vhost, user]), rights]}
+  ctl=${({ vhost, exchange, write, read }) => ["-p", vhost, "set_topic_permissions", user, exchange, write, read]}
+/>`;
 
 const limit = (of, name, kind, label) => ({
   title: "Set a limit",
@@ -113,6 +163,7 @@ export function User({ name }) {
         ? html`<${Table} caption="Permissions" columns=${permissions(name)} rows=${granted.value.data} keyOf=${({ vhost }) => vhost} empty="None: this user cannot connect to any virtual host." />`
         : html`<${Awaiting} state=${granted} />`}
     <//>
+    <${TopicPermissions} user=${name} />
     ${user.tags.length > 0 &&
     html`<${Card} title="Sign-in link">
       <p class="muted">Fills in the user name; the password is still required. For a read-only guest, use the management tag and set permissions with all three patterns empty.</p>
@@ -134,6 +185,7 @@ export function User({ name }) {
         request=${({ vhost, ...rights }) => ["PUT", path(["permissions", vhost, name]), rights]}
         ctl=${({ vhost, configure, write, read }) => ["-p", vhost, "set_permissions", name, configure, write, read]}
       />
+      ${vhosts.value.data && html`<${SetTopicPermissions} user=${name} vhosts=${vhosts.value.data} />`}
       <${Form}
         title="Change password or tags"
         button="Change"
@@ -144,7 +196,7 @@ export function User({ name }) {
           { name: "tags", label: "Console role", options: TAGS },
         ]}
         request=${({ password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
-        ctl=${() => ["change_password", name]}
+        ctl=${({ tags }) => [["change_password", name], setTags(name, tags)]}
       />
       <${Form} ...${limit("user-limits", name, [["max-connections", "connections"], ["max-channels", "channels"]], ["set_user_limits", name])}>
         ${() => set.length > 0 && html`<p class="muted">Now: ${set.map(([key, value]) => `${key} ${count(value)}`).join(", ")}</p>`}
@@ -198,7 +250,7 @@ export function Vhosts() {
           { name: "type", label: "Default queue type", options: [["", "node default"], ["classic", "classic"], ["quorum", "quorum"], ["stream", "stream"]] },
         ]}
         request=${({ name, description, type }) => ["PUT", path(["vhosts", name]), { description, ...(type && { default_queue_type: type }) }]}
-        ctl=${({ name, description }) => ["add_vhost", name, ...(description ? ["--description", description] : [])]}
+        ctl=${({ name, description, type }) => ["add_vhost", name, ...(description ? ["--description", description] : []), ...(type ? ["--default-queue-type", type] : [])]}
       />
       <${Form}
         title="Limit a virtual host"

@@ -126,12 +126,16 @@ impl Inner {
 
     /// The hash of a new password.
     pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
-        let algorithm = match self.facts.password_hashing {
+        Passwords::hash(self.password_hashing(), password.as_bytes().to_vec()).await
+    }
+
+    /// The algorithm for new passwords.
+    pub(super) fn password_hashing(&self) -> Algorithm {
+        match self.facts.password_hashing {
             // Nodes of an older build could not check it.
             Algorithm::Argon2id if self.view.catalog().version() < ARGON2ID_SINCE => Algorithm::Sha256,
             algorithm => algorithm,
-        };
-        Passwords::hash(algorithm, password.as_bytes().to_vec()).await
+        }
     }
 
     /// Converts the request to a metadata change and submits it.

@@ -65,7 +65,7 @@ impl Inner {
             Some(member) => Ok(vec![json(&member)]),
             None => {
                 let all: Vec<String> = self.names().into_values().collect();
-                let text = format!("{wanted} is no node of the cluster of {}", all.join(", "));
+                let text = format!("{wanted} is not a node of the cluster of {}", all.join(", "));
                 Err(Failure::new(status::UNAVAILABLE, text))
             }
         }

@@ -102,19 +102,30 @@ impl Inner {
             document::read(text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
         let metadata = &self.metadata;
         let catalog = self.view.catalog();
-        let target = Target {
-            vhost,
-            home: Run {
-                node: self.directory.node(),
-                incarnation: self.directory.incarnation(),
-            },
-            members: &self.names().into_keys().collect::<Vec<_>>(),
-            group_size: self.facts.group_size,
-            default_queue_type: self.facts.default_queue_type,
-            first,
+        let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
+        let home = Run {
+            node: self.directory.node(),
+            incarnation: self.directory.incarnation(),
         };
-        let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
-        dry_run(&catalog, &plan.stages)?;
+        let members: Vec<_> = self.names().into_keys().collect();
+        let (group_size, default_queue_type) = (self.facts.group_size, self.facts.default_queue_type);
+        let password_hashing = self.password_hashing();
+        // Planning hashes and verifies plaintext passwords, which would block a worker for too long.
+        let planning = tokio::task::spawn_blocking(move || {
+            let target = Target {
+                vhost: vhost.as_deref(),
+                home,
+                members: &members,
+                group_size,
+                default_queue_type,
+                password_hashing,
+                first: first.as_ref(),
+            };
+            import::plan(&catalog, &document, &target)
+        });
+        let crashed = |error: tokio::task::JoinError| refused(format!("the import could not be planned: {error}"));
+        let plan = planning.await.map_err(crashed)?.map_err(refused)?;
+        dry_run(&self.view.catalog(), &plan.stages)?;
         let mut changed = 0;
         for changes in plan
             .stages

@@ -45,7 +45,7 @@ pub(crate) fn of(config: &Config) -> Value {
             "heartbeat": config.amqp.heartbeat_s,
             "loopback_users": config.users.loopback_users,
             "max_message_size": config.amqp.message_size_max,
-            "password_hashing_module": "rabbit_password_hashing_sha256",
+            "password_hashing_module": config.users.password_hashing.name(),
             "quorum_cluster_size": config.cluster.group_size,
             "ssl_cert_login_from": cert_login_from,
             "ssl_listeners": listeners(&config.tls.listen),
@@ -86,6 +86,7 @@ mod tests {
         for (name, expected) in [
             ("consumer_timeout", json!(1_800_000)),
             ("heartbeat", json!(60)),
+            ("password_hashing_module", json!("warren_password_hashing_argon2id")),
             ("channel_max", json!(2_047)),
             ("vm_memory_high_watermark", json!(0.6)),
             ("tcp_listeners", json!([["127.0.0.1", 5672]])),

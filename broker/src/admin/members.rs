@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use warren_cluster::NodeId;
@@ -22,6 +22,15 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LAST_NODE: &str = "the last node cannot be removed";
 /// Maximum number of concurrent metadata changes per call.
 pub(super) const BATCH: usize = 256;
+
+/// Clears the flag of a running rebalance on drop, even if the call is cancelled.
+struct RebalanceGuard<'a>(&'a AtomicBool);
+
+impl Drop for RebalanceGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Release);
+    }
+}
 
 /// Which queues a call is about.
 struct Selection {
@@ -187,12 +196,7 @@ impl Inner {
         if self.balancing.swap(true, Ordering::Acquire) {
             return Err(Failure::new(status::TEMPORARY, "a rebalance is in progress"));
         }
-        let result = self.rebalance_locked(kind, vhost, queue).await;
-        self.balancing.store(false, Ordering::Release);
-        result
-    }
-
-    async fn rebalance_locked(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
+        let _guard = RebalanceGuard(&self.balancing);
         let selection = Selection::new(vhost, queue)?;
         let catalog = self.view.catalog();
         let running = self.running();

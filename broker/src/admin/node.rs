@@ -22,7 +22,7 @@ impl Inner {
             }
             NodeCall::Process => Ok(vec![json(&ProcessRow::own(&self.facts.name))]),
             NodeCall::StopApp => {
-                tracing::warn!("an operator stops the node, and leaves its process");
+                tracing::warn!("an operator stops the node, but keeps its process running");
                 self.give(Order::Stop);
                 Err(Failure::new(status::TEMPORARY, "the node is about to stop"))
             }
@@ -46,7 +46,7 @@ impl Inner {
             NodeCall::Report => self.report().await,
             NodeCall::SetLogLevel { level } => {
                 log_level::set(&level).map_err(|text| Failure::new(status::UNAVAILABLE, text))?;
-                tracing::warn!(level, "an operator has set what is logged");
+                tracing::warn!(level, "an operator has set the log level");
                 Ok(Vec::new())
             }
             NodeCall::ClearPassword { user } => {

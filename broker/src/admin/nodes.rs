@@ -51,7 +51,7 @@ impl Inner {
                 .is_ok_and(|address| address.is_unspecified())
             {
                 return refused(format!(
-                    "node '{}' does not say where it is reached: name it in its cluster.seeds, and start it again",
+                    "node '{}' has no advertised address: name it in its cluster.seeds, and start it again",
                     known.name
                 ));
             }
@@ -282,7 +282,7 @@ impl Inner {
             };
             Failure::new(refusal.status(), text(&why))
         })?;
-        tracing::warn!(queue = %queue.resource(), "an operator has the queue go on with the replica on this node");
+        tracing::warn!(queue = %queue.resource(), "an operator forces the queue to shrink to the replica on this node");
         let group = queue.group;
         self.submit(Change::ForceQueueRecovery {
             group,

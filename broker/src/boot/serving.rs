@@ -82,7 +82,7 @@ impl Member {
                 order = orders.next() => Some(order?),
             };
             admin.set_amqp_listeners(&[]);
-            tracing::info!(drains = order.is_none(), "stops to serve clients");
+            tracing::info!(drains = order.is_none(), "no longer serving clients");
             for listener in listeners {
                 let left = listener.stop(SHUTDOWN).await;
                 if left > 0 {

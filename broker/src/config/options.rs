@@ -82,7 +82,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "node",
         "data_dir",
         "DIR",
-        "Where everything that must survive is kept",
+        "The directory for all persistent data",
         |c, v| put(&mut c.node.data_dir, non_empty(v).map(PathBuf::from)),
     ),
     option(
@@ -103,7 +103,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "cluster",
         "seeds",
         "NAME=HOST:PORT,...",
-        "Every node, this one too; none: a cluster of one",
+        "All nodes, including this one; empty: a single-node cluster",
         |c, v| {
             put(
                 &mut c.cluster.seeds,
@@ -123,7 +123,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "cluster",
         "secret",
         "TEXT",
-        "What nodes and warrenctl know each other by",
+        "The shared secret that authenticates nodes and warrenctl",
         |c, v| put(&mut c.cluster.secret, v.text().map(Secret::new)),
     )),
     option(
@@ -147,7 +147,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "cluster",
         "tls_ca_file",
         "FILE",
-        "The authorities that nodes and warrenctl believe",
+        "The CA certificates that nodes and warrenctl trust",
         |c, v| put(&mut c.cluster.tls_ca_file, path(v)),
     ),
     option(
@@ -182,14 +182,14 @@ pub(super) static OPTIONS: &[Opt] = &[
         "cluster",
         "version_max",
         "N",
-        "The newest version of the log's entries that this node agrees to; 0: all that it knows",
+        "The highest log entry version that this node agrees to; 0: the latest it supports",
         |c, v| put(&mut c.cluster.version_max, number(v, 0..=version::LATEST.into())),
     ),
     option(
         "cluster",
         "queues_max",
         "N",
-        "Queues in the cluster, beyond which clients of this node declare none; 0: no limit",
+        "Maximum queues in the cluster, enforced for clients of this node; 0: no limit",
         |c, v| put(&mut c.cluster.queues_max, number(v, 0..=COUNT_MAX)),
     ),
     option("cluster", "exchanges_max", "N", "The same for exchanges", |c, v| {
@@ -226,28 +226,28 @@ pub(super) static OPTIONS: &[Opt] = &[
         "amqp",
         "connections_max",
         "N",
-        "Client connections of this node",
+        "Maximum client connections on this node",
         |c, v| put(&mut c.amqp.connections_max, number(v, 1..=1_000_000)),
     ),
     option(
         "amqp",
         "channels_max",
         "N",
-        "Channels of all clients of this node; 0: no limit",
+        "Maximum channels on this node; 0: no limit",
         |c, v| put(&mut c.amqp.channels_max, number(v, 0..=COUNT_MAX)),
     ),
     option(
         "amqp",
         "consumers_max",
         "N",
-        "Consumers of one channel; 0: no limit",
+        "Maximum consumers per channel; 0: no limit",
         |c, v| put(&mut c.amqp.consumers_max, number(v, 0..=COUNT_MAX)),
     ),
     option(
         "amqp",
         "default_queue_type",
         "TYPE",
-        "What a durable queue is that names no type: classic, quorum or stream",
+        "The type of a durable queue declared without one: classic, quorum or stream",
         |c, v| {
             let kind = Kind::from_name(v.text()?).ok_or_else(|| "must be classic, quorum or stream".to_owned());
             put(&mut c.amqp.default_queue_type, kind)
@@ -285,7 +285,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "tls",
         "listen",
         "HOST:PORT,...",
-        "Where clients connect with TLS; none: nowhere",
+        "Where clients connect with TLS; empty: disabled",
         |c, v| {
             put(
                 &mut c.tls.listen,
@@ -308,14 +308,14 @@ pub(super) static OPTIONS: &[Opt] = &[
         "tls",
         "ca_file",
         "FILE",
-        "The authorities whose clients' certificates are believed",
+        "The CA certificates that client certificates are verified against",
         |c, v| put(&mut c.tls.ca_file, path(v)),
     ),
     option(
         "tls",
         "verify_peer",
         "true|false",
-        "Whether clients are asked for a certificate, which must be of such an authority",
+        "Whether clients are asked for a certificate, which a trusted CA must have signed",
         |c, v| put(&mut c.tls.verify_peer, v.boolean()),
     ),
     option(
@@ -329,14 +329,14 @@ pub(super) static OPTIONS: &[Opt] = &[
         "tls",
         "cert_login_from",
         "distinguished_name|common_name|subject_alternative_name",
-        "What of a client's certificate is the user's name for EXTERNAL",
+        "The client certificate field that holds the user name for EXTERNAL",
         |c, v| put(&mut c.tls.cert_name.from, v.text().and_then(str::parse)),
     ),
     option(
         "tls",
         "cert_login_san_type",
         "dns|email|ip|uri",
-        "The type of the subject alternative name that is the user's",
+        "The type of subject alternative name that holds the user name",
         |c, v| put(&mut c.tls.cert_name.san_type, v.text().and_then(str::parse)),
     ),
     option(
@@ -350,7 +350,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "management",
         "listen",
         "HOST:PORT,...",
-        "Where the HTTP API is served; none: nowhere",
+        "Where the HTTP API is served; empty: disabled",
         |c, v| put(&mut c.management.listen, addresses(v)),
     ),
     option(
@@ -364,14 +364,14 @@ pub(super) static OPTIONS: &[Opt] = &[
         "management",
         "path_prefix",
         "PATH",
-        "What stands before every path of the HTTP API, as in /rabbitmq",
+        "A prefix for every path of the HTTP API, such as /rabbitmq",
         |c, v| put(&mut c.management.path_prefix, prefix(v)),
     ),
     option(
         "prometheus",
         "listen",
         "HOST:PORT,...",
-        "Where metrics are served; none: nowhere",
+        "Where metrics are served; empty: disabled",
         |c, v| put(&mut c.prometheus.listen, addresses(v)),
     ),
     option(
@@ -423,7 +423,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "users",
         "anonymous_login_user",
         "NAME",
-        "Who logs in with ANONYMOUS; empty: nobody can",
+        "The user for ANONYMOUS logins; empty: disabled",
         |c, v| put(&mut c.users.anonymous_login_user, v.text().map(str::to_owned)),
     ),
     hidden(option(
@@ -447,7 +447,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "limits",
         "unapplied_bytes_max",
         "SIZE",
-        "Unanswered bytes at which a connection's socket is not read",
+        "Published bytes in flight at which a connection's socket is no longer read",
         |c, v| put(&mut c.limits.unapplied_bytes_max, bytes(v, 64 << 10..=4 << 30)),
     ),
     option(
@@ -461,7 +461,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "limits",
         "client_memory_max",
         "PART|SIZE",
-        "Memory for each kind of thing that clients make the node hold: 0.15 of the machine's, or 1GiB",
+        "Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size (1GiB)",
         |c, v| {
             let max = v.loose_text().and_then(|text| text.parse());
             put(&mut c.limits.client_memory_max, max)
@@ -471,7 +471,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "limits",
         "memory_high_watermark",
         "PART|SIZE",
-        "Memory above which publishers are held back: 0.6 of the machine's, or 2GiB",
+        "Memory use above which publishers are blocked: a fraction of RAM (0.6) or a size (2GiB)",
         |c, v| {
             let watermark = v.loose_text().and_then(|text| text.parse());
             put(&mut c.limits.memory_high_watermark, watermark)
@@ -481,7 +481,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "limits",
         "disk_free_limit",
         "SIZE",
-        "Free disk below which publishers are held back",
+        "Free disk space below which publishers are blocked",
         |c, v| put(&mut c.limits.disk_free_limit, bytes(v, 0..=i64::MAX)),
     ),
     option(

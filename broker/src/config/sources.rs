@@ -135,11 +135,10 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
     for (section, body) in document.get_ref() {
         let at = section.span().start;
         let DeValue::Table(table) = body.get_ref() else {
-            let (key, value) = (section.get_ref().to_string(), value(body.get_ref()).to_string());
+            let key = section.get_ref().to_string();
             return Err(Error::Unknown {
                 origin: origin(at),
                 key,
-                value,
                 known: options::sections(),
             });
         };
@@ -151,7 +150,6 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
             return Err(Error::Unknown {
                 origin: origin(at),
                 key,
-                value: String::new(),
                 known: options::sections(),
             });
         }
@@ -160,7 +158,6 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
             let option = options::find(section.get_ref(), name.get_ref()).map_err(|known| Error::Unknown {
                 origin: origin(at),
                 key: format!("{}.{}", section.get_ref(), name.get_ref()),
-                value: value.to_string(),
                 known,
             })?;
             settings.push((
@@ -229,7 +226,6 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
                 return Err(Error::Unknown {
                     origin: Origin::Variable(variable.clone()),
                     key: "of this name".into(),
-                    value: String::new(),
                     known: format!("there are {}", names.collect::<Vec<_>>().join(", ")),
                 });
             }

@@ -251,7 +251,7 @@ fn faults_name_the_place_the_key_and_the_value() {
     let cases = [
         (
             "[amqp]\n\nheartbeat = 60",
-            "file.toml:3: there is no option amqp.heartbeat = 60; [amqp] has listen, ",
+            "file.toml:3: there is no option amqp.heartbeat; [amqp] has listen, ",
         ),
         (
             "[amqp]\nheartbeat_s = 99999",
@@ -297,10 +297,7 @@ fn faults_name_the_place_the_key_and_the_value() {
             "[ampq]\nx = 1",
             "file.toml:1: there is no option [ampq]; the sections are node, cluster, amqp",
         ),
-        (
-            "name = \"x\"",
-            "file.toml:1: there is no option name = \"x\"; the sections are",
-        ),
+        ("name = \"x\"", "file.toml:1: there is no option name; the sections are"),
         ("[log]\nfilter = \"=[\"", "file.toml:2: log.filter = \"=[\": "),
         (
             "[log]\nformat = \"xml\"",

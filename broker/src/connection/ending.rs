@@ -9,7 +9,7 @@ impl Connection {
     pub fn on_lost(&mut self) {
         if self.phase == Phase::Running {
             let (user, vhost) = (&self.client.session.user, &self.client.session.vhost);
-            tracing::warn!(peer = %self.addresses.peer, %user, %vhost, "connection lost: its client went without closing it");
+            tracing::warn!(peer = %self.addresses.peer, %user, %vhost, "connection lost: its client did not close it");
         }
         self.hang_up();
     }

@@ -196,7 +196,7 @@ impl Unit {
 pub(super) enum Command {
     /// Whether the node answers
     Ping,
-    /// What the node is and holds
+    /// Shows the node's status
     Status {
         #[arg(long, default_value = "gb", ignore_case = true)]
         unit: ByteUnit,
@@ -226,12 +226,11 @@ pub(super) enum Command {
         #[arg(long, default_value = "weeks", ignore_case = true)]
         unit: Unit,
     },
-    /// What nodes of older builds would not know, and whether the cluster has gone over to it [default columns: name
-    /// state]
+    /// Feature flags and their state [default columns: name state]
     ListFeatureFlags { columns: Vec<String> },
-    /// Whether the cluster has gone over to what older builds would not know, which it does by itself: status 75 if not
+    /// Checks that a feature flag is enabled, and exits with 75 if not. The cluster enables flags automatically
     EnableFeatureFlag {
-        /// Or: all
+        /// A feature flag, or all
         #[arg(value_name = "FLAG")]
         name: String,
         /// Accepted for scripts: no flag is experimental
@@ -255,7 +254,7 @@ pub(super) enum Command {
         /// Only queues that have none
         #[arg(long)]
         offline: bool,
-        /// Only queues that are led from the node that is asked
+        /// Only queues whose leader is on the target node
         #[arg(long)]
         local: bool,
         columns: Vec<String>,
@@ -318,7 +317,7 @@ pub(super) enum Command {
         write: String,
         read: String,
     },
-    /// Takes a user's permissions in the virtual host
+    /// Clears a user's permissions in the virtual host
     ClearPermissions { user: String },
     /// Adds a virtual host
     AddVhost {

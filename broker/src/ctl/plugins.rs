@@ -189,7 +189,7 @@ pub(super) fn online(
             let Ok(pattern) = Regex::new(pattern) else {
                 return Exit {
                     status: status::USAGE,
-                    text: format!("Error (argument validation): {pattern} is no pattern\n"),
+                    text: format!("Error (argument validation): {pattern} is not a valid pattern\n"),
                 };
             };
             let known = enabled_plugins.with_built_in();

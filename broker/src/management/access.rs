@@ -2,6 +2,7 @@
 //!
 //! Password guessing is throttled: an address with many failed logins gets one check per second. Credentials that
 //! recently succeeded from that address are exempt, so that a monitor behind the same proxy keeps working.
+//! Failures from one IPv6 /64 count as failures from one address.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -13,6 +14,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use rustc_hash::FxHashMap;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
+use warren_cluster::admission::source_of;
 
 use super::answer::Answer;
 use super::request::{Call, Login};
@@ -177,15 +179,16 @@ impl Logins {
             return Err(refused());
         };
         let digest = self.digest(peer, &name, &password);
-        self.throttle(peer, &digest).await?;
+        let source = source_of(peer);
+        self.throttle(source, &digest).await?;
         let attempt = self.view.catalog().login_attempt(peer, &name, password.as_bytes());
         let is_right = self.passwords.is_known(&attempt) || {
             // Count the attempt as failed until it is verified. Otherwise a client could guess without limit by
             // disconnecting early or by sending many requests at once.
-            self.failed(peer);
+            self.failed(source);
             let is_right = self.passwords.check(attempt).await;
             if is_right {
-                self.undo_failure(peer);
+                self.undo_failure(source);
             }
             is_right
         };
@@ -255,11 +258,8 @@ impl Logins {
     fn failed(&self, peer: IpAddr) {
         let now = Instant::now();
         let mut failures = self.failures.borrow_mut();
-        if failures.len() >= REMEMBERED_MAX {
-            failures.retain(|_, known| known.since + WINDOW > now || known.waiting > 0);
-        }
         if failures.len() >= REMEMBERED_MAX && !failures.contains_key(&peer) {
-            return;
+            evict_oldest(&mut failures);
         }
         let entry = failures.entry(peer).or_insert(Failures {
             count: 0,
@@ -269,6 +269,16 @@ impl Logins {
         });
         entry.count = entry.count.saturating_add(1);
         entry.since = now;
+    }
+}
+
+/// Removes the address whose last failure is the oldest. Addresses with waiting requests are evicted last.
+fn evict_oldest(failures: &mut FxHashMap<IpAddr, Failures>) {
+    let oldest = failures
+        .iter()
+        .min_by_key(|(_, known)| (known.waiting > 0, known.since));
+    if let Some((&address, _)) = oldest {
+        failures.remove(&address);
     }
 }
 
@@ -300,4 +310,28 @@ pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Answer> {
     login
         .map(|login| &login.user)
         .ok_or_else(|| Answer::not_authorised("Not management user"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_address_without_waiting_requests_is_evicted() {
+        let now = Instant::now();
+        let address = |host: u8| IpAddr::from([10, 0, 0, host]);
+        let mut failures = FxHashMap::default();
+        for (host, waiting) in [(1_u8, 1), (2, 0), (3, 0)] {
+            let known = Failures {
+                count: 1,
+                since: now + Duration::from_secs(u64::from(host)),
+                next: now,
+                waiting,
+            };
+            failures.insert(address(host), known);
+        }
+        evict_oldest(&mut failures);
+        let kept = [1, 2, 3].map(|host| failures.contains_key(&address(host)));
+        assert_eq!(kept, [true, false, true]);
+    }
 }

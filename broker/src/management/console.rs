@@ -38,6 +38,7 @@ macro_rules! files {
 
 static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
     files! {
+        "actions.js"
         "api.js"
         "app.js"
         "chart.js"
@@ -45,6 +46,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "icon.svg"
         "index.html"
         "lib.js"
+        "pages.css"
         "palette.js"
         "rights.js"
         "route.js"

@@ -31,11 +31,19 @@ fn queue_row(queue: &Queue) -> Value {
     })
 }
 
-/// Checks the alarms of this node if `node` is given, otherwise those of all nodes.
+/// Checks the alarms of `node` if it is given, otherwise those of all nodes.
 async fn check_alarms(api: &Api, node: Option<&str>) -> Answered {
     let mut alarms = Vec::new();
     let facts = match node {
-        Some(_) => vec![api.admin.own_facts()],
+        Some(node) if node == api.admin.own_name() => vec![api.admin.own_facts()],
+        Some(node) => {
+            let mut facts = api.admin.node_facts().await;
+            facts.retain(|facts| facts.name == node);
+            if facts.is_empty() {
+                return failed("The node does not answer", json!({}));
+            }
+            facts
+        }
         None => api.admin.node_facts().await,
     };
     for facts in facts {
@@ -236,7 +244,7 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     )
 }
 
-/// The legacy check: the node is running and, if it is this node, has no resource alarm.
+/// The legacy check: the node is running and has no resource alarm.
 pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
     let node = call.name("node");
     let node = if node.is_empty() { api.admin.own_name() } else { node };
@@ -246,11 +254,7 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
     if !api.admin.running().iter().any(|running| running == node) {
         return failed("The node does not run", json!({}));
     }
-    if node == api.admin.own_name() {
-        check_alarms(&api, Some(node)).await
-    } else {
-        ok()
-    }
+    check_alarms(&api, Some(node)).await
 }
 
 pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Answered {

@@ -102,12 +102,19 @@ impl Catalog {
 
 /// The reply to a duplicate request, sent because the requester missed the first reply. The change is not performed
 /// again, because that could undo later changes by others.
+///
+/// The first reply is not stored. Declarations and bindings are idempotent, so they are checked against the current
+/// state. Other changes are answered with `Done` even if they were refused: the state does not tell, for example,
+/// whether a user exists because of this request or existed before it.
 fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
     if let Change::DeclareQueue(declare) = change {
         let queue = catalog.check_queue_declare(declare)?;
         return queue
             .map(Outcome::Queue)
             .ok_or_else(|| Refusal::NoQueue(Resource::queue(&declare.vhost, &declare.name)));
+    }
+    if matches!(change, Change::DeclareExchange(_) | Change::Bind(_)) {
+        catalog.dry_run(std::iter::once(change)).map_err(|refused| refused.1)?;
     }
     Ok(Outcome::Done)
 }

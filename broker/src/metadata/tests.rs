@@ -383,6 +383,23 @@ fn users_and_vhosts() {
 
 /// A request that is retried after a lost reply is not performed again.
 #[test]
+fn a_duplicate_of_a_refused_bind_is_refused() {
+    let mut node = Node::bootstrapped();
+    let payload = Change::Bind(bind("amq.direct", to_queue("missing"), "k")).encode(Request {
+        node: 2,
+        incarnation: 1,
+        id: 1,
+    });
+    for _ in 0..2 {
+        let effects = node.apply_payload(&payload);
+        let [Effect::Answer { outcome, .. }] = effects.as_slice() else {
+            panic!("{effects:?}")
+        };
+        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+}
+
+#[test]
 fn repeated_requests_are_answered_and_not_repeated() {
     let mut node = Node::bootstrapped();
     let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {

@@ -9,7 +9,7 @@ use super::{Error, uri::Uri};
 /// Shorter bodies carry no timestamp, so their publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
-/// Puts load on an AMQP 0-9-1 broker and tells what it did with it.
+/// Generates load on an AMQP 0-9-1 broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
@@ -23,7 +23,7 @@ pub struct Options {
     /// Connections that consume
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub consumers: u32,
-    /// Queues; publisher i uses queue i, or every so-manieth if there are more queues than publishers; so do consumers
+    /// Number of queues; they are assigned round-robin to publishers and to consumers
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub queues: u32,
     /// Queues are named PREFIX-1, PREFIX-2, ...
@@ -51,7 +51,7 @@ pub struct Options {
     /// Body size; latency to delivery is measured from 16 bytes on
     #[arg(long, value_name = "BYTES", default_value_t = 1024)]
     pub size: usize,
-    /// Publisher confirms, with at most so many unconfirmed messages per publisher (0: no confirms; 1: wait for each)
+    /// Maximum unconfirmed messages per publisher (0: no confirms; 1: wait for each)
     #[arg(long, value_name = "WINDOW", default_value_t = 1000)]
     pub confirm: u32,
     /// Messages per second of all publishers together; without it as many as the broker takes
@@ -61,7 +61,7 @@ pub struct Options {
     /// Unacknowledged messages per consumer (0: no limit)
     #[arg(long, value_name = "N", default_value_t = 500)]
     pub prefetch: u16,
-    /// Acknowledge every so many messages, with one acknowledgement (at most the prefetch)
+    /// Send one acknowledgement for every N messages (at most the prefetch)
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub ack_every: u32,
     /// Consume without acknowledgements
@@ -71,7 +71,7 @@ pub struct Options {
     /// How long to measure
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     pub seconds: f64,
-    /// Publish so many messages and consume them all, however long it takes
+    /// Publish N messages and consume them all, however long it takes
     #[arg(long, value_name = "N", conflicts_with_all = ["seconds", "warmup"])]
     pub messages: Option<u64>,
     /// Seconds of load before measuring begins
@@ -83,7 +83,7 @@ pub struct Options {
     /// No publishers: consume what waits in the queues, until they are empty
     #[arg(long, conflicts_with_all = ["messages", "warmup", "fanout", "topic_bindings"])]
     pub drain: bool,
-    /// Give up when nothing moves for so long
+    /// Give up after S seconds without progress
     #[arg(long, value_name = "S", default_value_t = 60)]
     pub stall: u64,
     /// Delete queues and exchanges afterwards
@@ -93,13 +93,13 @@ pub struct Options {
     /// Threads that publish and consume
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub threads: u32,
-    /// Tell the processor time of this process too, such as a broker on the same machine; may be given several times
+    /// Also report the CPU time of this process, such as a local broker; may be given several times
     #[arg(long, value_name = "PID")]
     pub watch: Vec<u32>,
     /// Write the result to a file, as JSON (-: standard output, instead of the text)
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// No line of progress each second
+    /// Do not print progress every second
     #[arg(long, short)]
     pub quiet: bool,
 }

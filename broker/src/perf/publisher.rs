@@ -138,7 +138,7 @@ impl Publisher {
             });
             *count += window
                 .settle(tag, multiple, |stamp| recorder.record(stamp))
-                .map_err(|_| Error::Unexpected("a confirm of what was never published"))?;
+                .map_err(|_| Error::Unexpected("a confirm for a message that was never published"))?;
         }
         self.meter.confirmed.add(confirmed, now);
         self.meter.nacked.add(nacked, now);

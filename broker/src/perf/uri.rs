@@ -56,7 +56,7 @@ impl FromStr for Uri {
         }
         let port = match port {
             None => 5672,
-            Some(port) => port.parse().map_err(|_| format!("{port:?} is no port"))?,
+            Some(port) => port.parse().map_err(|_| format!("{port:?} is not a port"))?,
         };
         Ok(Self {
             user: decode(user)?,

@@ -264,7 +264,7 @@ impl DeadLetterPublisher {
         if targets.len() < routed {
             if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
                 session.cycle_logged_ms = now_ms;
-                tracing::warn!(queue = %queue.name, "dead letters that would turn in circles are dropped");
+                tracing::warn!(queue = %queue.name, "dead letters that would form a cycle are dropped");
             }
         } else if targets.is_empty() && at_least_once && !queue.is_delay() {
             session.to_repeat.insert(id);

@@ -577,7 +577,7 @@ impl MetadataReplica {
                 until,
                 cluster_id,
             } = recovery.clone();
-            tracing::warn!(?survivors, "has the cluster go on without the nodes that were lost");
+            tracing::warn!(?survivors, "forced recovery: removing the lost nodes");
             self.setup.client.submit_later(Change::ForceRecovery {
                 survivors,
                 until,

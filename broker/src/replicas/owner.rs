@@ -128,7 +128,7 @@ impl<S: Start> Owner<S> {
             }
             Effect::RetireStored(group) => {
                 if let Err(error) = self.io.retire_stored(group, self.retired.clone()) {
-                    tracing::warn!(group, %error, "what a removed replica left cannot be read");
+                    tracing::warn!(group, %error, "the remaining state of a removed replica cannot be read");
                     return Some(Event::Retired(group));
                 }
             }

@@ -16,8 +16,10 @@
 //! in the head. An empty head, which no Raft message has, is followed by a log report (see [`super::log_loss`]):
 //!
 //! ```text
-//! report = from:u64 incarnation:u64 last_index:u64 applied:u64 may_have_lost_log:u8
+//! report = from:u64 incarnation:u64 last_index:u64 applied:u64 may_have_lost_log:u8 [is_pair:u8]
 //! ```
+//!
+//! The `is_pair` byte is 1, and is present only if the sender and the receiver are the group's only voters.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_raft::Message as _;

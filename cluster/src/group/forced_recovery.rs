@@ -41,7 +41,7 @@ impl<M: Machine> GroupCore<M> {
                 from,
                 recovery_epoch,
                 own,
-                "a peer obeys another decision on who goes on without the majority"
+                "a peer is in a different forced recovery epoch"
             );
         }
         passes

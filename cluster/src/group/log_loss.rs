@@ -103,7 +103,7 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn detect_log_loss(&mut self) {
         tracing::warn!(
             group = self.group,
-            "the replica held entries that are no more, and is brought up again"
+            "the replica held entries that the group has lost, and is being restored"
         );
         self.raw.mut_store().state.may_have_lost_log = true;
         self.log_loss.state_changed = true;
@@ -270,7 +270,7 @@ impl<M: Machine> GroupCore<M> {
             tracing::debug!(
                 group = self.group,
                 from = report.from,
-                "a stranger asks to be readmitted"
+                "a non-member asks to be readmitted"
             );
             return;
         }
@@ -310,7 +310,7 @@ impl<M: Machine> GroupCore<M> {
             tracing::info!(
                 group = self.group,
                 peer = report.from,
-                "a replica began anew, and is brought up"
+                "a replica started empty, and is being restored"
             );
         }
     }
@@ -379,7 +379,7 @@ impl<M: Machine> GroupCore<M> {
             tracing::warn!(
                 group = self.group,
                 recovery_epoch,
-                "the group was begun already: the replica holds nothing of it, and waits to be brought up"
+                "the group already exists: the replica is empty, and waits to be restored"
             );
             state.recovery_epoch = state.recovery_epoch.max(recovery_epoch);
             state.voters.clear();
@@ -444,7 +444,7 @@ impl<M: Machine> GroupCore<M> {
             tracing::warn!(
                 group = self.group,
                 peer = report.from,
-                "a replica lost its log, and is brought up again"
+                "a replica lost its log, and is being restored"
             );
         }
         // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot. Append another.

@@ -263,7 +263,7 @@ impl<M: Machine> GroupCore<M> {
             self.set_members(&before);
         }
         if !is_void && let Err(error) = self.raw.apply_conf_change(&change) {
-            tracing::warn!(group = self.group, index = entry.index, %error, "a change of members that does not fit");
+            tracing::warn!(group = self.group, index = entry.index, %error, "an invalid membership change");
         }
         self.last_change_index = entry.index;
         self.refresh_members(out);

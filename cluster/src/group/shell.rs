@@ -368,7 +368,7 @@ fn parts(
     // Fail if the generation was dropped meanwhile, because its missing entries would be mistaken for freed ones.
     let end = std::iter::once_with(move || match end_store.state(group) {
         Ok(Some(state)) if state.generation == generation => None,
-        Ok(_) => Some(Err("this replica took over another's snapshot meanwhile".into())),
+        Ok(_) => Some(Err("this replica has since installed a snapshot from a peer".into())),
         Err(error) => Some(Err(error.into())),
     });
     chunks.chain(entries).chain(end.flatten())

@@ -167,7 +167,7 @@ fn with_one_far_behind() -> World {
 }
 
 #[test]
-fn what_a_snapshot_under_way_needs_is_kept() {
+fn entries_needed_by_a_snapshot_in_flight_are_kept() {
     let mut world = with_one_far_behind();
     world.event(1, Event::PeerUp(3));
     let mut value = 121;
@@ -218,7 +218,7 @@ fn what_a_snapshot_under_way_needs_is_kept() {
 }
 
 #[test]
-fn a_peer_that_is_gone_is_not_there_again_because_its_link_was_reset() {
+fn a_link_reset_does_not_mark_a_dead_peer_as_reachable() {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
     world.heal();
@@ -237,7 +237,7 @@ fn a_peer_that_is_gone_is_not_there_again_because_its_link_was_reset() {
 }
 
 #[test]
-fn a_late_word_of_a_leader_that_is_gone_does_not_bring_it_back() {
+fn a_late_message_does_not_reinstate_a_dead_leader() {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
     world.heal();
@@ -268,7 +268,7 @@ fn a_late_word_of_a_leader_that_is_gone_does_not_bring_it_back() {
 }
 
 #[test]
-fn a_follower_that_believes_in_a_leader_of_the_past_learns_better_from_a_candidate() {
+fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
     world.heal();
@@ -299,7 +299,7 @@ fn a_follower_that_believes_in_a_leader_of_the_past_learns_better_from_a_candida
 }
 
 #[test]
-fn what_was_staged_for_a_run_that_ended_goes() {
+fn data_staged_for_an_ended_incarnation_is_discarded() {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
     world.heal();
@@ -453,7 +453,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_confirmed_survives_loss_reordering_and_crashes(seed in 1u64.., steps in 50usize..1_500) {
+    fn confirmed_entries_survive_loss_reordering_and_crashes(seed in 1u64.., steps in 50usize..1_500) {
         let mut world = World::new(seed);
         let mut value = 0;
         for _ in 0..steps {

@@ -71,7 +71,7 @@ impl AdminError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminRowError {
     /// The operator's tool has disconnected.
-    #[error("the operator has gone")]
+    #[error("the operator has disconnected")]
     Gone,
     /// More than about 4 MiB in one row.
     #[error("a row is too long")]

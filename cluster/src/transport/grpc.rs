@@ -415,7 +415,7 @@ impl Shared {
         self.links.store(Arc::new(links.clone()));
         for link in known.values().filter(|link| !is_same(link, &links)) {
             let node = link.peer.node;
-            tracing::info!(peer = %link.peer.name, address = %link.peer.address, "a peer no more");
+            tracing::info!(peer = %link.peer.name, address = %link.peer.address, "a peer was removed");
             link.gone.send_replace(true);
             link.replace_incoming(None);
             link.queue.reset();

@@ -93,11 +93,11 @@ pub(super) enum Refusal {
     )]
     Forgotten(String),
     #[error(
-        "{0:?} obeys an earlier decision on who goes on without the majority: if it was given up, it may join again with \
-         an empty data directory; if it survives, the decision is to be made on it as well"
+        "{0:?} has missed a forced recovery: if the recovery removed it, it may join again with \
+         an empty data directory; if it is a survivor, run recover_lost_majority on it as well"
     )]
     Behind(String),
-    #[error("{0:?} obeys a later decision on who goes on without the majority")]
+    #[error("{0:?} has taken part in a later forced recovery")]
     Ahead(String),
     #[error("{0:?} is part of another cluster of that name")]
     Foreign(String),

@@ -256,7 +256,7 @@ pub(super) async fn serve(
                     break reason;
                 }
             }
-            Ok(Some(_)) => break "it sent what is not due",
+            Ok(Some(_)) => break "it sent an unexpected message",
             Ok(None) | Err(_) => break "it ended",
         }
     };
@@ -288,7 +288,7 @@ fn deliver(
     for piece in batch.envelopes {
         let Some(envelope) = reassembler
             .join(piece)
-            .map_err(|_| "a long payload came in pieces that do not fit")?
+            .map_err(|_| "a long payload arrived in inconsistent fragments")?
         else {
             continue;
         };

@@ -152,10 +152,10 @@ impl Metered {
             return Ok(());
         }
         if unproven.read > UNAUTHENTICATED_LEN_MAX {
-            return Err(io::Error::other("the caller sent too much before it proved itself"));
+            return Err(io::Error::other("the caller sent too much before it authenticated"));
         }
         if unproven.eviction.is_terminated() || Pin::new(&mut unproven.eviction).poll(context).is_ready() {
-            return Err(io::Error::other("the caller was evicted before it proved itself"));
+            return Err(io::Error::other("the caller was evicted before it authenticated"));
         }
         if unproven.deadline.as_mut().poll(context).is_ready() {
             return Err(io::Error::from(io::ErrorKind::TimedOut));

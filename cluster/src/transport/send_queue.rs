@@ -238,7 +238,7 @@ struct PartialEnvelope {
 
 /// A fragment does not continue the previous one, or announces too long a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a long payload came in pieces that do not fit")]
+#[error("a long payload arrived in inconsistent fragments")]
 pub(super) struct InvalidFragment;
 
 impl Reassembler {

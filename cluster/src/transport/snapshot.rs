@@ -275,11 +275,11 @@ async fn pass(
                 let _gone = steps.send(Step::End(end)).await;
                 return Ok(());
             }
-            Some(_) => return Err(Status::invalid_argument("it sent what is not due")),
+            Some(_) => return Err(Status::invalid_argument("it sent an unexpected message")),
             None => return Err(Status::aborted("it ended early")),
         };
         let wire::Fragment { data, rest } = fragment;
-        let invalid_fragment = || Status::invalid_argument("a part came in fragments that do not fit");
+        let invalid_fragment = || Status::invalid_argument("a part arrived in inconsistent fragments");
         let part = match begun.take() {
             None if rest == 0 => data,
             None => {
@@ -313,7 +313,7 @@ async fn next(
 ) -> Result<Option<snapshot_request::Kind>, Status> {
     match tokio::time::timeout(stall, requests.message()).await {
         Ok(request) => Ok(request?.and_then(|request| request.kind)),
-        Err(_elapsed) => Err(Status::deadline_exceeded("nothing came for too long")),
+        Err(_elapsed) => Err(Status::deadline_exceeded("timed out waiting for data")),
     }
 }
 
@@ -343,7 +343,7 @@ fn drain(
                 sink.finish(end)?;
                 return Ok(true);
             }
-            Step::End(_) => return Err("its end disagrees with what came".into()),
+            Step::End(_) => return Err("its end marker does not match the received data".into()),
         }
     }
     Ok(false)

@@ -298,7 +298,7 @@ fn a_stale_incarnation_is_refused() {
     let (_new, _) = start(identity(2, 9, "s"), at2, vec![peer(1, at1)], patient());
     r1.wait_for(&up(2, 9));
     let (old, r_old) = start(identity(2, 8, "s"), at3, vec![peer(1, at1)], patient());
-    let text = "\"n2\": run 8 of that node has ended: run 9 was seen";
+    let text = "\"n2\": incarnation 8 of that node has ended: incarnation 9 was seen";
     wait_refusal(&h1, text);
     wait_refusal(&old, text);
     old.transport().send(1, envelope(1, 1)).expect("little");

@@ -111,6 +111,7 @@ export default {
     await page.getByLabel("Name").fill("console-clerk");
     await page.getByLabel("Password").fill("secret");
     await page.getByLabel("Console role").selectOption("management");
+    await page.getByText("warrenctl add_user console-clerk && warrenctl set_user_tags console-clerk management").waitFor({ state: "attached" });
     await page.getByRole("button", { name: "Add the user" }).click();
     await page.getByRole("link", { name: "console-clerk" }).click();
     await page.getByLabel("In virtual host").selectOption(vhost);
@@ -135,6 +136,26 @@ export default {
     await clerk.locator("tr", { hasText: "max-length" }).getByText("short").waitFor();
     assert.equal(await clerk.getByRole("link", { name: "Administration" }).count(), 0);
     assert.equal(await clerk.getByRole("link", { name: "Nodes" }).count(), 0);
+  },
+
+  async "topic permissions"(stage) {
+    const vhost = await stage.vhost();
+    const user = "console-topics";
+    await stage.api("PUT", `users/${user}`, { password: "x", tags: "" });
+    stage.undo(() => stage.api("DELETE", `users/${user}`));
+    await stage.api("PUT", `topic-permissions/${encodeURIComponent(vhost)}/${user}`, { exchange: "shop", write: "", read: "" });
+    const page = await stage.open({ at: `#/admin/users/${user}` });
+    const form = page.locator("form", { hasText: "Topic exchange" });
+    await form.getByRole("combobox").selectOption(vhost);
+    await form.getByLabel("Write").fill("^eu");
+    await form.getByText("Show as a command").click();
+    await form.getByText(`warrenctl -p '${vhost}' set_topic_permissions ${user} amq.topic '^eu' '.*'`).waitFor();
+    await form.getByRole("button", { name: "Set the topic permissions" }).click();
+    await page.locator("tr", { hasText: "amq.topic" }).getByText("^eu").waitFor();
+    await page.locator("tr", { hasText: "shop" }).getByRole("button", { name: "Clear" }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Clear" }).click();
+    await until(async () => (await stage.api("GET", `users/${user}/topic-permissions`)).length === 1, "one of the two to be cleared");
+    assert.deepEqual(await stage.api("GET", `users/${user}/topic-permissions`), [{ user, vhost, exchange: "amq.topic", write: "^eu", read: ".*" }]);
   },
 
   async "definitions and features"(stage) {

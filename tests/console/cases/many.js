@@ -137,7 +137,7 @@ const cpuMs = (pid) => sum(readdirSync(`/proc/${pid}/task`).map((task) => Number
 async function cost(pages, pids) {
   const isPoll = (response) => response.url().includes("api/warren/queues?");
   const snapshots = new Set();
-  const note = (response) => isPoll(response) && response.json().then((list) => snapshots.add(list.collected_at), () => {});
+  const note = (response) => isPoll(response) && response.ok() && response.json().then((list) => snapshots.add(list.collected_at), () => {});
   await pages[0].waitForResponse(isPoll);
   for (const page of pages) page.on("response", note);
   const [began, before] = [performance.now(), sum(pids.map(cpuMs))];

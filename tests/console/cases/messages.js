@@ -85,9 +85,10 @@ export default {
     await page.getByText("It goes to orders").waitFor();
     await form.getByLabel("Body").fill('{"total": 12}');
     await form.getByLabel("Headers, one per line").fill("priority: 5\ncustomer: north: west");
+    await form.getByText(`publish message --exchange=shop --routing-key=order.new --payload='{"total": 12}'`).waitFor({ state: "attached" });
     await form.getByRole("button", { name: "Publish" }).click();
     await page.getByText("The message was published.").waitFor();
-    const message = await channel.get("orders", { noAck: true });
+    const message = await until(() => channel.get("orders", { noAck: true }), "the message");
     assert.equal(message.content.toString(), '{"total": 12}');
     assert.deepEqual(message.properties.headers, { priority: 5, customer: "north: west" });
     await stage.accessible(page, "an exchange");

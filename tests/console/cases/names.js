@@ -1,5 +1,6 @@
 // Every page with hostile and long names: nothing runs as code, axe has no findings, and the layout fits the screen.
 import assert from "node:assert/strict";
+import { until } from "../stage.js";
 
 const HOSTILE = [
   `<img src=x onerror=alert(1)>`,
@@ -25,6 +26,7 @@ export default {
     const [of, markup, long] = [vhost, HOSTILE[0], HOSTILE.at(-1)].map(encodeURIComponent);
     await stage.api("PUT", `users/${markup}`, { password: "x", tags: [HOSTILE[1]] });
     stage.undo(() => stage.api("DELETE", `users/${markup}`));
+    await stage.api("PUT", `topic-permissions/${of}/${markup}`, { exchange: HOSTILE[0], write: HOSTILE[0], read: HOSTILE[1] });
     await stage.api("PUT", `policies/${of}/${markup}`, { pattern: HOSTILE[0], definition: { "dead-letter-routing-key": HOSTILE[0] } });
     // A client property can be a table, here one that imitates a virtual DOM node.
     await stage.channel(vhost, { name: { type: "img", props: { src: "x" } } });
@@ -39,7 +41,7 @@ export default {
       await page.getByRole("heading", { name, exact: true }).waitFor();
       await page.goto(`${stage.address()}#/queues?vhost=${of}`);
     }
-    const [{ name: connection }] = await stage.api("GET", `vhosts/${of}/connections`);
+    const connection = await until(async () => (await stage.api("GET", `vhosts/${of}/connections`))[0]?.name, "a connection");
     const places = [
       "#/", "#/queues", `#/queues/${of}/${long}`, `#/queues/${of}/${long}/messages`, "#/dead-letters", "#/exchanges",
       `#/exchanges/${of}/${long}`, `#/topology?vhost=${of}`, "#/connections", `#/connections/${encodeURIComponent(connection)}`,

@@ -8,6 +8,8 @@ async function traffic(stage, vhost, queue) {
   await channel.consume(queue, (message) => message && channel.ack(message));
   const timer = setInterval(() => channel.sendToQueue(queue, Buffer.from("{}"), { persistent: true }), 20);
   stage.undo(() => clearInterval(timer));
+  // Publishing on a closed channel throws, which in a timer would end the whole run.
+  channel.on("close", () => clearInterval(timer));
 }
 
 const figure = (page, label) => page.locator(".tile", { hasText: label }).locator("dd");

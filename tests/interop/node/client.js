@@ -181,7 +181,7 @@ async function recover(queue, exchange) {
   for (let attempt = 0; after < 100; attempt += 1) {
     try {
       const connection = await amqp.connect(url(attempt));
-      // The end shows in what is under way.
+      // Pending operations report the connection loss.
       connection.on('error', () => {});
       const receiving = await connection.createChannel();
       receiving.on('error', () => {});
@@ -194,7 +194,7 @@ async function recover(queue, exchange) {
         try {
           receiving.ack(message);
         } catch (closed) {
-          // It comes again.
+          // The message will be redelivered.
         }
       });
       const sending = await connection.createConfirmChannel();

@@ -14,7 +14,7 @@ from celery import chain, group
 from celery_tasks import add, app, fail, flaky, total
 from common import check, equal, give_up_after, name
 
-# Tasks that wait for their time. Since kombu 5.7 a worker raises its limit for them only with RabbitMQ 3.
+# Number of ETA tasks. Since kombu 5.7 a worker raises its prefetch limit for them only with RabbitMQ 3.
 LATE = 9 if kombu.VERSION[:2] < (5, 7) else 1
 
 give_up_after(100)

@@ -127,7 +127,7 @@ def routing(publisher, consumer):
 
 
 def read_stream(connection, queue, count, offset, **arguments):
-    """So many messages from an offset on, as pairs of offset and body, each acknowledged."""
+    """Reads and acknowledges messages from an offset; returns (offset, body) pairs."""
     channel = connection.channel()
     channel.basic_qos(prefetch_count=10)
     found = []

@@ -42,7 +42,7 @@ try:
     node_command("kill", 0)
     after = [slow.delay(number) for number in range(40, 60)]
     node_command("start", 0)
-    # Results of before may have gone to the node that died; their tasks have not.
+    # Earlier results may be lost with the killed node, but their tasks are not.
     equal([result.get(timeout=40) for result in after], list(range(40, 60)), "results after the node")
     until("the worker answers again", lambda: app.control.ping(destination=[node], timeout=1))
 

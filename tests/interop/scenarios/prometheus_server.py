@@ -27,7 +27,7 @@ def for_alert(metric):
 
 @contextmanager
 def prometheus(directory, nodes):
-    """Its address, while it reads all nodes every second."""
+    """Runs a Prometheus that scrapes all nodes every second, and yields its address."""
     jobs = [
         {
             "job_name": job,
@@ -58,7 +58,7 @@ def prometheus(directory, nodes):
 
 
 def query(address, expression):
-    """What an expression finds now."""
+    """Runs an instant query."""
     path = "http://%s/api/v1/query?%s" % (address, urllib.parse.urlencode({"query": expression}))
     try:
         with urllib.request.urlopen(path, timeout=PATIENCE) as answer:

@@ -1,8 +1,8 @@
-//! Clients and what they use on different nodes.
+//! Keeps clients and queue leaders on different nodes.
 //!
-//! A queue is led by the node that its first declaration came to. With `WARREN_TEST_APART=1` everything that has a
-//! place is declared through the next node first, and by the test's own client after that: its declaration finds what
-//! is there already, and all that follows crosses the link between the two nodes.
+//! A queue is led by the node where it was first declared. With `WARREN_TEST_APART=1` everything that has a leader
+//! is declared through the next node first. The test's own declaration then finds that it exists already, and all
+//! further traffic crosses the link between the two nodes.
 
 use super::Login;
 use super::method::{Call, ChannelOpen, ExchangeDeclare, Method, QueueDeclare};
@@ -13,8 +13,8 @@ pub fn asked() -> bool {
     std::env::var_os("WARREN_TEST_APART").is_some_and(|value| value == "1")
 }
 
-/// Declares through the next node what is about to be declared, if it is a queue that several connections may share or
-/// an exchange that holds messages back. What the broker says of it there does not matter: it says the same here.
+/// Sends the declaration to the next node first, if it is for a shareable queue or a delayed exchange. The reply is
+/// ignored, because the test's own declaration gets the same one.
 pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
     if !asked() {
         return;
@@ -32,7 +32,7 @@ pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
     let Ok(mut client) = next.attempt() else {
         return;
     };
-    // A copy of the client that does not ask itself.
+    // Keeps the helper client from recursing into this function.
     client.login = None;
     if client.try_call(1, &ChannelOpen::default()).is_err() {
         return;
@@ -58,7 +58,7 @@ pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
             .map(drop),
         (None, None) => Ok(()),
     };
-    // Its place in every quota is free again when this is answered.
+    // After close-ok, the helper connection no longer counts against any quota.
     if !declared.is_err_and(|closed| closed.hard) {
         client.close();
     }

@@ -83,7 +83,7 @@ impl Frame {
     }
 }
 
-/// What a read from the socket came to.
+/// The result of a socket read.
 #[derive(Debug)]
 pub enum Input {
     /// A whole frame.
@@ -102,7 +102,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Connects to endpoint number `index`, counted round the list.
+    /// Connects to endpoint number `index`, modulo the number of endpoints.
     pub fn dial(index: usize) -> Self {
         let endpoints = endpoints();
         Self::dial_to(&endpoints[index % endpoints.len()])
@@ -113,7 +113,7 @@ impl Socket {
         Self::over(TcpStream::connect(endpoint).unwrap_or_else(|error| panic!("no broker at {endpoint}: {error}")))
     }
 
-    /// A connection that is there already.
+    /// Wraps an existing connection.
     pub fn over(stream: TcpStream) -> Self {
         stream.set_nodelay(true).expect("a fresh socket takes options");
         Self {
@@ -123,7 +123,7 @@ impl Socket {
         }
     }
 
-    /// Writes bytes; what becomes of them shows in what is read.
+    /// Writes bytes; a failure shows up on a later read.
     pub fn send(&mut self, bytes: &[u8]) {
         if let Err(error) = self.stream.write_all(bytes) {
             assert!(
@@ -133,7 +133,7 @@ impl Socket {
         }
     }
 
-    /// Ends the TCP connection without a word.
+    /// Closes the socket without connection.close.
     pub fn abandon(self) {
         drop(self.stream);
     }

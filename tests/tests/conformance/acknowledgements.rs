@@ -1,4 +1,4 @@
-//! Settling deliveries: ack, nack, reject, recover, and tags that are none.
+//! Settling deliveries: ack, nack, reject, recover, and invalid delivery tags.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::{Client, Delivery};

@@ -13,11 +13,11 @@ const SEGMENT_MAX: i64 = 3_000_000_000;
 /// What an argument's value must be.
 #[derive(Clone, Copy)]
 enum Rule {
-    /// An integer from the first to the second; beyond it is refused as the third says, of which `N` is the integer.
+    /// Minimum, maximum, and the error term for a value out of range, in which `N` stands for the value.
     Integer(i64, i64, &'static str),
     /// One of these words; another one is refused with the term.
     Word(&'static [&'static str], &'static str),
-    /// The words that a longstr may be are many: these are, these are not.
+    /// A free-form longstr: valid examples, invalid examples, and the error term.
     Text(&'static [&'static str], &'static [&'static str], &'static str),
     Bool,
     Anything,
@@ -120,7 +120,7 @@ fn integers(n: i8) -> Vec<(Value, &'static str)> {
     ]
 }
 
-/// Values with the terms that they are refused with; an empty one: it is taken.
+/// Values with their expected error terms; an empty term means that the value is accepted.
 fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
     let unacceptable = |(value, name): (Value, &str)| (value, format!("{{unacceptable_type,{name}}}"));
     let taken = |value| (value, String::new());
@@ -201,7 +201,7 @@ fn every_argument_is_of_its_type_and_within_its_bounds() {
             let term = if kind == "stream" { foreign.as_str() } else { "" };
             check(&case, &mut client, kind, key, exchange.into(), term);
         }
-        // What no type knows is taken whatever it is.
+        // An unknown argument is accepted with any value.
         for (value, _) in others() {
             check(&case, &mut client, kind, "x-note", value, "");
         }

@@ -6,7 +6,7 @@ use warren_tests::amqp::{Client, Closed};
 
 use crate::case::{Case, differs, durable, exchange, in_exchange, in_queue, with};
 
-/// What a declaration of a queue with one argument is answered; `None`: it is taken.
+/// Declares a queue with one argument and returns the refusal; `None` if it is accepted.
 #[track_caller]
 fn declared(case: &Case, client: &mut Client, kind: &str, key: &str, value: Value) -> Option<(String, Closed)> {
     static COUNT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
@@ -269,7 +269,7 @@ fn types_of_queues_are_known_and_know_their_arguments() {
     check(&case, &mut client, "quorum", "x-max-age", Value::from("1D"), quorum);
     let levels = if differs("quorum-max-priority") { quorum } else { "" };
     check(&case, &mut client, "quorum", "x-max-priority", Value::I32(10), levels);
-    // What no type knows is nobody's business.
+    // Unknown arguments are ignored.
     for kind in ["classic", "quorum"] {
         check(&case, &mut client, kind, "x-note", Value::I32(-1), "");
         check(&case, &mut client, kind, "x-ha-policy", Value::from("all"), "");

@@ -1,4 +1,4 @@
-//! What every case needs: names of its own, removed afterwards, and short ways to say the usual things.
+//! Helpers for all cases: unique names with cleanup, and shorthands for common methods.
 
 use std::cell::RefCell;
 use std::process::Command;
@@ -24,7 +24,7 @@ pub(crate) fn ours_or_stock<T>(row: &str, ours: T, stock_answer: T) -> T {
     if differs(row) { stock_answer } else { ours }
 }
 
-/// What a command of the operator's tool writes; it must succeed.
+/// Runs an operator command that must succeed, and returns its output.
 #[track_caller]
 pub(crate) fn ctl(arguments: &str) -> String {
     match attempt_ctl(arguments) {
@@ -33,7 +33,7 @@ pub(crate) fn ctl(arguments: &str) -> String {
     }
 }
 
-/// What a command of the operator's tool writes when it fails.
+/// Runs an operator command that must fail, and returns its output.
 #[track_caller]
 pub(crate) fn ctl_refused(arguments: &str) -> String {
     match attempt_ctl(arguments) {
@@ -42,7 +42,7 @@ pub(crate) fn ctl_refused(arguments: &str) -> String {
     }
 }
 
-/// Its status, and what it writes.
+/// Runs an operator command and returns its status and output.
 #[track_caller]
 pub(crate) fn attempt_ctl(arguments: &str) -> (i32, String) {
     let ctl = std::env::var("WARREN_TEST_CTL").expect("WARREN_TEST_CTL names the operator's command line");
@@ -56,7 +56,7 @@ pub(crate) fn attempt_ctl(arguments: &str) -> (i32, String) {
     (status, String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Names that no other case and no other run uses; what bears them is deleted when the case ends.
+/// Provides names unique to this case and run, and deletes the named objects when the case ends.
 pub(crate) struct Case {
     prefix: String,
     queues: RefCell<Vec<String>>,
@@ -288,7 +288,7 @@ pub(crate) fn counts(client: &mut Client, channel: u16, queue: &str) -> (u32, u3
     (answer.messages, answer.consumers)
 }
 
-/// Waits until a queue has so many ready messages.
+/// Waits until a queue has the given number of ready messages.
 #[track_caller]
 pub(crate) fn until_ready(client: &mut Client, channel: u16, queue: &str, messages: u32) {
     let mut last = 0;
@@ -325,7 +325,7 @@ pub(crate) fn vhost_deleted(end: End, vhost: &str) {
     assert!(is_down || closed.text == text("deleted"), "{}", closed.text);
 }
 
-/// How long ago that was, at most: brokers' times are whole milliseconds, of which the first is not whole.
+/// Upper bound of the elapsed time, allowing for brokers truncating timestamps to milliseconds.
 pub(crate) fn since(began: Instant) -> Duration {
     began.elapsed() + Duration::from_millis(1)
 }

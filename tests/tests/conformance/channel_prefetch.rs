@@ -1,4 +1,4 @@
-//! basic.qos with `global`: what the consumers of a channel may hold together, and that nothing waits behind a busy one.
+//! basic.qos with `global`: a limit shared by a channel's consumers. No message waits for a busy consumer.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -52,7 +52,7 @@ fn another_limit_holds_at_once_for_the_consumer_that_is_there() {
             }
             until_ready(&mut other, setup, &queue, 8 - held as u32);
         }
-        // Once more is held than may be, nothing comes until enough is settled.
+        // Over the limit, deliveries stop until enough messages are settled.
         fill(&mut other, &queue, &["8"]);
         let settle_six = BasicAck {
             delivery_tag: tags[5],

@@ -1,4 +1,4 @@
-//! Opening, erring, closing and using channels again; and answers in the order of the questions.
+//! Opening, closing and reusing channels, channel errors, and the order of replies.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::Properties;

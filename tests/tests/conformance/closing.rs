@@ -1,4 +1,4 @@
-//! connection.close: whoever sends it has the last word of the broker, and then ends the TCP connection.
+//! connection.close: the client gets close-ok as the broker's last frame, and then closes the socket.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Consumers: their names, their turns, their limits and their end.
+//! Consumers: tags, round-robin dispatch, prefetch limits and cancellation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::case::{
     Case, ack, consume, counts, delete, differs, drain, durable, fill, in_queue, prefetch, quorum, until_ready, with,
 };
 
-/// In which nothing more arrives, after everything that was to arrive has.
+/// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(200);
 
 fn cancel(tag: &str) -> BasicCancel {
@@ -330,7 +330,7 @@ fn deleting_a_queue_cancels_its_consumers() {
     client.call(channel, &consume(&queue, "mine"));
     client.close();
 
-    // A client that does not know of it is spared.
+    // A client without the capability gets no basic.cancel.
     let mut old = Login {
         properties: Table::default(),
         ..Login::default()
@@ -476,7 +476,7 @@ fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
             client.pending(channel).is_empty(),
             "{kind}: more than the channel may hold"
         );
-        // What is got does not count.
+        // Messages fetched with basic.get do not count.
         let third = case.queue(&format!("{kind}.three"));
         other.call(setup, &with(&third, kind, Table::default()));
         fill(&mut other, &third, &["got"]);

@@ -1,4 +1,4 @@
-//! Where messages go that die in a queue, and what they tell of it.
+//! Dead-lettering: routing and death history.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -185,7 +185,7 @@ fn every_way_to_die_has_its_reason() {
     client.close();
 }
 
-/// What a closed channel had counts as failed, delivered or got; so does what a closed connection had.
+/// Closing a channel or connection counts as a failed delivery of its unacked messages, also those from basic.get.
 #[test]
 fn a_channel_that_closes_with_a_message_fails_it() {
     let case = Case::new();
@@ -311,7 +311,7 @@ fn a_message_that_dies_again_counts_and_comes_to_the_front() {
     arguments.0.extend(Table::from([("x-message-ttl", 20)]).0);
     client.call(channel, &with(&wait, "classic", arguments));
     client.call(channel, &consume(&work, ""));
-    // A history that a client made up is none.
+    // A death history forged by a client is ignored.
     let made_up = Value::Array(vec![Value::Table(headers(vec![
         ("queue", "made up".into()),
         ("reason", "rejected".into()),

@@ -109,7 +109,7 @@ fn the_exchange_tells_how_many_it_holds() {
     client.until("two are held back", |_| (held(&name) == "2").then_some(()));
     assert_eq!(held("amq.fanout"), "", "others hold nothing");
 
-    // What holds them is no queue that anybody could use.
+    // The queue that holds the delayed messages is hidden.
     let rows = ctl("-q list_queues name");
     assert!(!rows.lines().any(|line| line == name), "{rows}");
     let other = client.channel();

@@ -1,4 +1,4 @@
-//! The list of what a RabbitMQ answers otherwise, `differences.md`, and that it is what the cases name.
+//! Checks that `differences.md`, the list of deviations from RabbitMQ, matches the rows that the cases refer to.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -57,7 +57,7 @@ fn reply_to(request: &Delivery) -> String {
         .expect("the request asks for a reply")
 }
 
-/// A requester whose request, which came through a queue, its replier has.
+/// A requester, and a replier that has received its request through a queue.
 struct Asked {
     // Deletes the queue at the end.
     _case: Case,
@@ -364,7 +364,7 @@ fn a_transaction_holds_replies_until_its_commit() {
     replier.publish(replying, "", &name, &Properties::default(), b"dropped");
     replier.call(replying, &TxRollback::default());
     replier.publish(replying, "", &name, &Properties::default(), b"kept");
-    // The question goes the way that the reply would have gone before it.
+    // The passive declare takes the same path as the reply, so it acts as a barrier.
     replier.call(looking, &passive(&name));
     requester.call(channel, &prefetch(0));
     let pending = requester.pending(channel);

@@ -1,4 +1,4 @@
-//! Messages and queues whose time is over.
+//! Message TTL and queue expiry.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -167,7 +167,7 @@ fn a_queue_ends_some_time_after_its_last_use() {
             ..Default::default()
         };
         client.call(channel, &cancel);
-        // Asking after it would be a use: another queue tells the time.
+        // Querying the queue would reset its expiry, so another queue serves as the timer.
         let clock = case.queue(&format!("{kind}-clock"));
         client.call(channel, &with(&clock, "classic", Table::from([("x-message-ttl", 900)])));
         put(&mut client, channel, &clock, &Properties::persistent(), "");

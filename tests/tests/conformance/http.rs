@@ -349,7 +349,7 @@ fn broken_requests_are_refused_and_harm_nobody() {
         .write_all(b"POST /api/definitions HTTP/1.1\r\nhost: test\r\ncontent-length: 19000000\r\n\r\n")
         .expect("a request begins");
     assert_eq!(read(&stream, "POST").status, 401);
-    // Those who say nothing do not keep others from being heard.
+    // Idle connections do not starve other clients.
     let silent: Vec<TcpStream> = (0..500).map(|_| next()).collect();
     for stream in &silent[..250] {
         let mut stream = stream;

@@ -1,4 +1,4 @@
-//! Queues that may not grow: x-max-length, x-max-length-bytes, x-overflow.
+//! Queue length limits: x-max-length, x-max-length-bytes, x-overflow.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -30,7 +30,7 @@ fn a_queue_of_no_length_keeps_nothing() {
     client.call(channel, &with(&queue, "classic", Table::from([("x-max-length", 0)])));
     fill(&mut client, &queue, &["lost"]);
     assert_eq!(counts(&mut client, channel, &queue), (0, 0));
-    // Whoever waits gets it.
+    // A waiting consumer gets the message.
     client.call(channel, &consume(&queue, ""));
     client.publish(channel, "", &queue, &Properties::default(), b"taken");
     assert_eq!(client.delivery(channel).text(), "taken");

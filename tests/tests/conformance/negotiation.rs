@@ -127,7 +127,7 @@ fn anonymous_clients_are_guests() {
     let case = Case::new();
     let mut client = Login {
         mechanism: "ANONYMOUS".into(),
-        // A trace of who it is, which says nothing.
+        // Trace information, which the broker ignores.
         response: b"somebody".to_vec(),
         ..Login::default()
     }
@@ -343,7 +343,7 @@ fn guest_comes_from_this_machine_only() {
         };
         assert_eq!(old.attempt_over(from_elsewhere(endpoint)).err(), Some(End::Dropped));
     }
-    // Others come from wherever they are.
+    // Other users may connect from any address.
     let case = Case::new();
     let user = case.queue("user");
     ctl(&format!("add_user {user} secret"));
@@ -662,7 +662,7 @@ fn garbage_on_other_connections_disturbs_nobody() {
                 socket.send(&garbage(200));
             }
             2 => {
-                // A frame that claims the most a size can say.
+                // A frame with the largest possible size field.
                 socket.send(b"AMQP\x00\x00\x09\x01\x01\x00\x00\xFF\xFF\xFF\xFF");
                 socket.send(&garbage(100));
             }

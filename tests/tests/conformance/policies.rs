@@ -205,7 +205,7 @@ fn an_unused_queue_ends_by_policy() {
     });
     let policy = Policy::set(&case, "expires", r#"{"expires":300}"#);
     for queue in &queues {
-        // Asking for it would be a use.
+        // Declaring the queue would reset its expiry.
         client.until("the queue has ended", |_| {
             (!ctl("-q list_queues name").contains(queue.as_str())).then_some(())
         });

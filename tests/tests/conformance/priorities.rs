@@ -1,4 +1,4 @@
-//! Messages that overtake others.
+//! Message priorities.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;

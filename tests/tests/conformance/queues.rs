@@ -167,7 +167,7 @@ fn declaring_the_same_again_is_fine_and_anything_else_is_406() {
     client.call(channel, &durable(&plain));
     client.call(channel, &durable(&plain));
     client.call(channel, &with(&typed, "x-message-ttl", Value::I32(100_000)));
-    // Integers of every width are one number, an absent type is classic, what nobody knows is not compared.
+    // Integer width is ignored, the type defaults to classic, and unknown arguments are not compared.
     for value in [Value::I64(100_000), Value::U32(100_000), Value::I32(100_000)] {
         client.call(channel, &with(&typed, "x-message-ttl", value));
     }

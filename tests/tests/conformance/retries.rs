@@ -1,4 +1,4 @@
-//! Messages of quorum queues that come back and rest for a while: `x-delayed-retry-type`, `-min` and `-max`.
+//! Delayed retry of requeued messages in quorum queues: `x-delayed-retry-type`, `-min` and `-max`.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ fn retrying(kind: &str, min_ms: i32, max_ms: i32) -> Table {
     ])
 }
 
-/// The next message, and how long it let itself be waited for.
+/// The next message, and how long it took to arrive.
 #[track_caller]
 fn next(client: &mut Client, channel: u16, queue: &str) -> (Delivery, Duration) {
     let began = Instant::now();
@@ -55,7 +55,7 @@ fn what_comes_back_rests_longer_each_time_up_to_a_limit() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    // All that counts as a failure rests by the number of failures, all else as after the first one.
+    // After a failure the delay grows with the failure count; other requeues get the delay of a first failure.
     for (kind, back, rests) in [
         ("all", Back::Reject, [300, 600, 700]),
         ("all", Back::Nack, [300, 300, 300]),

@@ -1,4 +1,4 @@
-//! What a stream keeps, what goes from its beginning, and which policies say so.
+//! Stream retention, and the policies that control it.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ fn what_is_more_than_the_stream_may_hold_goes_by_segments() {
             (first_offset(client, &queue) >= 150).then_some(())
         });
     }
-    // A reader that begins before is at the first that is there.
+    // A reader with an earlier offset starts at the oldest retained message.
     let channel = read(&mut client, &queue, 1, from(0));
     assert!(offset(&client.delivery(channel)) > 0);
     client.close();

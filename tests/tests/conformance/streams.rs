@@ -11,7 +11,7 @@ use crate::case::{
     with,
 };
 
-/// In which nothing more arrives, after everything that was to arrive has.
+/// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(300);
 
 pub(crate) fn stream(queue: &str, arguments: Table) -> QueueDeclare {
@@ -62,7 +62,7 @@ pub(crate) fn offset(delivery: &Delivery) -> i64 {
     }
 }
 
-/// The next deliveries, none of which may be said to come again, each acknowledged.
+/// Receives and acknowledges the next deliveries; none may be flagged as redelivered.
 #[track_caller]
 fn take(client: &mut Client, channel: u16, messages: usize) -> Vec<String> {
     let mut bodies = Vec::new();
@@ -594,7 +594,7 @@ fn a_reader_gets_what_matches_its_filter() {
         ("b".into(), true, vec![1, 2, 5]),
         ("nobody".into(), true, vec![2, 5]),
         ("".into(), false, vec![2, 5]),
-        // What is no text filters nothing.
+        // A filter that is not a string is ignored.
         (5.into(), false, vec![0, 1, 2, 3, 4, 5]),
     ];
     for (filter, unfiltered, matching) in cases {

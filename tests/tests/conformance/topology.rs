@@ -1,4 +1,4 @@
-//! What the cases run against is what the runner says.
+//! Checks that the cluster under test has the topology that the runner claims.
 
 use warren_tests::amqp::{Client, asked_apart, endpoints};
 

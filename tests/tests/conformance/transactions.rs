@@ -229,12 +229,12 @@ fn a_queue_that_is_deleted_before_the_commit_does_not_hold_it_up() {
     client.call(channel, &prefetch(0));
     client.call(looking, &delete(&queue));
     if differs("tx-deleted-queue") {
-        // Its answer is a term of its own language.
+        // RabbitMQ's reply text is an Erlang term.
         let closed = client.refused(channel, &TxCommit::default());
         assert_eq!((closed.hard, closed.code), (true, 506));
         return;
     }
-    // As with confirms: what a deleted queue would have had is done with.
+    // As with confirms, a publish to a deleted queue counts as handled.
     client.call(channel, &TxCommit::default());
     client.close();
 }

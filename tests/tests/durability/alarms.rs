@@ -1,4 +1,4 @@
-//! A node that is short of memory or disk: publishers are held back wherever they are, and go on when it is over.
+//! Memory and disk alarms block publishers on every node until they clear.
 
 use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, PATIENCE};
@@ -14,7 +14,7 @@ fn next(session: &mut Session) -> Event {
 
 fn check(limits: (&str, &str), reason: &str) {
     let mut cluster = Cluster::start_with(&[]);
-    // A publisher here, the shortage there.
+    // The publisher and the alarm are on different nodes.
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     session.confirm(PATIENCE).expect("a channel takes confirm.select");
     session

@@ -1,4 +1,4 @@
-//! What a node is told not to exceed: channels, consumers, queues, exchanges and virtual hosts.
+//! Configured limits on channels, consumers, queues, exchanges and virtual hosts.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Table, Value};
@@ -29,7 +29,7 @@ fn exchange(name: &str) -> ExchangeDeclare {
     }
 }
 
-/// So many channels in one connection.
+/// Opens a connection with `channels` channels.
 fn with_channels(cluster: &Cluster, node: usize, channels: usize) -> Client {
     let mut client = login(cluster, node).connect();
     for _ in 0..channels {
@@ -70,7 +70,7 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
         }
     });
 
-    // Named by nobody, the type is the node's; named, it is another one.
+    // Without an explicit queue type the node's default applies; an explicit type overrides it.
     far.call(1, &queue("first"));
     let classic = QueueDeclare {
         arguments: Table::from([("x-queue-type", Value::from("classic"))]),
@@ -91,7 +91,7 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
     // What is there can be declared again.
     far.call(2, &queue("first"));
 
-    // Seven are there from the first.
+    // Seven exchanges are predeclared.
     far.call(2, &exchange("eighth"));
     let channel = far.channel();
     let text = "PRECONDITION_FAILED - cannot declare exchange 'ninth' in vhost '/': exchange limit of 8 is reached";

@@ -12,9 +12,9 @@ use crate::load::{body, open, publish, publisher, receipt};
 
 const QUEUE: &str = "consumed";
 const HELD: usize = 30;
-/// In which what is due is delivered, also when a node has just died.
+/// Timeout for an expected delivery, even just after a node has died.
 const SOON: Duration = Duration::from_secs(20);
-/// In which nothing more arrives, after everything that was to arrive has.
+/// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(300);
 
 fn publish_these(session: &mut Session, numbers: std::ops::Range<u64>) {
@@ -128,7 +128,7 @@ fn what_a_consumer_at_the_dead_leader_held_reaches_another_one() {
     consumer_dies("consumer at the leader", "quorum", |leader| leader);
 }
 
-/// What is done to the leader, and undone.
+/// Takes the leader down and restores it with the given functions.
 fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), back: impl Fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start();
     open(&cluster, 0)
@@ -228,7 +228,7 @@ fn a_consumer_does_not_notice_that_the_leader_stood_still() {
     leader_changes("leader frozen", "quorum", Cluster::freeze, Cluster::thaw);
 }
 
-/// A node that stands still is given up for dead after a minute; a queue may wait for less.
+/// A frozen node is presumed dead after a minute; a queue can set a shorter timeout.
 #[test]
 fn what_a_silent_consumer_held_reaches_another_one_after_the_queues_patience() {
     let mut cluster = Cluster::start();
@@ -269,7 +269,7 @@ fn what_a_silent_consumer_held_reaches_another_one_after_the_queues_patience() {
     assert!(returned.iter().all(|delivery| delivery.redelivered));
     assert!(took >= Duration::from_secs(1), "it waits for a second: {took:?}");
     cluster.thaw(node);
-    // The consumer is told, its connection goes on, and what it settles now is settled no more.
+    // The consumer is notified, its connection stays open, and its late settlements are ignored.
     match silent.next(SOON).expect("its connection goes on") {
         Some(Event::Cancelled(_)) => {}
         other => panic!("instead of the consumer's end: {other:?}"),

@@ -1,4 +1,4 @@
-//! Disks that lie: a node's store is damaged while it is down. What is confirmed is not lost, whoever starts first.
+//! A node's store is corrupted while it is down. No confirmed message is lost, whichever node starts first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,9 @@ use crate::load::{body, receipt};
 
 const QUEUE: &str = "damaged";
 const COUNT: u64 = 200;
-/// In which a damaged node must have ended or recovered.
+/// Time limit for a damaged node to exit or recover.
 const DECIDED: Duration = Duration::from_secs(20);
-/// How long two nodes of three are given to do what they must not.
+/// How long two of three nodes get to wrongly form a quorum.
 const ALONE: Duration = Duration::from_secs(5);
 
 fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
@@ -127,7 +127,7 @@ fn start(what: &str, cluster: &mut Cluster, node: usize, others: &[usize]) -> Fa
             let log = cluster.log(node).split_off(before);
             let error = log.lines().rfind(|line| line.contains("ERROR")).unwrap_or_default();
             println!("{what}: {} refused ({status}): {error}", name(node));
-            // 70 where raft-rs was the first to miss something.
+            // The exit status is 70 if raft-rs detected the loss first.
             assert!(
                 matches!(status.code(), Some(70 | 74)),
                 "{what}: ended with {status}: {log}"
@@ -177,7 +177,7 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     let fate = start(what, &mut cluster, 2, &[0, 1]);
     publish(&cluster, 0, COUNT + 50..COUNT + 60);
     if fate == Fate::Recovered {
-        // Now it is half of what holds the messages.
+        // Now the node is one of only two replicas that hold the messages.
         cluster.kill(1);
         publish(&cluster, 0, COUNT + 60..COUNT + 70);
         all_there(what, &cluster, 2, COUNT + 70);
@@ -222,7 +222,7 @@ fn a_lost_disk() {
     });
 }
 
-/// What a damaged node has forgotten must not be forgotten by the cluster: node 3 has missed what nodes 1 and 2 confirmed,
+/// Log loss on one node must not lose data in the cluster: node 3 has missed messages that nodes 1 and 2 confirmed,
 /// node 2 is damaged, and starts with node 3 before node 1 does.
 fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     let mut cluster = Cluster::start();
@@ -233,7 +233,7 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     injure(&cluster);
     cluster.spawn(2);
     cluster.spawn(1);
-    // If they let themselves be taken for a majority, they will have done it by then.
+    // If the two wrongly form a quorum, they will have done so by this deadline.
     let deadline = Instant::now() + ALONE;
     while cluster.runs(1) && Instant::now() < deadline && cluster.ctl(1, &["await_startup"]).is_err() {
         pause();

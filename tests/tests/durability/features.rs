@@ -1,5 +1,5 @@
-//! The leader is killed in the middle of each feature: what was pending comes to pass all the same, once, and not before
-//! its time.
+//! The leader is killed in the middle of each feature. The pending action must still happen, exactly once and not
+//! early.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,9 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Login};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
-/// How long what is pending takes: long enough for the leader to die meanwhile.
+/// Delay of the pending action: long enough to kill the leader meanwhile.
 const PENDING_MS: i32 = 2_500;
-/// A client that is not killed talks to this node, and the queues are led by that one, which is killed.
+/// The surviving client connects to `HOME`; `VICTIM` leads the queues and is killed.
 const HOME: usize = 0;
 const VICTIM: usize = 1;
 
@@ -92,7 +92,7 @@ impl World {
         })
     }
 
-    /// All that is ready, taken.
+    /// Drains the ready messages.
     #[track_caller]
     fn drain(&mut self, queue: &str) -> Vec<String> {
         let channel = self.client.channel();
@@ -286,7 +286,7 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     }
     let expected: Vec<String> = (0..50).map(|number| format!("{committed}.{number}")).collect();
     let channel = world.client.channel();
-    // What the rollback gave back to its channel, and the channel to the queue, has its old place.
+    // A message requeued after the rollback keeps its original position.
     let back = world.next(channel, &queues[0]);
     assert_eq!((back.text().as_str(), back.redelivered), ("kept", true));
     world.client.send(channel, &ack(back.tag));

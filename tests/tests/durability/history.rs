@@ -1,4 +1,4 @@
-//! What publishers and consumers saw, and whether a broker may have done that.
+//! Checks the history that publishers and consumers observed against the delivery guarantees.
 //!
 //! Pure: it looks at the records of a run after the run. A *sending* is one publish of a message; a message that was not
 //! confirmed is sent again, as another sending. The rules:
@@ -44,7 +44,7 @@ pub(crate) struct History {
     pub(crate) receipts: Vec<Vec<Receipt>>,
 }
 
-/// What no broker may do.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Violation {
     /// Confirmed, and never delivered.
@@ -57,7 +57,7 @@ pub(crate) enum Violation {
     Unknown(Key),
 }
 
-/// Counts of a run that was as it must be.
+/// Statistics of a run without violations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) messages: usize,

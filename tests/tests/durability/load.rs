@@ -39,7 +39,7 @@ struct Shared {
     notes: Mutex<Notes>,
 }
 
-/// What is worth a line in the test's output.
+/// Statistics for the test's output.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Notes {
     pub(crate) connections: u64,
@@ -128,7 +128,7 @@ impl Load {
         }
     }
 
-    /// Waits until every publisher has so many more messages confirmed than now.
+    /// Waits until every publisher has received the given number of further confirms.
     #[track_caller]
     pub(crate) fn await_confirms(&self, more: u64, within: Duration) {
         let now = || -> Vec<u64> {
@@ -150,7 +150,7 @@ impl Load {
         });
     }
 
-    /// Waits until so many more messages were delivered than now.
+    /// Waits for the given number of further deliveries.
     #[track_caller]
     pub(crate) fn await_deliveries(&self, more: u64, within: Duration) {
         let goal = self.shared.delivered.load(Ordering::Relaxed) + more;
@@ -210,7 +210,7 @@ impl Load {
         (history, notes)
     }
 
-    /// [`Load::finish`], which says what it saw; fails unless all of it is as was promised and no consumer was ended.
+    /// Calls [`Load::finish`] and prints a summary; fails if a guarantee was violated or a consumer was cancelled.
     #[track_caller]
     pub(crate) fn conclude(self, what: &str, cluster: &Cluster, queues: &[&str]) {
         let (history, notes) = self.finish(cluster, queues, 2 * PATIENCE);
@@ -388,7 +388,7 @@ impl Publisher {
                     channel,
                     confirmed: false,
                 });
-                // Before the write: half a message sent is one that may arrive.
+                // Record the publish first: it may arrive even if the write fails.
                 open.insert(session.published() + 1, self.sendings.len() - 1);
                 session.publish(&self.queue, &body(&self.queue, key))?;
             }

@@ -1,4 +1,4 @@
-//! One node of three alone: it promises nothing, says so in time, and keeps what it was given before.
+//! A node without a quorum confirms nothing, refuses in bounded time, and keeps its earlier messages.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::load::{body, publisher, receipt};
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Beyond the time-out, for the answer to be made.
 const SLACK: Duration = Duration::from_secs(4);
-/// In which a question to a minority is answered.
+/// Time limit for a node without a quorum to answer a request.
 const ANSWER: Duration = Duration::from_secs(45);
 const QUEUE: &str = "minority";
 const COUNT: u64 = 50;
@@ -148,7 +148,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     );
 
     cluster.kill_all(&dead);
-    // The channel that was there and a new one: neither may be told yes.
+    // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
     let mut old = book.publish(&mut session, COUNT).expect("a lone node takes publishes");

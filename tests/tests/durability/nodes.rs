@@ -13,7 +13,7 @@ const QUEUES: [(&str, &str); 2] = [("nodes.classic", "classic"), ("nodes.quorum"
 /// The first node that is not there from the beginning.
 const NEW: usize = 3;
 
-/// Calls the tool for one that must be refused, with that reason.
+/// Runs an operator command that must be refused with the given reason.
 #[track_caller]
 pub(crate) fn refused(cluster: &Cluster, node: usize, arguments: &[&str], reason: &str) {
     let error = cluster.ctl_within(node, 20, arguments).expect_err("it cannot be");
@@ -41,7 +41,7 @@ pub(crate) fn await_members(cluster: &Cluster) {
     }
 }
 
-/// Waits until the nodes have agreed on what new ones need; one that is away would keep them from it.
+/// Waits until the nodes agree on a version that supports joins; that needs every node to be up.
 #[track_caller]
 fn await_version(cluster: &Cluster) {
     await_some("the nodes have agreed on the latest version", PATIENCE, || {
@@ -78,12 +78,12 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
         .declare("nodes.new", "quorum", PATIENCE)
         .expect("a whole cluster declares");
     cluster.lead(0, "nodes.new", NEW);
-    // Nobody was told of it but by the metadata; it and another one begin again as they are.
+    // Peers know the new node only from the metadata. Restart it and one peer with unchanged configuration.
     cluster.kill_all(&[1, NEW]);
     cluster.start_node(1);
     cluster.start_node(NEW);
     await_members(&cluster);
-    // Of four nodes two may not be away, but one may: also one that was there from the beginning.
+    // Four nodes tolerate one failure, including that of a founder.
     cluster.kill(0);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(0);
@@ -129,7 +129,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78));
     assert!(failed.log.contains("its cluster goes on without it"), "{}", failed.log);
-    // It ends with the first refusal, whosever that is.
+    // The node exits on the first refusal from any peer.
     await_some("one of the others says whom it refused", PATIENCE, || {
         let says = |node: usize| cluster.log(node).contains("is not part of the cluster any more");
         [0, 1, NEW]
@@ -175,12 +175,12 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     assert!(failed.log.contains("another cluster secret"), "{}", failed.log);
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_NAME", "hares")]);
     assert!(failed.log.contains("belongs to"), "{}", failed.log);
-    // Its list names a node that there is not.
+    // Its seed list names a node that does not exist.
     let (own, other) = (cluster.cluster_address(NEW), cluster.cluster_address(0));
     let seeds = format!("warren1={other},stranger=127.0.0.1:1,warren4={own}");
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
     assert!(failed.log.contains("cluster.seeds names 'stranger'"), "{}", failed.log);
-    // Another one is where it says that it is.
+    // Its advertised address belongs to another node.
     let seeds = format!("warren1={other},warren4={}", cluster.cluster_address(1));
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
     assert!(
@@ -188,7 +188,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
         "{}",
         failed.log
     );
-    // By the tool, which a stopped node's machine has: then it needs no word of its configuration.
+    // Joining with the tool on the stopped node's machine needs no configuration change.
     fs::remove_dir_all(&data).expect("it is there");
     cluster.prepare_new(NEW);
     ctl(&cluster, NEW, &["join_cluster", &seed]);
@@ -196,7 +196,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     cluster.start_node(NEW);
     cluster.has_members(&[0, 1, 2, NEW]);
     await_members(&cluster);
-    // What only a stopped node has keeps it from being forgotten.
+    // A stopped node cannot be forgotten while it holds a queue's only replica.
     let mut session = Session::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
     session
         .declare("nodes.only", "quorum", PATIENCE)

@@ -63,7 +63,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     session.close(PATIENCE).expect("a whole cluster serves");
 
-    // One leaves, then another, of which the last one needs the vote.
+    // Two nodes leave in turn; the remaining node needs the vote of the second.
     for (node, left) in [(2, &[0, 1][..]), (0, &[1])] {
         ctl(&cluster, node, &["stop_app"]);
         ctl(&cluster, node, &["reset"]);
@@ -133,7 +133,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     ctl(&cluster, 2, &["start_app"]);
     await_members(&cluster);
 
-    // Both words end the process, and return once it has ended.
+    // Both commands stop the process, and return once it has exited.
     for (node, word, says) in [(1, "shutdown", "successfully shut down"), (2, "stop", "")] {
         let shown = ctl(&cluster, node, &[word]);
         assert!(shown.contains(says), "{shown}");
@@ -188,7 +188,7 @@ fn what_an_operator_sets_holds_at_once() {
 
     ctl(&cluster, 0, &["suspend_listeners"]);
     assert!(TcpStream::connect(cluster.address(0)).is_err());
-    // Who is in stays in.
+    // Existing connections stay open.
     session.publish("alarms", b"message").expect("the session goes on");
     assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     ctl(&cluster, 0, &["resume_listeners"]);

@@ -85,7 +85,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
         }
         for (queue, _) in QUEUES {
             await_ready(&cluster, queue, limit);
-            // It is no single cut: what comes is bounded too.
+            // The limit also applies to later messages.
             fill(&mut session, queue, 3);
             await_ready(&cluster, queue, limit);
         }
@@ -105,7 +105,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
         fill(&mut session, queue, 5);
         await_ready(&cluster, queue, limit);
     }
-    // A policy that is gone while nobody leads is gone for whoever does.
+    // A policy cleared while the queue has no leader is cleared for the next leader too.
     cluster.kill(1);
     cluster
         .ctl(0, &["clear_policy", "limit"])

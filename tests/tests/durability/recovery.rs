@@ -1,4 +1,4 @@
-//! The majority of the nodes is lost for good, and the others go on with what they hold.
+//! Forced recovery after permanent quorum loss: the survivors continue with the data that they hold.
 
 use std::fs;
 
@@ -96,7 +96,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
         assert!(report.contains(part), "{part:?} is not in {report}");
     }
     ctl(&cluster, 0, &accepted);
-    // Twice does no harm.
+    // The command is idempotent.
     ctl(&cluster, 0, &accepted);
     cluster.has_members(&[0]);
     cluster.start_node(0);
@@ -119,12 +119,12 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
     }
     for node in [1, 2] {
         assert_eq!(cluster.await_exit(node).code(), Some(78), "{}", cluster.tail(node));
-        // It is refused where it calls, unless it is told before where it is called.
+        // The node learns of the refusal on an outgoing or an incoming link, whichever comes first.
         let log = cluster.log(node);
         let reasons = ["its cluster goes on without it", "has gone on without the majority"];
         assert!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
-    // It begins again as it is, and others come with nothing.
+    // The survivor restarts with its data, and others join with empty disks.
     cluster.kill(0);
     cluster.start_node(0);
     for node in [1, 2] {

@@ -77,7 +77,7 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &foreign)]);
     names("data directory of something else", &failed, &[&foreign]);
 
-    // While the one whose it is does not run.
+    // Try it while the directory's owner is down.
     cluster.kill(1);
     let others = cluster.data(1).display().to_string();
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &others)]);

@@ -11,7 +11,7 @@ use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use crate::load::{body, open, publish, publisher, receipt};
 
 const QUEUE: &str = "stream";
-/// In which nothing more arrives, after everything that was to arrive has.
+/// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(300);
 /// Several snapshots' worth.
 const MANY: u64 = 20_000;
@@ -30,7 +30,7 @@ fn declare(cluster: &Cluster, arguments: Table) {
         .expect("a whole cluster declares");
 }
 
-/// So many at once as the broker takes without waiting for confirms.
+/// Publishes in batches that the broker accepts without the client waiting for confirms.
 fn publish_these(session: &mut Session, numbers: Range<u64>) {
     for first in numbers.clone().step_by(500) {
         let part = first..numbers.end.min(first + 500);

@@ -59,7 +59,7 @@ impl Authority {
         fs::write(self.file(&format!("{label}.pem")), certificate.pem()).expect("the directory can be written");
     }
 
-    /// What believes this authority and shows the certificate of that label.
+    /// A client configuration that trusts this CA and presents the certificate `label`.
     fn client(&self, label: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         let read = |name: &str| fs::read(self.file(name)).expect("it was written");
@@ -233,12 +233,12 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
     });
     println!("renewed on {}", name(1));
     client.close();
-    // A node that comes back is believed by the others, and believes them.
+    // A restarted node and its peers trust each other.
     cluster.kill(2);
     cluster.start_node(2);
     cluster.await_whole();
 
-    // What does not fit is not taken.
+    // Invalid certificate files are not loaded.
     let good = fs::read(authority.file("node.pem")).expect("it was written");
     fs::write(authority.file("node.pem"), "no certificate").expect("the directory can be written");
     let shown = after.certificate();
@@ -331,7 +331,7 @@ fn all_listeners_share_the_limit_and_an_alternative_name_logs_in() {
     let told: ConnectionClose = third.expect().expect("a third connection is told");
     assert_eq!((told.code, told.text.as_str()), (530, text));
     session.close(PATIENCE).expect("a whole cluster closes");
-    // What was refused lingers for a moment.
+    // A refused connection lingers for a moment.
     await_some("room again", PATIENCE, || match plain() {
         Ok(session) => session.close(PATIENCE).map_err(|end| end.to_string()),
         Err(end) => Err(end.to_string()),

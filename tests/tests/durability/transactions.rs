@@ -10,7 +10,7 @@ use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 const QUEUE: &str = "transactions";
 /// Messages of one transaction.
 const EACH: u64 = 20;
-/// Every so many transactions one is rolled back.
+/// One in this many transactions is rolled back.
 const ROLLED_BACK: u64 = 5;
 /// Commits that must be made in each state of the cluster.
 const PROGRESS: u64 = 10;

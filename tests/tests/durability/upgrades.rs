@@ -1,4 +1,4 @@
-//! Nodes go over to a later version of the log's entries one after the other, under load.
+//! Rolling upgrade of the log entry version, under load.
 
 use serde_json::Value;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
@@ -7,9 +7,9 @@ use crate::load::{Load, declare};
 
 const QUEUE: &str = "upgrades";
 const PROGRESS: u64 = 200;
-/// What a node is started with that runs as the build before.
+/// Options that make a node behave like the previous build.
 const BEFORE: [(&str, &str); 1] = [("WARREN_CLUSTER_VERSION_MAX", "1")];
-/// The exit status of a node that its cluster has left behind.
+/// The exit status of a node that is too old for its cluster.
 const LEFT_BEHIND: i32 = 76;
 
 /// Whether a node has heard that the cluster went over to the later version.

@@ -16,7 +16,7 @@ use crate::load::{Load, declare};
 
 const QUEUES: [(&str, &str); 2] = [("clocks.quorum", "quorum"), ("clocks.classic", "classic")];
 const PROGRESS: u64 = 100;
-/// Less than consumers may take: to a leader of a later time they have taken longer.
+/// Below the consumer timeout: a leader whose clock is ahead counts the jump as elapsed time.
 const MINUTES: i64 = 10 * 60;
 const HOUR: i64 = 3_600;
 const DAYS: i64 = 2 * 24 * HOUR;
@@ -129,7 +129,7 @@ fn a_node_returns_with_its_clock_set_back_or_forth() {
         );
     }
     load.await_confirms(PROGRESS, PATIENCE);
-    // Each leads the queues in turn, and what comes due there comes due.
+    // Each node leads the queues in turn, and their deadlines must still fire.
     for node in 0..NODES {
         for queue in queues {
             cluster
@@ -203,7 +203,7 @@ fn expires(cluster: &Cluster, node: usize) {
             assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
         }
     }
-    // Looking does not put it off.
+    // Polling does not postpone the expiry.
     await_some("the message has expired", PATIENCE, || {
         let row = cluster.queue(node, &letters)?;
         match row["messages"].as_u64() {

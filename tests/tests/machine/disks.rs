@@ -243,7 +243,7 @@ fn a_sync_that_fails_stops_its_node() {
         "the node stops: its store failed",
         |cluster, _| fail_syncs(cluster.pid(0)),
         |mut strace, _| {
-            // It ends with the process that it holds.
+            // strace exits with the traced process.
             strace.wait().expect("a child can be waited for");
         },
     );

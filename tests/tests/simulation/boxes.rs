@@ -1,4 +1,4 @@
-//! The mailboxes of one run of one node, in place of its actors'.
+//! Simulated actor mailboxes for one incarnation of a node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -12,7 +12,7 @@ use warren_broker::replicas::metadata::News;
 use warren_broker::replicas::owner::Notice;
 use warren_cluster::GroupId;
 
-/// Whose mailbox.
+/// The actor that owns a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Metadata,
@@ -21,7 +21,7 @@ pub(crate) enum Target {
     Session(u64),
 }
 
-/// What waits in a mailbox.
+/// An item in a mailbox.
 pub(crate) enum Letter {
     Inbound(Inbound),
     Submit(Submit),
@@ -71,7 +71,7 @@ impl Boxes {
         (letter, !letters.is_empty())
     }
 
-    /// Has a queue's actor begin, before anything else that it is told.
+    /// Starts a queue's actor, ahead of anything else in its mailbox.
     pub(crate) fn begin(&self, queue: Arc<Queue>) {
         let target = Target::Queue(queue.group);
         // It may have been here before, and have gone elsewhere in between.
@@ -87,7 +87,7 @@ impl Boxes {
         std::mem::take(&mut self.state.lock().expect("one thread").filled)
     }
 
-    /// Its owner has ended.
+    /// Closes the mailbox of an actor that has stopped.
     pub(crate) fn close(&self, target: Target) {
         let mut state = self.state.lock().expect("one thread");
         state.boxes.remove(&target);
@@ -113,7 +113,7 @@ impl Boxes {
     }
 }
 
-/// The way to one of them.
+/// The address of a mailbox.
 #[derive(Clone)]
 pub(crate) struct Slot {
     boxes: Arc<Boxes>,

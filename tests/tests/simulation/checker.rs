@@ -1,4 +1,4 @@
-//! Watches from outside: what clients were told, and what the replicas hold. Draws nothing, changes nothing.
+//! Checks invariants on client observations and replica state. Uses no randomness and does not affect the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -25,7 +25,7 @@ pub(crate) struct MessageId {
 #[derive(Clone, Debug, Default)]
 struct Message {
     confirmed: bool,
-    /// Deliveries that said nothing of an earlier one, as a message and as a dead letter.
+    /// Deliveries without the redelivered flag, as a message and as a dead letter.
     fresh: [u32; 2],
     deliveries: u32,
     /// A client acknowledged or discarded it.
@@ -33,7 +33,7 @@ struct Message {
     len: usize,
     /// The publisher's connection, of those that it had: order holds within one.
     connection: u64,
-    /// It was published before the cluster went on without its majority.
+    /// Published before a forced recovery.
     pardoned: bool,
 }
 
@@ -48,13 +48,13 @@ pub(crate) struct Checker {
     /// The stream's messages by offset, as any reader has seen them, and their offsets.
     stream: BTreeMap<u64, MessageId>,
     offsets: BTreeMap<MessageId, u64>,
-    /// Groups whose queue was deleted. A node that learns late of that may begin anew what others have removed.
+    /// Groups whose queue was deleted. A lagging node may recreate a group that the others have removed.
     ended: BTreeSet<GroupId>,
-    /// Queues that went on without the majority of their replicas: what the others held is not missed, and may come again.
+    /// Queues that went through a forced recovery: their messages may be lost or delivered again.
     pardoned: BTreeSet<usize>,
-    /// Who leads, by group, the decision by which it last went on without a majority, and term.
+    /// Leaders by (group, recovery epoch, term).
     leaders: BTreeMap<(GroupId, u64, u64), u64>,
-    /// Digests of machine states by group, decision and applied index.
+    /// Digests of machine states by (group, recovery epoch, applied index).
     states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
     /// Messages dropped at a delivery limit, by queue name.
     pub(crate) dropped: BTreeMap<usize, u64>,
@@ -116,26 +116,26 @@ impl Checker {
         );
     }
 
-    /// The majority is lost for good. What was published until now may be lost with it, and what was settled may come
-    /// back; what comes from now on may not.
+    /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being settled; later messages
+    /// get the full guarantees.
     pub(crate) fn pardon_all(&mut self) {
         for message in self.messages.values_mut() {
             message.pardoned = true;
         }
         self.stream.clear();
         self.offsets.clear();
-        // Numbers of groups and entries that only the others knew come again.
+        // Group ids and log indexes known only to the lost nodes will be reused.
         self.leaders.clear();
         self.states.clear();
         self.ended.clear();
     }
 
-    /// The same of one queue, and from now on: those that were cut off go on for a while.
+    /// Relaxes the checks for one queue, for future messages too: its partitioned replicas keep running for a while.
     pub(crate) fn pardon(&mut self, queue: usize) {
         self.pardoned.insert(queue);
     }
 
-    /// Nobody goes on any more who was cut off: what is published to these queues from now on may not be lost.
+    /// Restores the full checks for new messages in these queues, once their partitioned replicas have stopped.
     pub(crate) fn end_pardons(&mut self, queues: &[usize]) {
         for (id, message) in &mut self.messages {
             message.pardoned |= queues.contains(&id.queue) && self.pardoned.contains(&id.queue);
@@ -143,12 +143,12 @@ impl Checker {
         self.pardoned.retain(|queue| !queues.contains(queue));
     }
 
-    /// The queues of which less is asked from now on.
+    /// The queues whose checks are relaxed.
     pub(crate) fn pardoned(&self) -> impl Iterator<Item = usize> {
         self.pardoned.iter().copied()
     }
 
-    /// Whether less is asked for this message.
+    /// Whether the checks are relaxed for this message.
     pub(crate) fn is_pardoned(&self, id: MessageId) -> bool {
         self.pardoned.contains(&id.queue) || self.messages.get(&id).is_some_and(|message| message.pardoned)
     }
@@ -229,7 +229,7 @@ impl Checker {
         }
     }
 
-    /// One replica, whenever it has moved.
+    /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let core = replica.core();
         let machine = core.machine();
@@ -249,7 +249,7 @@ impl Checker {
         self.group(node, replica.queue().group, core);
     }
 
-    /// One replica of any group, whenever it has moved.
+    /// Checks a replica of any group after a step.
     pub(crate) fn group<M: Machine>(&mut self, node: u64, group: GroupId, core: &GroupCore<M>) {
         if self.ended.contains(&group) {
             return;
@@ -270,7 +270,7 @@ impl Checker {
 
     /// A machine's state, where it can be compared with the others' at the same index.
     fn state<M: Machine>(&mut self, node: u64, group: GroupId, recovery_epoch: u64, applied: u64, machine: &M) {
-        // All replicas are looked at in the same places, and not everywhere: it costs.
+        // Comparing is expensive, so sample the indexes, the same ones on every replica.
         if (applied.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) > 2 {
             return;
         }
@@ -284,7 +284,7 @@ impl Checker {
         }
     }
 
-    /// What replicas that have applied the same hold is the same; a state read back from its snapshot is the same.
+    /// Checks that replicas at the same applied index are equal, and that the state survives a snapshot round trip.
     pub(crate) fn compare<M: Machine>(&mut self, group: GroupId, node: u64, core: &GroupCore<M>) {
         let (index, digest) = (core.status().applied, digest(core.machine()));
         let key = (group, core.recovery_epoch(), index);

@@ -31,7 +31,7 @@ pub(crate) enum Purpose {
 enum Phase {
     Offline,
     Opening,
-    /// So many declarations are answered.
+    /// Holds the number of declarations answered so far.
     Declaring(usize),
     Running,
     Closed,
@@ -42,7 +42,7 @@ pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) purpose: Purpose,
     phase: Phase,
-    /// Since when it waits in its phase.
+    /// When the current phase began.
     since_ms: u64,
     read: BytesMut,
     assembling: Option<(Method, Option<Header>, BytesMut)>,
@@ -171,7 +171,7 @@ impl Client {
         self.since_ms = now_ms;
     }
 
-    /// Whether it has waited too long for what it cannot go on without, or was closed.
+    /// Whether the client timed out waiting for a reply, or its connection was closed.
     pub(crate) fn gives_up(&self, now_ms: u64) -> bool {
         match self.phase {
             Phase::Opening | Phase::Declaring(_) => now_ms >= self.since_ms + 12_000,
@@ -468,7 +468,7 @@ impl Client {
         }
     }
 
-    /// Does something of its own accord.
+    /// Performs the client's next action.
     pub(crate) fn act(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         if self.phase != Phase::Running {
             return;
@@ -507,7 +507,7 @@ impl Client {
         }
     }
 
-    /// Acknowledges some of what it holds, oldest first: nothing but its credit hangs on it.
+    /// Acknowledges some stream deliveries, oldest first. This only affects credit.
     fn read_on(&mut self, random: &mut Random) {
         let tags: Vec<u64> = self.held.keys().copied().collect();
         let Some(last) = tags.last() else { return };

@@ -44,7 +44,7 @@ impl Store {
         self.memory.fail_next_write(Error::Io("made to fail".into()));
     }
 
-    /// Some record rots. None if there is none of the kind that is drawn.
+    /// Corrupts a random record. Returns `None` if there is no record of the chosen kind.
     pub(crate) fn rot(&self, random: &mut Random) -> Option<Record> {
         const HEALTHY: &str = "a healthy store";
         let groups = self.memory.groups().expect(HEALTHY);
@@ -196,7 +196,7 @@ impl LogStore for Store {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Request>,
-    /// How many of them the write that is under way takes.
+    /// Number of requests in the write in progress.
     writing: usize,
 }
 
@@ -220,7 +220,7 @@ impl Disk {
         })
     }
 
-    /// Takes what waits into one write. True if there is any and none was under way.
+    /// Batches the pending requests into one write. True if there are any and no write was in progress.
     pub(crate) fn begin(&self) -> bool {
         let mut queue = self.queue.lock().expect("one thread");
         if queue.writing > 0 || queue.waiting.is_empty() {

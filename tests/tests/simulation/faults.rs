@@ -1,4 +1,4 @@
-//! What breaks: processes, machines, disks, clocks, links, clients' connections.
+//! Fault injection: processes, machines, disks, clocks, links, client connections.
 
 use warren_broker::contain::Panic;
 use warren_cluster::NodeId;
@@ -8,7 +8,7 @@ use super::mutation::Mutation;
 use super::operator::Task;
 use super::world::{Ended, Event, World};
 
-/// Why replicas crash that are meant to.
+/// The reason given for injected replica crashes.
 pub(crate) const CRASH: &str = "a simulated fault";
 /// The shortest pause between two faults.
 const PAUSE_MS: u64 = 50;
@@ -21,7 +21,7 @@ impl World {
         *self.faults.pick(&members)
     }
 
-    /// One fault of a kind that this run has, and the next one after a while.
+    /// Injects one of the faults enabled for this run, and schedules the next.
     pub(crate) fn fault(&mut self) {
         if self.healed {
             return;
@@ -65,7 +65,7 @@ impl World {
             2 => {
                 let until_us = now_us + 1_000 * self.faults.from(10, 3_500);
                 self.say(|| format!("node {id} stands still until {until_us} us"));
-                // What waits for its thaw keeps its order: it is not frozen anew before.
+                // Do not freeze a frozen node again: its deferred events must stay in order.
                 if let Some(node) = self.nodes.get_mut(&id)
                     && node.frozen_until_us <= now_us
                 {
@@ -125,9 +125,9 @@ impl World {
                 let at = self.faults.below(self.seats.len() as u64) as usize;
                 self.disconnect(at);
             }
-            // One after the other: what two disks held that are lost together may have been nowhere else.
+            // Lose one disk at a time: two disks may hold the only copies of an entry.
             10 => {
-                // Nor while another node is stopped for good, nor where survivors have gone on alone, or are about to.
+                // Also skip it while another node is permanently down, and around a forced recovery.
                 let may = !self.has_recovered
                     && !matches!(self.task, Task::Forget(_) | Task::Shrink(..))
                     && (!self.is_only_founder(id) || self.ready_nodes().len() == self.members.len());
@@ -136,7 +136,7 @@ impl World {
                 }
             }
             11 => self.move_queue(id),
-            // As good as a lost disk, only later.
+            // Corruption amounts to a delayed disk loss.
             _ => {
                 let may = !self.has_recovered && self.task == Task::Idle && !self.is_only_founder(id);
                 if may && self.is_whole() && self.is_spread(2) {
@@ -215,7 +215,7 @@ impl World {
         }
     }
 
-    /// Nothing breaks for a while, and what was blocked is blocked no more.
+    /// Suspends faults for a while and unblocks the links.
     fn calm(&mut self) {
         let now_us = self.now_us;
         self.calm_until_us = now_us + CALM_US;
@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    /// An operator of node `id` has a queue go elsewhere.
+    /// Moves a queue, as an operator on node `id` would.
     fn move_queue(&mut self, id: NodeId) {
         let members = self.members.clone();
         // Enough for the loss of one node or disk, where there is one.
@@ -266,8 +266,8 @@ impl World {
         self.after(for_us, Event::Unblock(pairs));
     }
 
-    /// A node's process ends at once: with `killed`, what it had written is safe with its system; else the power is
-    /// gone, and with it what was not synced.
+    /// Crashes a node. With `killed` only the process dies and its writes survive; otherwise the power fails and
+    /// unsynced writes may be lost.
     pub(crate) fn crash(&mut self, id: NodeId, killed: bool) {
         let written = self.faults.below(2) == 0;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -374,7 +374,7 @@ impl World {
         self.say_out(at);
     }
 
-    /// What a client wants to send leaves.
+    /// Sends a client's pending output.
     fn say_out(&mut self, at: usize) {
         let seat = &mut self.seats[at];
         let Some((node, run, key)) = seat.server else {
@@ -385,7 +385,7 @@ impl World {
             return;
         }
         let bytes = seat.client.out.split().freeze();
-        // The same pace always: nothing overtakes on one socket.
+        // A constant delay keeps the socket's bytes in order.
         self.after(40, Event::FromClient(node, run, key, Some(bytes)));
     }
 

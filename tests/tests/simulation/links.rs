@@ -1,4 +1,4 @@
-//! The network: streams that open, break and are noticed to have broken; what arrives, what is lost, late or doubled.
+//! The simulated network: streams open and break, and envelopes are delivered, lost, delayed or duplicated.
 
 use warren_cluster::NodeId;
 use warren_cluster::liveness;
@@ -10,9 +10,9 @@ use warren_cluster::transport::{
 use super::mutation::Mutation;
 use super::world::{BEAT_US, Ended, Event, World};
 
-/// Without a sign of life for so long, an end of a stream gives it up.
+/// Idle timeout after which either end closes a stream.
 const GIVEN_UP_US: u64 = 3_000_000;
-/// What a link takes while it is not open.
+/// Buffer capacity of a link that is not open.
 const CLOSED_MAX: usize = 1_024;
 
 impl World {
@@ -100,7 +100,7 @@ impl World {
         self.after_step(to, Ok(()));
     }
 
-    /// Lets liveness know, and does what follows, as the transport does.
+    /// Feeds an event to the liveness core and performs its effects, as the transport does.
     fn live(&mut self, node: NodeId, event: liveness::Event) {
         let now_ms = self.now_ms();
         let Some(run) = self.nodes.get_mut(&node).and_then(|node| node.run.as_mut()) else {
@@ -241,8 +241,8 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// Each end says where it stands and judges the other; whether they come to terms. One that the other refuses for good
-    /// ends.
+    /// Runs the handshake and returns whether both ends accept each other. A node that is permanently refused
+    /// stops.
     fn introduce(&mut self, id: NodeId, peer: NodeId) -> bool {
         let (Some(caller), Some(callee)) = (&self.nodes[&id].run, &self.nodes[&peer].run) else {
             return false;
@@ -268,7 +268,7 @@ impl World {
         is_known && (matches!(side, Relation::Same | Relation::OlderEpoch) || !says)
     }
 
-    /// A node's peers are others than before.
+    /// Applies a change to a node's set of peers.
     pub(crate) fn peers_change(&mut self, id: NodeId, new: Vec<NodeId>, gone: Vec<NodeId>) {
         let Some(number) = self.nodes[&id].run.as_ref().map(|run| run.number) else {
             return;
@@ -394,7 +394,7 @@ impl World {
         self.after_step(node, Ok(()));
     }
 
-    /// Pings and their absence.
+    /// Simulates pings and ping timeouts.
     pub(crate) fn beat(&mut self, id: NodeId) {
         let now_us = self.now_us;
         let number = self.nodes[&id].run.as_ref().map_or(0, |run| run.number);
@@ -453,7 +453,7 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// A link that was blocked carries again what was held up.
+    /// Unblocks a link and resumes delivery of the delayed envelopes.
     pub(crate) fn unblock(&mut self, (from, to): (NodeId, NodeId)) {
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;

@@ -1,4 +1,4 @@
-//! Known mistakes, made on purpose in what surrounds the production code: the checkers must see each.
+//! Mutation testing: bugs injected around the production code. The checkers must catch each one.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use warren_broker::queue::machine::{Config, QueueMachine};
@@ -8,10 +8,10 @@ use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, batches, system,
 };
 
-/// One mistake.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
-    /// The disk reports what was never synced.
+    /// The disk reports writes as durable without syncing them.
     NeverSyncs,
     /// A restarted replica does not know of its last term, nor whom it voted for.
     ForgetsVote,
@@ -35,15 +35,15 @@ pub(crate) enum Mutation {
     ReusesIncarnation,
     /// A batch that is sent again comes as another session's.
     RenamesSessions,
-    /// Now and then a link loses what a queue tells a session, and nobody hears of it.
+    /// A link sometimes silently drops a queue's events for a session.
     LosesEvents,
-    /// A node that lost its disk says that it is the one it always had.
+    /// A node that lost its disk claims to still have the old one.
     HidesLoss,
     /// A body changes on its way to the disk of one node.
     FlipsBits,
-    /// Nobody minds who obeys an earlier decision on who goes on without the majority.
+    /// Replicas from an earlier recovery epoch are not fenced off.
     DoesNotFence,
-    /// A node that lost its disk begins with those that it once began with, whatever others say.
+    /// A node that lost its disk bootstraps again with the original founders, ignoring its peers.
     FoundsAnew,
     /// A corrupt record is read as if it had never been written.
     SkipsCorrupt,

@@ -46,7 +46,7 @@ use super::wire::Net;
 /// Milliseconds since 1970 when the simulation begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// A deadline for which an entry was asked is not asked for again within this time.
+/// Minimum interval between two proposals for the same deadline.
 const ASKED_AGAIN_MS: u64 = 1_000;
 
 /// A queue's timer, as its actor keeps it.
@@ -58,15 +58,15 @@ struct Alarm {
     asked: Option<(u64, u64)>,
 }
 
-/// What outlives a crash.
+/// The node state that survives a crash.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) store: Arc<Store>,
     pub(crate) incarnation: u64,
-    /// The first run that had its disk.
+    /// The first incarnation that used the current disk.
     pub(crate) directory: u64,
     pub(crate) run: Option<NodeRun>,
-    /// Its wall clock is so far from the simulation's.
+    /// Offset of the node's wall clock from simulated time.
     pub(crate) skew_ms: i64,
     /// It does nothing until then.
     pub(crate) frozen_until_us: u64,
@@ -74,21 +74,21 @@ pub(crate) struct Node {
     pub(crate) slow_until_us: u64,
     /// Its machine answers, even if the process is not there.
     pub(crate) host_up: bool,
-    /// How long the next beginning of the process takes; none is under way while it runs.
+    /// Whether a start of the process is pending.
     pub(crate) starting: bool,
-    /// It does not begin the cluster: it joins those that have.
+    /// The node joins an existing cluster instead of bootstrapping one.
     pub(crate) is_late: bool,
     /// The directory that has joined a cluster which others had begun, and how.
     pub(crate) joined: Option<Joined>,
-    /// What an operator decided on it when the majority was lost.
+    /// The forced recovery that an operator recorded on this node.
     pub(crate) recovery: Option<Recovery>,
-    /// An operator keeps it from beginning.
+    /// An operator keeps the node stopped.
     pub(crate) held: bool,
     /// The cluster may tell it that it is no part of it.
     pub(crate) may_be_expelled: bool,
 }
 
-/// What a node was told that has joined.
+/// The reply to a successful join.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Joined {
     pub(crate) directory: u64,
@@ -123,7 +123,7 @@ pub(crate) struct Session {
     begun_us: u64,
 }
 
-/// What came of a turn of a session.
+/// The output of one turn of a session.
 #[derive(Default)]
 pub(crate) struct Turned {
     pub(crate) output: BytesMut,
@@ -131,7 +131,7 @@ pub(crate) struct Turned {
     pub(crate) over: bool,
 }
 
-/// Has queues' actors begin by a letter, because in production they begin on other threads while other things happen.
+/// Starts queue actors through their mailboxes, because in production they start concurrently on other threads.
 struct Starter(Arc<Boxes>);
 
 impl Start for Starter {
@@ -194,7 +194,7 @@ impl NodeRun {
         let own = Run { node: id, incarnation };
         let boxes = Boxes::new(options.mailbox);
         let disk = Disk::new(node.store.clone());
-        // Those that were lost must not be heard before it is agreed on that they are.
+        // Ignore the lost nodes until their removal is committed.
         let recovery = node.recovery.as_ref();
         let is_left = |other: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(other));
         let peer = |other: &NodeId| Peer {
@@ -254,7 +254,7 @@ impl NodeRun {
             },
         };
         let metadata = MetadataReplica::open(setup)?;
-        // What a node is short of is not simulated.
+        // Resource shortages are not simulated.
         let bounds = Bounds {
             memory: Watermark::Part(1_000),
             disk_free: 0,
@@ -413,7 +413,7 @@ impl NodeRun {
         })
     }
 
-    /// How far it has applied the metadata, and what they are there.
+    /// The metadata's applied index, and the catalog at that index.
     pub(crate) fn applied(&self) -> (u64, &Catalog) {
         let core = self.metadata.core();
         (core.status().applied, core.machine().catalog())
@@ -429,7 +429,7 @@ impl NodeRun {
         self.client.submit_later(change);
     }
 
-    /// Whether nothing can be agreed on without that node.
+    /// Whether the quorum depends on that node.
     pub(crate) fn is_needed(&self, node: NodeId) -> bool {
         let core = self.metadata.core();
         core.is_pair() && core.members().contains(&node)
@@ -492,7 +492,7 @@ impl NodeRun {
         self.drive(wall_ms)
     }
 
-    /// Sets the queues' timers; answers those that are new: when they run out, and whose they are.
+    /// Arms the queues' timers. Returns the deadline and group of each new one.
     pub(crate) fn alarms(&mut self, wall_ms: u64, now_us: u64) -> Vec<(u64, GroupId)> {
         let Self { queues, alarms, .. } = self;
         let mut rings = Vec::new();
@@ -649,7 +649,7 @@ impl NodeRun {
             session.core.flush(&mut session.leaders);
             session.perform(client, directory);
             let gone = session.leaders.end_turn();
-            // What was not read because too much waited for the queues may be read now.
+            // Input that was paused by back-pressure from the queues may be read now.
             let reads = session.core.wants_input() && !session.input.is_empty();
             if gone.is_empty()
                 && !session.core.has_unfinished_work()

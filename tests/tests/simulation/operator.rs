@@ -1,5 +1,5 @@
-//! Operators who change which nodes there are while things break: they have nodes forgotten, have the cluster go on
-//! without its majority, or a queue without that of its replicas, and start the nodes that were turned away anew.
+//! Simulated operators who change membership during faults: they forget nodes, force the recovery of the cluster or of
+//! a queue after quorum loss, and restart expelled nodes.
 //!
 //! ```text
 //! forgets    stop a node ─▶ move its queues ─▶ forget it ─▶ start it as it is: it is turned away
@@ -7,7 +7,7 @@
 //! shrinks    cut most of a queue's nodes off ─▶ the one that is left goes on ─▶ they are heard again
 //! ```
 //!
-//! Whoever is turned away gets an empty disk and joins. What the lost nodes alone held is lost, and not missed.
+//! An expelled node gets an empty disk and rejoins. The checker tolerates losing data that only the lost nodes held.
 
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ use super::disk::Store;
 use super::node::NodeRun;
 use super::world::{Event, World};
 
-/// How often operators look.
+/// The operator's polling interval.
 const LOOK_US: u64 = 150_000;
-/// Looks after which one gives up what cannot be done.
+/// Number of polls after which the operator abandons a task.
 const PATIENCE: u32 = 80;
 
 /// What an operator is about to do.
@@ -37,9 +37,9 @@ pub(crate) enum Task {
     Idle,
     /// A node that does not run is to be forgotten.
     Forget(NodeId),
-    /// Queues of which nothing is left are deleted, and those that went on alone are to have more replicas again.
+    /// Delete queues with no surviving replica, and add replicas to force-recovered ones.
     Mend,
-    /// The majority of a queue's replicas is not heard; the one on this node is to go on.
+    /// The queue has lost its quorum; force-shrink it to the replica on this node.
     Shrink(GroupId, NodeId),
 }
 
@@ -115,7 +115,7 @@ impl World {
         true
     }
 
-    /// Stops a node, and keeps it from beginning.
+    /// Stops a node and keeps it from restarting.
     fn hold(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).expect("a known node").held = true;
         self.crash(id, true);
@@ -269,7 +269,7 @@ impl World {
         true
     }
 
-    /// After the survivors went on.
+    /// Repairs the queues after a forced recovery.
     fn mend(&mut self) {
         let Some(asked) = self.some_run() else { return };
         let catalog = self.catalog_of(asked);
@@ -398,7 +398,7 @@ impl World {
         self.ask(own, change);
     }
 
-    /// Looks which queues that went on alone have all their replicas again, and nobody who was cut off.
+    /// Restores full checks for force-recovered queues that are fully replicated again and have no stale replica.
     fn end_pardons(&mut self) {
         let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         let Some((_, catalog)) = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied) else {
@@ -456,7 +456,7 @@ impl World {
         node.may_be_expelled = self.options.forgets;
     }
 
-    /// Whether every group has a leader that knows of so many voters.
+    /// Whether every group has a leader that knows of at least `least` voters.
     pub(crate) fn is_spread(&self, least: usize) -> bool {
         let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
         let leads = runs().find(|run| run.metadata.core().role() == Role::Leader);

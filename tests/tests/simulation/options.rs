@@ -1,4 +1,4 @@
-//! What a run is like: drawn from its seed.
+//! The parameters of a run, drawn from its seed.
 
 use super::mutation::Mutation;
 use super::random::Random;
@@ -98,11 +98,11 @@ pub(crate) struct Options {
     /// Bytes of log after which a queue's state is stored.
     pub(crate) snapshot_log_bytes: u64,
     pub(crate) cache_bytes: usize,
-    /// A message's way from node to node, in microseconds: shortest and longest.
+    /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
     /// A synced write, in microseconds: shortest and longest.
     pub(crate) disk_us: (u64, u64),
-    /// The clocks of the nodes differ by up to so much.
+    /// Maximum clock skew of the nodes.
     pub(crate) skew_ms: u64,
     /// Ticks after which a node that cannot be reached counts as ended.
     pub(crate) down_after_ticks: u32,
@@ -125,7 +125,7 @@ pub(crate) struct Options {
 impl Options {
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Self {
         let random = &mut Random::new(seed, 1);
-        // Most runs have some kinds of fault and not others: what hides behind one is seen without it.
+        // Most runs enable only some kinds of fault, because one kind can mask bugs that another exposes.
         let some = |random: &mut Random, odds: u64, most: u64| {
             if random.below(100) < odds {
                 random.from(1, most)
@@ -145,7 +145,7 @@ impl Options {
             clock_jumps: some(random, 30, 30),
             connection_deaths: some(random, 60, 60),
             moves: 0,
-            // Drawn apart, so that older seeds keep their meaning.
+            // A separate random stream, so that older seeds keep their meaning.
             lost_disks: some(&mut Random::new(seed, 6), 20, 12),
             rots: 0,
             lost: some(random, 40, 400),
@@ -202,7 +202,7 @@ impl Options {
             shrinks: false,
             panics: 0,
         };
-        // Drawn apart, so that older seeds keep their meaning.
+        // A separate random stream, so that older seeds keep their meaning.
         options.faults.moves = some(&mut Random::new(seed, 8), 50, 40);
         options.faults.rots = some(&mut Random::new(seed, 15), 20, 20);
         options.panics = some(&mut Random::new(seed, 17), 5, 30);
@@ -222,7 +222,7 @@ impl Options {
             options.nodes = 5;
         }
         if options.forgets || options.recovers || options.shrinks {
-            // What takes its time is to be over before everything works again.
+            // Give slow operations time to finish before the faults heal.
             options.faulty_ms = options.faulty_ms.max(15_000);
         }
         options

@@ -1,4 +1,4 @@
-//! Whether a world that is left alone has come to rest, and what is looked at then.
+//! Quiescence detection, and the final checks of a run.
 
 use warren_broker::metadata::GROUP;
 use warren_cluster::NodeId;
@@ -74,7 +74,7 @@ impl World {
         self.unrest().is_empty()
     }
 
-    /// What is not yet as it must be; empty if everything is.
+    /// Describes why the cluster is not quiescent yet; empty if it is.
     pub(super) fn unrest(&self) -> String {
         let mut unrest = String::new();
         if self.task != Task::Idle {
@@ -128,7 +128,7 @@ impl World {
                 }
                 let mut stats = machine.stats();
                 if machine.stream().is_some() {
-                    // What is read stays.
+                    // Reading a stream does not remove its messages.
                     stats.ready = 0;
                 }
                 let status = replica.core().status();
@@ -223,7 +223,7 @@ impl World {
             .unwrap_or(0)
     }
 
-    /// What must hold once everything is at rest.
+    /// Checks the invariants of the quiescent cluster.
     pub(super) fn finish(&mut self) {
         for (id, node) in &self.nodes {
             let Some(run) = &node.run else { continue };

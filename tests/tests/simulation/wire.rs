@@ -19,7 +19,7 @@ struct State {
     refusing: BTreeSet<NodeId>,
     /// The peers, as the node has told its transport.
     told: BTreeSet<NodeId>,
-    /// Peers that are new, and that are none any more.
+    /// Added and removed peers.
     changes: (Vec<NodeId>, Vec<NodeId>),
     /// Nodes that were removed for good, with the last run whose disk is meant.
     forgotten: BTreeMap<NodeId, u64>,
@@ -64,12 +64,12 @@ impl Net {
         state.forgotten.get(&node).is_some_and(|until| directory <= *until)
     }
 
-    /// Peers that are new, and that are none any more.
+    /// Takes the added and removed peers.
     pub(crate) fn take_changes(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         std::mem::take(&mut self.state.lock().expect("one thread").changes)
     }
 
-    /// What this node says to another one when they meet.
+    /// This node's handshake message for `node`.
     pub(crate) fn says_to(&self, node: NodeId) -> Introduction {
         let standing = self.membership.view();
         let is_of_one = !standing.cluster_id.is_empty();
@@ -85,7 +85,7 @@ impl Net {
         }
     }
 
-    /// A peer is one no more.
+    /// Removes a peer.
     pub(crate) fn drop_peer(&self, node: NodeId) {
         self.reset(node);
         self.state.lock().expect("one thread").peers.remove(&node);
@@ -111,7 +111,7 @@ impl Net {
         *len < self.len_max / 2 + 1 && state.refusing.remove(&to)
     }
 
-    /// What waits for the link is dropped.
+    /// Drops the envelopes queued for the link.
     pub(crate) fn reset(&self, to: NodeId) {
         let mut state = self.state.lock().expect("one thread");
         state.out.retain(|(other, _)| *other != to);
@@ -161,7 +161,7 @@ impl Transport for Net {
     }
 }
 
-/// The way from one node to another. Each end has its own opinion of which stream is open.
+/// A one-way link between two nodes. Each end has its own view of which stream is open.
 #[derive(Default)]
 pub(crate) struct Link {
     /// The stream that the sender holds open; 0: none.

@@ -21,7 +21,7 @@ use super::options::Options;
 use super::random::Random;
 use super::wire::Link;
 
-/// The time in the world that is told step by step.
+/// Current simulated time of the verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
 /// Raft's and the metadata's tick.
 const TICK_US: u64 = 100_000;
@@ -32,7 +32,7 @@ const DRAIN_MS: u64 = 150_000;
 /// A run that takes more events than this never comes to rest.
 const EVENTS_MAX: u64 = 3_000_000;
 
-/// What happens next. Whatever belongs to a run names it: what is meant for a run that has ended is void.
+/// A scheduled event. Events for a node name its incarnation, and are dropped if that has ended.
 pub(crate) enum Event {
     /// A mailbox holds something.
     Wake(NodeId, u64, Target),
@@ -95,7 +95,7 @@ pub(crate) struct Seat {
     pub(crate) server: Option<(NodeId, u64, u64)>,
 }
 
-/// Figures of a run that found nothing.
+/// Statistics of a run without violations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) events: u64,
@@ -118,7 +118,7 @@ pub(crate) struct Summary {
     pub(crate) snapshots: u64,
     /// Nodes that were forgotten.
     pub(crate) forgotten: u64,
-    /// How often the cluster went on without its majority.
+    /// Forced recoveries of the cluster.
     pub(crate) recoveries: u64,
     /// Queues that went on with one replica of those that they had.
     pub(crate) shrunk: u64,
@@ -136,14 +136,14 @@ pub(crate) struct World {
     agenda: BTreeMap<(u64, u64), Event>,
     next: u64,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    /// Those that begin the cluster.
+    /// The nodes that bootstrap the cluster.
     pub(crate) founders: Vec<NodeId>,
     /// All that are part of it.
     pub(crate) members: Vec<NodeId>,
     pub(crate) links: BTreeMap<(NodeId, NodeId), Link>,
     pub(crate) seats: Vec<Seat>,
     pub(crate) checker: Checker,
-    /// Order and pace of everything.
+    /// Randomness for event order and timing.
     pub(crate) pace: Random,
     pub(crate) network: Random,
     pub(crate) faults: Random,
@@ -155,7 +155,7 @@ pub(crate) struct World {
     /// What an operator is doing, and for how many looks.
     pub(crate) task: Task,
     pub(crate) looks: u32,
-    /// The decision that a queue obeyed when it was asked to go on with one replica: that may be agreed on much later.
+    /// Each queue's recovery epoch when its forced shrink was requested; the request may commit much later.
     pub(crate) asked: BTreeMap<usize, u64>,
     pub(crate) operations: Random,
     pub(crate) has_recovered: bool,
@@ -163,7 +163,7 @@ pub(crate) struct World {
     pub(crate) assembled: bool,
     /// Nothing breaks until then.
     pub(crate) calm_until_us: u64,
-    /// Does not begin any more.
+    /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
     pub(crate) verbose: bool,
     pub(crate) summary: Summary,
@@ -235,7 +235,7 @@ impl World {
                 world.links.insert((*id, *other), Link::default());
             }
             if members.contains(id) {
-                // Those that join find somebody to ask.
+                // Joining nodes start later, so that a member is up to answer them.
                 let late = if founders.contains(id) { 0 } else { 1_500_000 };
                 let after = world.pace.from(0, 200_000);
                 world.after(late + after, Event::Start(*id));
@@ -334,7 +334,7 @@ impl World {
         Ok(self.summary)
     }
 
-    /// The run that an event is meant for, if it is still there and not frozen; else the event waits or is void.
+    /// Returns the event if its incarnation is running. Defers it if the node is frozen; drops it if that has ended.
     fn present(&mut self, node: NodeId, run: u64, event: Event) -> Option<Event> {
         let now_us = self.now_us;
         let place = self.nodes.get(&node)?;
@@ -467,7 +467,7 @@ impl World {
         self.after_step(id, result);
     }
 
-    /// A machine that is back knows nothing of the streams that it had, and says so to whoever still sends on them.
+    /// A rebooted machine has forgotten its streams, and resets them when peers still send on them.
     fn reset_streams(&mut self, id: NodeId) {
         for peer in self
             .nodes
@@ -520,7 +520,7 @@ impl World {
         let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         let latest = runs.map(|run| run.applied().0).max();
         if !run.is_needed(id) && (!run.is_up_to_date() || Some(run.applied().0) < latest) {
-            // It has the joining agreed on, and answers when it has applied that.
+            // The member proposes the join, and answers once it is applied.
             return false;
         }
         match run.has_joined(id, directory) {
@@ -604,7 +604,7 @@ impl World {
     /// The checker looks at a replica that may have moved.
     fn look(&mut self, id: NodeId, target: Target) {
         if !self.members.contains(&id) {
-            // What was given up or forgotten goes its own way until it knows.
+            // An abandoned or forgotten replica may diverge until it learns of its removal.
             return;
         }
         let Some(run) = self.nodes.get(&id).and_then(|node| node.run.as_ref()) else {
@@ -644,7 +644,7 @@ impl World {
         }
         if let Some((at, connection)) = client {
             if !turned.output.is_empty() {
-                // The same pace always: nothing overtakes on one socket.
+                // A constant delay keeps the socket's bytes in order.
                 self.after(40, Event::ToClient(at, connection, Some(turned.output.freeze())));
             }
             if turned.hung_up || turned.over {
@@ -661,7 +661,7 @@ impl World {
         self.nodes.get_mut(&id)?.run.as_mut()?.sessions.get_mut(&key)
     }
 
-    /// Collects what a step of a node has brought about.
+    /// Collects the effects of a node's step.
     pub(crate) fn after_step(&mut self, id: NodeId, result: Result<(), warren_cluster::group::Error>) {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -776,14 +776,14 @@ impl World {
         // A queue that was declared before all were there may have two replicas.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
-        // Nobody joins, or is forgotten, before all have agreed on entries that say so.
+        // Joining and forgetting nodes need an agreed entry version that supports them.
         let mut runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         let is_agreed = runs.any(|run| run.catalog().version() == version::LATEST);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();
         }
-        // Whatever has rotted and was not read is found now.
+        // Corruption that has not been read yet is detected now.
         let rotten: Vec<NodeId> = self
             .nodes
             .values()

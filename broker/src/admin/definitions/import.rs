@@ -11,7 +11,7 @@ use warren_cluster::NodeId;
 
 use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
-use crate::auth::PasswordHash;
+use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange;
 use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, Run};
 
@@ -28,6 +28,8 @@ pub(in crate::admin) struct Target<'a> {
     pub(super) group_size: usize,
     /// The queue type to use if neither the entry nor its vhost specifies one.
     pub(super) default_queue_type: Kind,
+    /// The algorithm for passwords that the document gives in plaintext.
+    pub(super) password_hashing: Algorithm,
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a First>,
 }

@@ -92,6 +92,7 @@ impl World {
             members: &[1, 2, 3],
             group_size: 3,
             default_queue_type: Kind::Classic,
+            password_hashing: Algorithm::Sha512,
             first,
         };
         let plan = import::plan(self.catalog(), document, &target)?;
@@ -104,6 +105,17 @@ impl World {
         changes.iter().for_each(|change| self.apply(change));
         changes.len()
     }
+}
+
+#[test]
+fn a_plaintext_password_is_hashed_once_with_the_configured_algorithm() {
+    let mut world = World::new();
+    let document = json!({"users": [{"name": "u", "password": "p", "tags": ""}]});
+    assert_eq!(world.import(&document, None), 1);
+    assert_eq!(world.import(&document, None), 0);
+    let user = world.catalog().user("u").expect("it was imported");
+    let algorithm = user.password.as_ref().map(PasswordHash::algorithm);
+    assert_eq!(algorithm, Some(Algorithm::Sha512));
 }
 
 #[test]

@@ -260,7 +260,7 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Re
     let joined = Joined {
         directory: *directory,
         begun: false,
-        answer: answer.ok_or_else(|| failed("the node does not know what joining is".to_owned()))?,
+        answer: answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?,
     };
     joining::write(&config.node.data_dir, &joined).map_err(|error| failed(format!("{error:#}")))?;
     Ok(rows)

@@ -51,7 +51,7 @@ pub(in crate::ctl) struct Encrypted {
 pub(in crate::ctl) enum Diagnostic {
     /// Health check: exits with 69 unless the node has started and runs
     CheckRunning,
-    /// Same as check_running
+    /// Shows whether the node is running; unlike check_running, it also succeeds if the answer is no
     IsRunning,
     /// Shows whether the node is still starting
     IsBooting,
@@ -128,7 +128,7 @@ pub(in crate::ctl) enum Diagnostic {
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
-    /// For scripts: there is nothing of the kind, or it goes on without anybody's doing
+    /// For scripts: does nothing, because the feature is absent or automatic
     #[command(hide = true, aliases = [
         "activate_free_disk_space_monitoring", "cancel_sync_queue", "change_cluster_node_type",
         "clear_auth_backend_cache", "disable_auth_attempt_source_tracking", "enable_auth_attempt_source_tracking",

@@ -5,13 +5,13 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(in crate::ctl) enum Inspection {
-    /// Why a queue's messages move or do not
+    /// Explains why a queue's messages are or are not being delivered
     ExplainQueue { queue: String },
-    /// The settings that a queue obeys, and where they come from
+    /// Lists a queue's effective settings and their sources
     ListQueueSettings { queue: String },
     /// What happened in the cluster lately: nodes, alarms, leaders, policies
     ListEvents,
-    /// What would become of the queues if a node died
+    /// Predicts how the loss of a node would affect the queues
     PredictNodeLoss {
         #[arg(value_name = "NODE")]
         member: String,

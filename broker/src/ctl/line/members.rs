@@ -29,21 +29,21 @@ pub(in crate::ctl) enum MembershipWord {
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(in crate::ctl) enum Membership {
-    /// Gives a queue a replica on a node
+    /// Adds a replica of a queue on a node
     #[command(alias = "add_replica")]
     AddMember {
         queue: String,
         member: String,
-        /// Accepted: a new replica has a vote as soon as it has caught up
+        /// No effect: a new replica becomes a voter as soon as it has caught up
         #[arg(long, default_value = "promotable")]
         membership: MembershipWord,
     },
-    /// Takes a queue's replica from a node
+    /// Removes a queue's replica from a node
     #[command(alias = "delete_replica")]
     DeleteMember { queue: String, member: String },
-    /// Has a queue led from a node that has a replica of it
+    /// Transfers a queue's leadership to its replica on the given node
     TransferLeadership { queue: String, member: String },
-    /// Gives queues a replica on a node
+    /// Adds a replica of each matching queue on a node
     Grow {
         member: String,
         /// All queues, or those with an even number of replicas
@@ -54,14 +54,14 @@ pub(in crate::ctl) enum Membership {
         /// Only queues whose names match
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
-        /// Accepted: a new replica has a vote as soon as it has caught up
+        /// No effect: a new replica becomes a voter as soon as it has caught up
         #[arg(long, default_value = "promotable")]
         membership: MembershipWord,
         /// Shows only the queues for which that failed
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
-    /// Takes all queues' replicas from a node
+    /// Removes all queue replicas from a node
     Shrink {
         member: String,
         /// Shows only the queues for which that failed
@@ -78,11 +78,11 @@ pub(in crate::ctl) enum Membership {
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
     },
-    /// Has other nodes lead this node's queues and serve its clients, until revive or its next start
+    /// Enters maintenance mode until revive or a restart: transfers queue leaders and stops serving clients
     Drain,
-    /// Ends what drain began
+    /// Takes the node out of maintenance mode
     Revive,
-    /// Makes this node one of the cluster that the named node is in; what it held is lost
+    /// Joins this node to the cluster of the given node; this node's data is lost
     JoinCluster {
         /// A node of the cluster: HOST:PORT, NAME=HOST:PORT, or a name in cluster.seeds
         existing: String,
@@ -101,16 +101,16 @@ pub(in crate::ctl) enum Membership {
         #[arg(long)]
         offline: bool,
     },
-    /// The cluster lost the majority of its nodes for good: this stopped node, and another one at most, go on without
+    /// Forced recovery after permanent quorum loss: shrinks the cluster to this stopped node and at most one other
     RecoverLostMajority {
-        /// The nodes that go on, one or two; the command is to be given on each of them while it is stopped
+        /// The one or two surviving nodes; run the command on each of them while it is stopped
         #[arg(long, value_delimiter = ',', required = true, value_name = "NODE,NODE")]
         survivors: Vec<String>,
-        /// Do it; without this, only say what may be lost
+        /// Performs the recovery; without this flag, the command only reports what may be lost
         #[arg(long = "accept-loss")]
         accept_loss: bool,
     },
-    /// Has a queue that lost the majority of its replicas go on with the one on this node
+    /// Recovers a queue that has lost its quorum by shrinking it to the replica on this node
     ForceShrinkMemberToCurrentMember { queue: String },
     /// Starts the replicas of a crashed queue again
     ResumeQueue {

@@ -5,72 +5,72 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(in crate::ctl) enum Node {
-    /// Ends the node's process, and waits until it has ended
+    /// Stops the node's process and waits for it to exit
     Stop {
-        /// Accepted for scripts: the node says itself which process it is
+        /// Accepted for scripts: the node reports its own process id
         #[arg(value_name = "PIDFILE")]
         pid_file: Option<String>,
-        /// A node that does not run is as good
+        /// Succeeds even if the node is not running
         #[arg(long)]
         idempotent: bool,
     },
-    /// Ends the node's process, and waits until it has ended
+    /// Stops the node's process and waits for it to exit
     Shutdown {
         /// Accepted for scripts: this is the default
         #[arg(long)]
         wait: bool,
-        /// Does not wait until it has ended
+        /// Does not wait for the process to exit
         #[arg(long = "no-wait", conflicts_with = "wait")]
         no_wait: bool,
     },
-    /// Stops the node and leaves its process, which can reset it, have it join a cluster, and start it again
+    /// Stops the node but keeps its process running, for reset, join_cluster or start_app
     StopApp,
     /// Starts a node that stop_app has stopped, and waits until it serves clients
     StartApp,
-    /// Has a stopped node leave its cluster and forget everything
+    /// Removes a stopped node from its cluster and deletes its data
     Reset,
-    /// The same, also if its cluster cannot be told
+    /// Like reset, even if the cluster cannot be reached
     ForceReset,
     /// Accepted for scripts: a node waits for a majority of its cluster, not for the node that ended last
     ForceBoot,
-    /// What the node was configured with, under RabbitMQ's names and its own
+    /// Shows the node's configuration, under both RabbitMQ's and Warren's option names
     Environment,
-    /// All that this tool can list, for those who are to help
+    /// Prints a full status report for troubleshooting
     Report,
-    /// Has the node log less or more, until its next start: debug, info, warning, error, critical or none
+    /// Sets the log level until the next restart: debug, info, warning, error, critical or none
     SetLogLevel { level: String },
     /// Names the cluster for its clients and operators
     SetClusterName { name: String },
-    /// Takes a user's password: nobody can log in with one any more
+    /// Clears a user's password, which disables password login for that user
     ClearPassword { user: String },
-    /// Sets how much memory the node may use before publishers are held back, until its next start
+    /// Sets the memory use above which publishers are blocked, until the next restart
     #[command(allow_negative_numbers = true)]
     SetVmMemoryHighWatermark {
-        /// A part of the machine's memory as 0.6; or: absolute SIZE
+        /// A fraction of the machine's memory, such as 0.6; or: absolute SIZE
         #[arg(required = true, num_args = 1..=2, value_names = ["FRACTION | absolute", "SIZE"])]
         watermark: Vec<String>,
     },
-    /// Sets how much of the disk must stay free or publishers are held back, until the node's next start
+    /// Sets the free disk space below which publishers are blocked, until the next restart
     #[command(allow_negative_numbers = true)]
     SetDiskFreeLimit {
-        /// A size as 2GB; or: mem_relative FRACTION, of the machine's memory
+        /// A size such as 2GB; or: mem_relative FRACTION, relative to the machine's memory
         #[arg(required = true, num_args = 1..=2, value_names = ["SIZE | mem_relative", "FRACTION"])]
         limit: Vec<String>,
     },
-    /// Has the node take no new client connections; those that there are go on
+    /// Stops accepting client connections; existing ones stay open
     SuspendListeners,
-    /// Has the node take client connections again
+    /// Resumes accepting client connections
     ResumeListeners,
     /// Copies what the node's clients publish and get in the virtual host to its exchange amq.rabbitmq.trace
     TraceOn,
-    /// Ends what trace_on began
+    /// Stops tracing in the virtual host
     TraceOff,
     /// Queues whose leader does not answer [default columns: name]
     ListUnresponsiveQueues {
-        /// Only those of the node that is asked
+        /// Only those on the target node
         #[arg(long)]
         local: bool,
-        /// Milliseconds in which they are to answer
+        /// How long to wait for an answer, in milliseconds
         #[arg(long = "queue-timeout", default_value_t = 15_000)]
         queue_timeout: u64,
         columns: Vec<String>,

@@ -18,7 +18,7 @@ pub(in crate::ctl) struct PolicyLine {
     pub(in crate::ctl) pattern: String,
     /// A JSON object
     pub(in crate::ctl) definition: String,
-    /// The highest of those that match applies
+    /// The matching policy with the highest priority applies
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(in crate::ctl) priority: i64,
     /// all, queues, classic_queues, quorum_queues, streams or exchanges
@@ -35,7 +35,7 @@ pub(in crate::ctl) enum Setting {
     ClearPolicy { name: String },
     /// Policies of the virtual host
     ListPolicies,
-    /// Sets a policy that holds beside the others, and wins where it is stricter
+    /// Sets an operator policy, which applies on top of regular policies and wins where it is stricter
     SetOperatorPolicy(PolicyLine),
     /// Removes an operator policy
     ClearOperatorPolicy { name: String },
@@ -78,7 +78,7 @@ pub(in crate::ctl) enum Setting {
         write: String,
         read: String,
     },
-    /// Takes a user's permissions for topics, of one exchange or of all
+    /// Clears a user's topic permissions, for one exchange or for all
     ClearTopicPermissions { user: String, exchange: Option<String> },
     /// Permissions for topics in the virtual host
     ListTopicPermissions,
@@ -90,7 +90,7 @@ pub(in crate::ctl) enum Setting {
         vhost_name: String,
         tags: Vec<String>,
     },
-    /// Changes what a virtual host says about itself
+    /// Updates a virtual host's metadata
     UpdateVhostMetadata {
         #[arg(value_name = "VHOST")]
         vhost_name: String,
@@ -104,38 +104,38 @@ pub(in crate::ctl) enum Setting {
         #[arg(long = "protected-from-deletion")]
         protected: Option<bool>,
     },
-    /// A virtual host cannot be deleted from now on
+    /// Protects a virtual host from deletion
     #[command(alias = "enable_vhost_protection_from_deletion")]
     EnableVhostDeletionProtection {
         #[arg(value_name = "VHOST")]
         vhost_name: String,
     },
-    /// A virtual host can be deleted again
+    /// Removes a virtual host's deletion protection
     #[command(alias = "disable_vhost_protection_from_deletion")]
     DisableVhostDeletionProtection {
         #[arg(value_name = "VHOST")]
         vhost_name: String,
     },
-    /// Keeps a value of a component in the virtual host
+    /// Sets a runtime parameter in the virtual host
     SetParameter {
         component: String,
         name: String,
         /// JSON
         value: String,
     },
-    /// Removes a component's value
+    /// Clears a runtime parameter
     ClearParameter { component: String, name: String },
-    /// Values of components in the virtual host
+    /// Runtime parameters of the virtual host
     ListParameters,
-    /// Keeps a value of the cluster
+    /// Sets a global runtime parameter
     SetGlobalParameter {
         name: String,
         /// JSON
         value: String,
     },
-    /// Removes a value of the cluster
+    /// Clears a global runtime parameter
     ClearGlobalParameter { name: String },
-    /// Values of the cluster
+    /// Global runtime parameters
     ListGlobalParameters,
     /// Closes a connection, by its pid in list_connections
     CloseConnection { pid: String, reason: String },
@@ -165,7 +165,7 @@ pub(in crate::ctl) enum Setting {
         #[arg(long, default_value = "json", ignore_case = true)]
         format: FormatWord,
     },
-    /// Adds what a file, or standard input, describes
+    /// Imports definitions from a file or from standard input
     ImportDefinitions {
         /// - is standard input
         file: Option<String>,

@@ -21,11 +21,12 @@ use crate::admin::browse::{Contents, words};
 use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
 use crate::amqp::{Fault, Method, Properties, ReplyCode, Table};
 use crate::clock;
-use crate::management::access::{may_see, user_of};
+use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::client::{Client, Confirm, Received, short};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
+use crate::metadata::Access;
 
 /// The limit for unconfirmed copies.
 const UNCONFIRMED_MAX: usize = 256;
@@ -394,10 +395,17 @@ pub(in crate::management) async fn list(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&visible(&api, &call).await?.into()))
 }
 
+/// Stops a replay, if the user is an administrator or may read its source queue.
 pub(in crate::management) async fn stop(api: Rc<Api>, call: Call) -> Answered {
     let id: u32 = call.name("replay").parse().map_err(|_| Answer::not_found())?;
-    if !visible(&api, &call).await?.iter().any(|row| row["id"] == id) {
-        return Err(Answer::not_found());
+    let rows = visible(&api, &call).await?;
+    let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Answer::not_found)?;
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let permission = catalog.permission(&user.name, row["vhost"].as_str().unwrap_or_default());
+    let queue = row["queue"].as_str().unwrap_or_default();
+    let may_read = permission.is_some_and(|permission| permission.allows(Access::Read, queue));
+    if !may_read && !is_administrator(user) {
+        return Err(Answer::not_authorised("Access refused."));
     }
     api.admin
         .perform(Request::Inspect(InspectCall::StopReplay { id }))

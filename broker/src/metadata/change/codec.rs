@@ -349,7 +349,7 @@ impl From<Run> for proto::NodeIncarnation {
 }
 
 pub(in crate::metadata) fn run(wire: Option<proto::NodeIncarnation>) -> Result<Run, Refusal> {
-    let wire = wire.ok_or(Refusal::Malformed("no run of a node"))?;
+    let wire = wire.ok_or(Refusal::Malformed("invalid node incarnation"))?;
     Ok(Run {
         node: wire.node,
         incarnation: wire.incarnation,

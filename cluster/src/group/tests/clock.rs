@@ -10,7 +10,7 @@ const HOUR: u64 = 3_600_000;
 proptest! {
     /// However the node's clock jumps, the group's time advances with it and never goes back.
     #[test]
-    fn time_goes_on(start in 0..1_u64 << 42, stamp in 0..1_u64 << 42, steps in prop::collection::vec((any::<bool>(), 0..HOUR), 1..50)) {
+    fn time_advances(start in 0..1_u64 << 42, stamp in 0..1_u64 << 42, steps in prop::collection::vec((any::<bool>(), 0..HOUR), 1..50)) {
         let mut clock = Clock::new(start, stamp);
         prop_assert_eq!(clock.time_ms(), start.max(stamp));
         let mut now = start;
@@ -33,7 +33,7 @@ proptest! {
 proptest! {
     /// A deadline expires at the predicted local time, and not earlier.
     #[test]
-    fn what_is_due_comes_when_it_was_foretold(now in 0..1_u64 << 42, ahead in 0..HOUR, wait in 0..100 * HOUR) {
+    fn a_deadline_is_reached_at_the_predicted_time(now in 0..1_u64 << 42, ahead in 0..HOUR, wait in 0..100 * HOUR) {
         let clock = Clock::new(now, now + ahead);
         let due = clock.time_ms() + wait;
         let comes = clock.local_time_ms(due);
@@ -56,7 +56,7 @@ fn a_group_that_was_ahead_is_caught_up_with() {
 }
 
 #[test]
-fn a_leader_goes_on_from_the_last_stamp() {
+fn a_leader_continues_from_the_last_timestamp() {
     let mut alone = Single::open(&Arc::new(MemoryStore::new()), &Versions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
@@ -68,7 +68,7 @@ fn a_leader_goes_on_from_the_last_stamp() {
 }
 
 #[test]
-fn what_is_due_comes_nearer_while_a_leader_proposes_nothing() {
+fn a_deadline_approaches_while_the_leader_is_idle() {
     let store = Arc::new(MemoryStore::new());
     let mut alone = Single::open(&store, &Versions::default());
     alone.lead();

@@ -43,7 +43,7 @@ impl Single {
 }
 
 #[test]
-fn what_is_freed_when_a_snapshot_is_stored_is_removed_by_the_next_process_too() {
+fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
     let (mut ends, mut left) = (0, 0);
     for gap in 5..25 {
         let store = Arc::new(MemoryStore::new());

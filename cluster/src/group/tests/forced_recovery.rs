@@ -44,7 +44,7 @@ fn force_recovery_on(world: &mut World, nodes: &[NodeId]) {
 }
 
 #[test]
-fn the_only_survivor_goes_on_with_what_it_held_and_stays_alone_after_a_restart() {
+fn a_sole_survivor_keeps_its_log_and_stays_alone_after_a_restart() {
     let mut world = led_with(&[2, 4, 6]);
     lose_for_good(&mut world, &[1, 3]);
     for _ in 0..30 {
@@ -95,7 +95,7 @@ fn of_two_survivors_the_one_that_holds_more_leads() {
 }
 
 #[test]
-fn those_that_come_later_pass_over_what_was_decided_of_the_members_before() {
+fn new_members_skip_membership_changes_from_before_the_recovery() {
     let mut world = led_with(&[2, 4]);
     // Members come and go; all of it stays in the log.
     world.become_of(&[1, 2, 4]);
@@ -135,7 +135,7 @@ fn those_that_come_later_pass_over_what_was_decided_of_the_members_before() {
 }
 
 #[test]
-fn a_decision_that_is_known_is_not_taken_again() {
+fn a_forced_recovery_is_applied_only_once() {
     let mut world = led_with(&[2, 4]);
     let state = world.replicas[&2]
         .store
@@ -170,7 +170,7 @@ fn a_decision_that_is_known_is_not_taken_again() {
 }
 
 #[test]
-fn those_that_run_on_are_not_heard() {
+fn abandoned_replicas_that_keep_running_are_fenced_off() {
     let mut world = led_with(&[2, 4]);
     // Node 1 is partitioned and recovered alone. Nodes 2 and 3 continue, with later terms and more entries.
     world.event(2, Event::PeerDown(1));
@@ -218,7 +218,7 @@ fn those_that_run_on_are_not_heard() {
 }
 
 #[test]
-fn one_that_was_given_up_and_comes_back_keeps_no_promise_of_before() {
+fn an_abandoned_replica_rejoins_without_its_old_promises() {
     let mut world = led_with(&[2, 4]);
     world.event(3, Event::PeerDown(1));
     world.crash(1);
@@ -264,7 +264,7 @@ fn one_that_was_given_up_and_comes_back_keeps_no_promise_of_before() {
 }
 
 #[test]
-fn one_that_lost_its_disk_learns_of_the_decision_from_whoever_obeys_it() {
+fn a_replica_that_lost_its_disk_learns_the_recovery_epoch_from_a_peer() {
     let mut world = led_with(&[2, 4]);
     world.become_of(&[1, 2, 3, 4, 5]);
     lose_for_good(&mut world, &[3, 4, 5]);
@@ -300,7 +300,7 @@ fn one_that_lost_its_disk_learns_of_the_decision_from_whoever_obeys_it() {
 }
 
 #[test]
-fn a_survivor_that_lost_its_disk_since_does_not_go_on_alone_once_more() {
+fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     let mut world = led_with(&[2, 4]);
     lose_for_good(&mut world, &[2]);
     world.event(1, Event::PeerDown(3));

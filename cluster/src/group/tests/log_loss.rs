@@ -138,7 +138,7 @@ fn of_two_replicas_one_that_lost_its_log_is_filled_by_the_other() {
 }
 
 #[test]
-fn a_pair_finds_itself_again_though_one_was_told_of_three() {
+fn two_replicas_recover_though_one_was_configured_for_three() {
     let mut world = new_group(8);
     world.event(1, Event::Campaign);
     world.heal();
@@ -180,7 +180,7 @@ fn patient_group(seed: u64) -> World {
 }
 
 #[test]
-fn a_new_group_waits_for_somebody_who_knows_better_and_then_begins() {
+fn a_new_group_waits_for_an_existing_one_before_bootstrapping() {
     let mut world = patient_group(1);
     world.pass(9);
     assert!(NODES.iter().all(|node| world.core(*node).may_have_lost_log()));
@@ -192,7 +192,7 @@ fn a_new_group_waits_for_somebody_who_knows_better_and_then_begins() {
 }
 
 #[test]
-fn the_only_replica_waits_as_long_and_does_not_begin_where_there_is_a_group() {
+fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
     for (told, begins) in [(false, true), (true, false)] {
         let mut effects = Vec::new();
         let options = Options {
@@ -240,7 +240,7 @@ fn begun_group() -> World {
 }
 
 #[test]
-fn one_that_waits_and_began_once_more_is_brought_up_by_whoever_leads() {
+fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
     let mut world = begun_group();
     world.lose_disk(3);
     // By the time node 3 is back, the leader has never received its report.
@@ -278,7 +278,7 @@ fn one_that_waits_and_began_once_more_is_brought_up_by_whoever_leads() {
 }
 
 #[test]
-fn who_began_the_group_and_lost_it_is_brought_up_by_those_who_joined() {
+fn a_founder_that_lost_its_log_catches_up_from_later_members() {
     let mut world = begun_group();
     world.become_of(&[1, 2, 3, 4, 5, 6, 7]);
     // All initial voters lose their disks; the other members are a majority.
@@ -332,7 +332,7 @@ fn who_began_the_group_and_lost_it_is_brought_up_by_those_who_joined() {
 }
 
 #[test]
-fn a_replica_is_not_whole_because_an_earlier_one_of_its_node_was_added() {
+fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
     for (added_since_epoch, is_whole) in [(1, true), (2, false)] {
         let mut world = World::new(5);
         world.event(1, Event::Campaign);
@@ -368,7 +368,7 @@ fn a_replica_is_not_whole_because_an_earlier_one_of_its_node_was_added() {
 }
 
 #[test]
-fn whoever_holds_something_does_not_await_its_group() {
+fn a_replica_with_stored_state_does_not_await_its_group() {
     let mut world = new_group(10);
     world.heal();
     let core = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
@@ -377,7 +377,7 @@ fn whoever_holds_something_does_not_await_its_group() {
 }
 
 #[test]
-fn a_replica_without_its_log_does_not_elect_who_lacks_what_was_confirmed() {
+fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     let mut world = new_group(2);
     world.heal();
     // Node 2 falls behind: what is confirmed now is on 1 and 3 only.
@@ -439,7 +439,7 @@ fn a_replica_without_its_log_confirms_nothing_until_it_has_caught_up() {
 }
 
 #[test]
-fn what_a_fresh_replica_may_have_voted_it_voted_for_the_leader() {
+fn after_log_loss_a_replica_assumes_it_voted_for_the_leader() {
     let mut world = new_group(4);
     world.event(1, Event::Campaign);
     world.heal();
@@ -578,7 +578,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_was_confirmed_survives_disks_that_are_lost_one_after_the_other(
+    fn confirmed_entries_survive_successive_disk_losses(
         seed in 1u64..,
         steps in 50usize..1_500,
     ) {

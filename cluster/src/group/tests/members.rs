@@ -174,7 +174,7 @@ fn the_members_are_known_after_a_restart_of_all() {
 }
 
 #[test]
-fn a_leader_that_should_go_hands_over_first() {
+fn a_leader_transfers_leadership_before_its_removal() {
     let mut world = led_by_the_first();
     world.become_of(&[2, 3]);
     assert_ne!(world.leader(), 1);
@@ -204,7 +204,7 @@ fn a_new_member_gets_a_snapshot_that_names_it_and_the_live_entries() {
 }
 
 #[test]
-fn no_voter_is_removed_while_the_others_could_not_go_on() {
+fn no_voter_is_removed_if_that_would_lose_the_quorum() {
     let mut world = led_by_the_first();
     world.crash(2);
     world.event(1, Event::PeerDown(2));
@@ -291,7 +291,7 @@ fn a_replica_that_was_removed_and_returns_keeps_its_promises() {
 }
 
 #[test]
-fn a_replica_that_was_removed_and_placed_again_before_its_group_knew_is_brought_up() {
+fn a_replica_removed_and_placed_again_before_its_group_knew_catches_up() {
     let mut world = led_by_the_first();
     assert!(world.propose(2));
     world.settle();
@@ -353,7 +353,7 @@ impl World {
 }
 
 #[test]
-fn whoever_may_still_have_lost_its_log_gets_no_vote() {
+fn a_candidate_with_possible_log_loss_gets_no_vote() {
     let mut world = World::new(11);
     world.event(1, Event::Campaign);
     world.heal();
@@ -386,7 +386,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_confirmed_survives_changes_of_members(seed in 1u64.., steps in 100usize..2_500) {
+    fn confirmed_entries_survive_membership_changes(seed in 1u64.., steps in 100usize..2_500) {
         let mut world = World::new(seed);
         let mut told = Told { placement_epoch: 0, wanted: NODES.to_vec(), heard: BTreeMap::new() };
         let mut value = 0;

@@ -85,7 +85,7 @@ impl Single {
 }
 
 #[test]
-fn an_entry_that_raft_reads_and_that_is_corrupt_or_gone_is_named() {
+fn a_corrupt_or_missing_entry_read_by_raft_is_reported() {
     let long = || Options {
         cache_bytes_max: 0,
         snapshot_log_bytes: u64::MAX,

@@ -5,7 +5,7 @@ use super::*;
 use crate::version::{self, Versions};
 
 #[test]
-fn leaders_stamp_what_was_agreed_on_and_never_less_than_before() {
+fn leaders_stamp_the_agreed_version_and_never_lower_it() {
     let store = Arc::new(MemoryStore::new());
     let versions = Versions::default();
     let mut first = Single::open(&store, &versions);

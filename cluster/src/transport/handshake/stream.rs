@@ -153,7 +153,7 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     requests: &mut Streaming<Q>,
     responses: &mpsc::Sender<Result<A, Status>>,
 ) -> Option<Result<Authenticated, Refusal>> {
-    let malformed = |name: &str| Some(Err(Refusal::Malformed(name.to_owned(), "not the message that is due")));
+    let malformed = |name: &str| Some(Err(Refusal::Malformed(name.to_owned(), "unexpected handshake message")));
     let Some(caller_handshake::Kind::Hello(hello)) = next(requests).await? else {
         return malformed("the caller");
     };
@@ -250,7 +250,7 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
         .send(Q::from_handshake(CallerHandshake { kind: Some(proof) }))
         .await;
     let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
-        return Err(malformed("the node", "it did not prove itself"));
+        return Err(malformed("the node", "it did not authenticate"));
     };
     let verdict = caller.proof(&proof);
     let proven = match verdict.and_then(|proven| admit(&proven).map(|()| proven)) {

@@ -91,7 +91,7 @@ fn refusals_name_the_other_end() {
     );
     check(
         identity("n3", 3, "s"),
-        "\"n3\": run 7 of that node has ended: run 9 was seen",
+        "\"n3\": incarnation 7 of that node has ended: incarnation 9 was seen",
     );
     let foreign = Identity {
         cluster: "warren".to_owned(),

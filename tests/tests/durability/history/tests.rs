@@ -82,7 +82,7 @@ fn a_loss_is_seen() {
 fn a_duplicate_without_the_flag_is_seen() {
     bad("1 2", "0 0 1", &[Duplicate((0, 0))]);
     bad("1 2", "0 1 | 1", &[Duplicate((0, 1))]);
-    // Not confirmed is no licence.
+    // An unconfirmed message must not be duplicated either.
     bad("1?", "0 | 0", &[Duplicate((0, 0))]);
     let summary = good("1 2", "0 1 | 0r 1r 1r");
     assert_eq!((summary.deliveries, summary.redelivered, summary.consumers), (5, 3, 2));

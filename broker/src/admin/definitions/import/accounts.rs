@@ -94,9 +94,7 @@ impl Importer<'_> {
                 self.own_permissions(entry, name)?;
             }
             Some(known) => {
-                let is_own = entry.text_or("password_hash", "")?.is_empty()
-                    && known.verify_password(entry.text_or("password", "")?.as_bytes());
-                if known.password != password && !is_own {
+                if known.password != password {
                     let name = name.into();
                     self.stage(Stage::Users, entry, Change::ChangePassword { name, password }, false);
                 }
@@ -116,7 +114,13 @@ impl Importer<'_> {
     fn password(&mut self, entry: &Entry<'_>, name: &str) -> Checked<Option<PasswordHash>> {
         let (hash, password) = (entry.text_or("password_hash", "")?, entry.text_or("password", "")?);
         if hash.is_empty() {
-            let hashed = || PasswordHash::new(Algorithm::Sha256, rand::random(), password.as_bytes());
+            // An unchanged password keeps its hash, so that a repeated import changes nothing.
+            if let Some(known) = self.catalog.user(name)
+                && known.verify_password(password.as_bytes())
+            {
+                return Ok(known.password.clone());
+            }
+            let hashed = || PasswordHash::new(self.target.password_hashing, rand::random(), password.as_bytes());
             return Ok((!password.is_empty()).then(hashed));
         }
         let algorithm = match entry.text_or("hashing_algorithm", "")? {

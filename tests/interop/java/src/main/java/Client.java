@@ -324,7 +324,7 @@ public class Client {
             try {
                 receiving.basicAck(delivery.getEnvelope().getDeliveryTag(), false);
             } catch (IOException | AlreadyClosedException gone) {
-                // It comes again.
+                // The message will be redelivered.
             }
         }, tag -> { });
         receiving.basicConsume(own, true, (tag, delivery) -> heard.add(text(delivery.getBody())), tag -> { });

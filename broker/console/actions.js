@@ -1,0 +1,126 @@
+// The dialog that confirms a change, and the equivalent command lines. The first view needs neither.
+import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
+import { send } from "./api.js";
+import { session } from "./session.js";
+import { confirmation, Failure, tell } from "./ui.js";
+
+const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/** The line that does the same with curl. */
+function curlLine([method, where, body]) {
+  const address = new URL(`api/${where}`, location.href).href.split("#")[0];
+  const words = ["curl", "-u", session.value?.name ?? "USER"];
+  if (method !== "GET") words.push("-X", method);
+  if (body !== undefined) words.push("-d", typeof body === "string" ? body : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body));
+  return [...words, address].map(quoted).join(" ");
+}
+
+export function Copied({ text, label }) {
+  const isCopied = useSignal(false);
+  const code = useRef();
+  const copy = async () => {
+    // The clipboard API is missing on plain HTTP.
+    getSelection().selectAllChildren(code.current);
+    isCopied.value = await (navigator.clipboard?.writeText(text).then(() => true, () => false) ?? document.execCommand("copy"));
+    setTimeout(() => (isCopied.value = false), 1500);
+  };
+  return html`<div class="command">
+    <code ref=${code} tabindex="0" role="group" aria-label=${label}>${text}</code>
+    <button type="button" class="quiet" onClick=${copy}>${isCopied.value ? "Copied" : "Copy"}</button>
+  </div>`;
+}
+
+function ctlLine(ctl) {
+  const commands = Array.isArray(ctl[0]) ? ctl : [ctl];
+  return commands.map((words) => ["warrenctl", ...words].map(quoted).join(" ")).join(" && ");
+}
+
+function adminLine([command, { vhost, ...options }]) {
+  // With `=`, a value may start with a dash.
+  const option = ([name, value]) => `--${name}=${quoted(typeof value === "string" ? value : JSON.stringify(value))}`;
+  const given = (values) => Object.entries(values).filter(([, value]) => value !== undefined).map(option);
+  return ["rabbitmqadmin", ...given({ vhost }), command, ...given(options)].join(" ");
+}
+
+/** The `admin` command that declares or deletes a binding, given in the API's format. */
+export const bindingCommand = (verb, { vhost, source, destination_type: type, destination, routing_key: key, arguments: table }) => [
+  `${verb} binding`,
+  { vhost, source, "destination-type": type, destination, "routing-key": key, arguments: table },
+];
+
+/**
+ * How to do the same without this page. `ctl` has the words after `warrenctl`, or a list of such commands. Where warrenctl has no
+ * equivalent, `admin` is `[command, options]` for rabbitmqadmin v2.
+ */
+export function Same({ request, ctl, admin }) {
+  return html`<details class="same">
+    <summary>Show as a command</summary>
+    ${ctl && html`<${Copied} label="warrenctl" text=${ctlLine(ctl)} />`}
+    ${admin && html`<${Copied} label="rabbitmqadmin" text=${adminLine(admin)} />`}
+    ${request && html`<${Copied} label="curl" text=${curlLine(request)} />`}
+  </details>`;
+}
+
+const asked = signal(null);
+
+/**
+ * Asks before something is changed, and changes it: `{ title, text, content, button, isDangerous, typed, request, ctl, admin,
+ * done, then }`. `typed` is a name that the user has to type first; `request` is `[method, path, body]`. Where `content` has fields of
+ * its own, `request`, `ctl`, `button`, `isDangerous` and `typed` may be functions.
+ */
+export function ask(action) {
+  asked.value = action;
+}
+
+function Question() {
+  const dialog = useRef();
+  const typed = useSignal("");
+  const error = useSignal(null);
+  const isBusy = useSignal(false);
+  const action = asked.value;
+  const now = (given) => (typeof given === "function" ? given() : given);
+  const title = useId();
+  useLayoutEffect(() => {
+    typed.value = "";
+    error.value = null;
+    isBusy.value = false;
+    if (action) dialog.current.showModal();
+    else dialog.current.close();
+  }, [action]);
+  const perform = async (event) => {
+    event.preventDefault();
+    isBusy.value = true;
+    error.value = null;
+    try {
+      const answer = await send(...now(action.request));
+      asked.value = null;
+      if (action.done) tell(action.done);
+      action.then?.(answer);
+    } catch (failure) {
+      error.value = failure;
+      isBusy.value = false;
+    }
+  };
+  const expected = now(action?.typed);
+  const isReady = !expected || typed.value === expected;
+  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => dialog.current.open || (asked.value = null)}>
+    ${action &&
+    html`<form onSubmit=${perform}>
+      <h2 id=${title}>${action.title}</h2>
+      ${action.text && html`<p>${action.text}</p>`}
+      ${action.content}
+      ${expected &&
+      html`<label><span class="name">Type <strong>${expected}</strong> to confirm</span>
+        <input value=${typed.value} onInput=${(event) => (typed.value = event.target.value)} autocomplete="off" />
+      </label>`}
+      <${Failure} error=${error.value} />
+      <${Same} request=${now(action.request)} ctl=${now(action.ctl)} admin=${action.admin} />
+      <footer>
+        <button type="button" class="quiet" onClick=${() => (asked.value = null)}>Cancel</button>
+        <button class=${now(action.isDangerous) ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${now(action.button)}</button>
+      </footer>
+    </form>`}
+  </dialog>`;
+}
+
+confirmation.value = Question;

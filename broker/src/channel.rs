@@ -20,6 +20,7 @@ use crate::amqp::frame::{Frame, Kind};
 use crate::amqp::method::peek_id;
 use crate::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
 use crate::name::QueueName;
+use crate::session::limits::LARGE_MESSAGE_BYTES;
 use crate::queue::client::ChannelId;
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally};
 
@@ -286,6 +287,9 @@ impl Channel {
         if size > max {
             let text = format!("message size {size} is larger than configured max size {max}");
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+        }
+        if size > LARGE_MESSAGE_BYTES {
+            client.large_message = usize::try_from(size).ok();
         }
         let message = Message {
             address,

@@ -45,6 +45,7 @@ pub use crate::session::{BatchSender, Effect, Limits};
 pub mod actor;
 mod blocking;
 mod certificate;
+mod back_pressure;
 mod control;
 pub mod counts;
 mod describe;
@@ -71,6 +72,8 @@ const RETRY_MS: u64 = 10;
 const HELD_TICK_MS: u64 = 50;
 /// Interval for checking timeouts while a queue owes an answer.
 const TICK_MS: u64 = 300;
+/// What opening a channel counts towards [`TURN_STEPS_MAX`].
+const CHANNEL_OPEN_STEPS: u32 = 200;
 /// Maximum frame size before tuning. connection.start-ok with many client properties must fit.
 const FRAME_MAX_UNTUNED: u32 = 64 << 10;
 
@@ -150,6 +153,7 @@ pub struct Connection {
     held_bytes: usize,
     /// This connection's part of [`Limits::buffers`].
     buffers: HeldMemory,
+    back_pressure: back_pressure::BackPressure,
     /// This connection's part of [`Limits::declared`].
     declared: HeldMemory,
     /// This connection's part of [`Limits::unread`].
@@ -216,6 +220,7 @@ impl Connection {
         unix_ms: u64,
     ) -> Self {
         let buffers = HeldMemory::new(limits.buffers.clone());
+        let back_pressure = back_pressure::BackPressure::new(limits.in_flight.clone());
         let unread = HeldMemory::new(limits.unread.clone());
         let declared = HeldMemory::new(limits.declared.clone());
         let mut session = Session::new(limits, id, view, rng, now_ms);
@@ -233,6 +238,7 @@ impl Connection {
             buffers,
             declared,
             unread,
+back_pressure,
             unread_since_ms: now_ms,
             opened_bytes: 0,
             requests: requests::Requests::default(),
@@ -450,6 +456,10 @@ impl Connection {
                 format!("number of channels opened on node '{node}' has reached the maximum allowed limit of {max}");
             return self.fault(0, Fault::new(ReplyCode::NotAllowed, text));
         }
+        if let Err(text) = self.count_declared() {
+            return self.fault(0, Fault::new(ReplyCode::ResourceError, text));
+        }
+        self.client.session.work += CHANNEL_OPEN_STEPS;
         self.openings = self.openings.wrapping_add(1);
         let id = ChannelId {
             number,
@@ -618,6 +628,7 @@ impl Connection {
                     && self.unread.exceeded_limit().is_none()
                     && self.held_bytes < limits.held_bytes_max
                     && self.buffers.exceeded_limit().is_none()
+                    && !self.back_pressure.is_paused()
             }
             Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits => false,
             _ => true,
@@ -676,7 +687,7 @@ impl Connection {
         // Other connections can free or use up the node's memory, and this one is not told.
         let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
         let memory = depends_on_node.then_some(now_ms + TICK_MS);
-        [queues, phase, ending, report, memory].into_iter().flatten().min()
+        [queues, phase, ending, report, memory, self.back_pressure.next_update_ms()].into_iter().flatten().min()
     }
 
     /// The effects that the shell has to perform.

@@ -15,6 +15,7 @@ import os
 import resource
 import struct
 import sys
+import tempfile
 import time
 import traceback
 
@@ -85,6 +86,18 @@ def newcomer(stop, report):
         report.put(f"{type(error).__name__}: {error}")
 
 
+def disk_probe(stop, report):
+    """Appends to a file beside the nodes' data and syncs it. Reports the times in ms: no confirm can be faster."""
+    times = []
+    with tempfile.TemporaryFile(dir=os.environ["WARREN_CLUSTER_DIR"], buffering=0) as file:
+        while not stop.wait(0.02):
+            started = time.monotonic()
+            file.write(bytes(100))
+            os.fdatasync(file.fileno())
+            times.append((time.monotonic() - started) * 1000)
+    report.put(times)
+
+
 def attacker(attack, end, me, refusal):
     """Attacks until the end. Leaves in `refusal` what the broker said when it first stopped the attack."""
     amqp.source = "127.0.0.2"
@@ -109,7 +122,7 @@ def quantile(times, part):
     return sorted(times)[int(len(times) * part)] if times else float("inf")
 
 
-def run(prepare, attack, p99_max_ms):
+def run(prepare, attack, p99_max_ms, seconds=SECONDS):
     """Runs one case. Returns what is wrong, a line of figures, and the bystander's p99."""
     before = {pid: nodes.memory(pid) for pid in nodes.pids()}
 
@@ -120,11 +133,12 @@ def run(prepare, attack, p99_max_ms):
     if prepare:
         prepare()
     ready, stop = multiprocessing.Event(), multiprocessing.Event()
-    of_bystander, of_newcomer = multiprocessing.Queue(), multiprocessing.Queue()
+    of_bystander, of_newcomer, of_disk = (multiprocessing.Queue() for _ in range(3))
+    start(disk_probe, stop, of_disk)
     start(bystander, "bystander", ready, stop, of_bystander)
     start(newcomer, stop, of_newcomer)
     ready.wait(PATIENCE_S)
-    end, refusal = time.monotonic() + SECONDS, multiprocessing.Array("c", 100, lock=False)
+    end, refusal = time.monotonic() + seconds, multiprocessing.Array("c", 100, lock=False)
     attackers = [start(attacker, attack, end, number, refusal) for number in range(ATTACKERS if attack else 0)]
     growth = peak = files = 0
     while time.monotonic() < end:
@@ -152,7 +166,9 @@ def run(prepare, attack, p99_max_ms):
         (STRICT and kept > KEPT_MIB, "a node kept too much memory"),
         (STRICT and p99 > p99_max_ms, "the bystander waited too long"),
     ]
-    figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms, {files} files, {growth:+.0f} MiB"
+    disk_p99 = quantile(of_disk.get(timeout=PATIENCE_S), 0.99)
+    figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"
+    figures += f", {files} files, {growth:+.0f} MiB"
     if STRICT:
         figures += f", {kept:+.0f} MiB after {time.monotonic() - end:.0f} s"
     if refusal.value:
@@ -169,7 +185,7 @@ def main():
     if unknown:
         print(f"No such case: {', '.join(unknown)}; --list shows them", file=sys.stderr)
         return 64
-    _, figures, alone_ms = run(None, None, LATENCY_MS)
+    _, figures, alone_ms = run(None, None, LATENCY_MS, min(SECONDS, 2))
     print(f"nobody attacks: {figures}", flush=True)
     failed = 0
     for name in names:

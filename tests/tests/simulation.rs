@@ -61,8 +61,6 @@ const KEPT: &[u64] = &[
 ///
 /// - 9682: a forced recovery chose survivors of a queue that hold nothing of it, because an earlier forced recovery
 ///   had left all of it to another node. The queue stays without a leader until it is deleted.
-/// - 34874: the survivor of a forced recovery had just received a snapshot. Messages that were settled in the part of the
-///   log that is lost are still in its queue, without their bodies, and their consumer waits.
 const OPEN: &[u64] = &[9682];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;

@@ -29,7 +29,8 @@ impl Inner {
         let until = tokio::time::Instant::now() + RESUME_TIMEOUT;
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
-            if leader_of(&replicas).is_some() {
+            // A leader reports voters only once it has applied its whole log. Until then it can still crash on it.
+            if leader_of(&replicas).is_some_and(|leader| !leader.able.is_empty()) {
                 return Ok(Vec::new());
             }
             if tokio::time::Instant::now() > until {

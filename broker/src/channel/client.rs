@@ -61,6 +61,8 @@ pub(crate) struct Client {
     pub(crate) transaction_bytes: usize,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
+    /// The body size of the last large message that has begun in this turn.
+    pub(crate) large_message: Option<usize>,
     /// The resource alarms in the cluster.
     pub(crate) alarms: ActiveAlarms,
     /// The client has published while there was an alarm, so its connection is to be blocked.
@@ -86,6 +88,7 @@ impl Client {
             channels_to_rebalance: Vec::new(),
             transaction_bytes: 0,
             unfinished_bytes: 0,
+large_message: None,
             alarms: ActiveAlarms::default(),
             has_published_in_alarm: false,
             parts: Vec::new(),

@@ -41,6 +41,8 @@ const SLICES: usize = 64;
 /// The size of reads adapts to the client within these bounds.
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
+/// A connection that reads this much in a turn counts as busy. On a busy node, no turn reads more.
+const READ_BULK: usize = 64 << 10;
 /// Maximum wait for another node's answer whether a requester of direct replies still exists.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A timer that is set at most this much too late is not replaced.
@@ -401,7 +403,12 @@ impl ConnectionActor {
         let mut total = 0;
         let mut is_lost = false;
         // Before the login, the buffer stays small.
-        let read_max = if self.core.has_logged_in() { READ_MAX } else { READ_MIN };
+        let read_max = match self.core.has_logged_in() {
+            false => READ_MIN,
+            true if self.core.back_pressure.is_node_busy() => READ_BULK,
+            true => READ_MAX,
+        };
+        self.read_len = self.read_len.min(read_max);
         while total < read_max {
             let read = match &mut self.tls {
                 None => {
@@ -445,6 +452,7 @@ impl ConnectionActor {
         {
             self.core.on_tls_established(take_info);
         }
+        self.gate.set_busy(total >= READ_BULK);
         if total > 0 {
             self.core.on_input(&mut self.input, total);
         }

@@ -10,6 +10,10 @@ impl Connection {
     /// help.
     pub(super) fn check_memory(&mut self) {
         self.count_unread();
+        // Closed channels are no longer counted, so their slots must not stay allocated.
+        if self.channels.capacity() > 4 * self.channels.len() + 16 {
+            self.channels.shrink_to_fit();
+        }
         let exceeded = self.count_buffers().and(self.count_declared());
         if let Err(text) = exceeded
             && self.phase == Phase::Running
@@ -20,6 +24,11 @@ impl Connection {
 
     fn count_buffers(&mut self) -> Result<(), String> {
         let queues = &self.client.session.queues;
+        let (is_receiving, now_ms) = (self.client.unfinished_bytes > 0, self.client.session.now_ms);
+        if let Some(size) = self.client.large_message.take() {
+            self.back_pressure.on_large_message(size, now_ms);
+        }
+        self.back_pressure.update(queues.unapplied_bytes(), is_receiving, now_ms);
         // Only more input can free these.
         let needs_input = self.client.unfinished_bytes + self.client.transaction_bytes;
         self.buffers
@@ -33,7 +42,7 @@ impl Connection {
         }
     }
 
-    fn count_declared(&mut self) -> Result<(), String> {
+    pub(super) fn count_declared(&mut self) -> Result<(), String> {
         let session = &mut self.client.session;
         let opened = self.channels.len() * CHANNEL_BYTES + session.consumers.bytes();
         let has_opened_more = opened > std::mem::replace(&mut self.opened_bytes, opened);

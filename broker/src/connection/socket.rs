@@ -2,6 +2,7 @@
 //! other connections of the thread.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,8 +10,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use futures_util::Stream;
+use futures_util::future::LocalBoxFuture;
 use futures_util::task::AtomicWaker;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+thread_local! {
+    /// The busy connections of a thread take their turns one at a time, in order, and all other tasks run in between. So a
+    /// quiet client waits for one long turn, however many connections are busy.
+    static BUSY_TURN: Rc<Semaphore> = Rc::new(Semaphore::new(1));
+}
 
 /// Pauses and resumes the reading of a socket.
 #[derive(Debug, Default)]
@@ -18,6 +27,8 @@ pub(super) struct Gate {
     state: Cell<State>,
     /// The connection has unfinished work, so it needs a turn even if the socket has no input.
     has_work: Cell<bool>,
+    /// The connection's last turn has read a lot.
+    is_busy: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -46,6 +57,11 @@ impl Gate {
         }
     }
 
+    /// Sets whether the connection's next turn has to wait in line with those of other busy connections.
+    pub(super) fn set_busy(&self, is_busy: bool) {
+        self.is_busy.set(is_busy);
+    }
+
     /// Ends the stream, which releases the socket.
     pub(super) fn end(&self) {
         self.set(State::Ended);
@@ -61,15 +77,13 @@ impl Gate {
 }
 
 /// Yields an item whenever the socket may have input or the connection has unfinished work.
-#[derive(Debug)]
 pub(super) struct Readiness {
     socket: Rc<TcpStream>,
     gate: Rc<Gate>,
     /// Whether the last poll returned an item.
     yielded: bool,
-    /// Whether other tasks must run before the next item.
-    is_yielding: bool,
-    fair_yield: Arc<FairYield>,
+    /// Completes when the next item may be returned.
+    next_turn: Option<LocalBoxFuture<'static, ()>>,
 }
 
 /// Lets all other tasks of the thread run between two turns of a client that never stops sending, including tasks whose
@@ -105,14 +119,22 @@ impl FairYield {
     }
 }
 
+/// Lets the other tasks of the thread run. A busy connection first waits for those that were busy before it.
+async fn wait_for_turn(is_busy: bool) {
+    let busy_turn = BUSY_TURN.with(Rc::clone);
+    let _permit = if is_busy { busy_turn.acquire().await.ok() } else { None };
+    let fair_yield = Arc::new(FairYield::default());
+    fair_yield.start();
+    poll_fn(|context| fair_yield.poll_turn(context)).await;
+}
+
 impl Readiness {
     pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<Gate>) -> Self {
         Self {
             socket,
             gate,
             yielded: false,
-            is_yielding: false,
-            fair_yield: Arc::default(),
+            next_turn: None,
         }
     }
 }
@@ -126,38 +148,31 @@ impl Stream for Readiness {
             State::Open => {}
             State::Paused if has_work => {}
             State::Paused => {
+                // It would keep its place in the line and hold up the others.
+                self.next_turn = None;
                 self.gate.waker.replace(Some(context.waker().clone()));
                 return Poll::Pending;
             }
             State::Ended => return Poll::Ready(None),
         }
-        if self.is_yielding {
-            ready!(self.fair_yield.poll_turn(context));
-            self.is_yielding = false;
-        }
-        let ready = match has_work {
-            true => Poll::Ready(Ok(())),
-            false => self.socket.poll_read_ready(context),
-        };
-        match ready {
-            Poll::Ready(_) if self.yielded => {
-                self.yielded = false;
-                self.is_yielding = true;
-                self.fair_yield.client.register(context.waker());
-                self.fair_yield.start();
-                Poll::Pending
-            }
+        if self.next_turn.is_none() {
             // An error is reported by the next read.
-            Poll::Ready(_) => {
-                self.yielded = true;
-                Poll::Ready(Some(()))
-            }
-            Poll::Pending => {
+            if !has_work && self.socket.poll_read_ready(context).is_pending() {
                 self.yielded = false;
                 self.gate.waker.replace(Some(context.waker().clone()));
-                Poll::Pending
+                return Poll::Pending;
+            }
+            let is_busy = has_work || self.gate.is_busy.get();
+            if self.yielded || is_busy {
+                self.next_turn = Some(Box::pin(wait_for_turn(is_busy)));
             }
         }
+        if let Some(next_turn) = &mut self.next_turn {
+            ready!(next_turn.as_mut().poll(context));
+            self.next_turn = None;
+        }
+        self.yielded = true;
+        Poll::Ready(Some(()))
     }
 }
 
@@ -178,23 +193,27 @@ mod tests {
         (client.expect("connected"), Rc::new(accepted.expect("accepted").0))
     }
 
-    /// One client always has more input, and another one sends single bytes that have to be read in time.
+    /// Many clients always have more input, and another one sends single bytes that have to be read in time.
     #[tokio::test]
-    async fn other_clients_get_a_turn_between_those_of_a_client_that_never_stops_sending() {
+    async fn a_quiet_client_gets_a_turn_between_those_of_clients_that_never_stop_sending() {
         const ROUNDS: u64 = 200;
         let set = LocalSet::new();
         let turns = set.run_until(async {
-            let (endless, socket) = pair().await;
-            endless.writable().await.expect("a new socket");
-            endless.try_write(b"more").expect("room for it");
             let turns = Rc::new(Cell::new(0_u64));
-            let counter = turns.clone();
-            spawn_local(async move {
-                let mut ready = Readiness::new(socket, Rc::default());
-                while ready.next().await.is_some() {
-                    counter.set(counter.get() + 1);
-                }
-            });
+            for _ in 0..20 {
+                let (endless, socket) = pair().await;
+                endless.writable().await.expect("a new socket");
+                endless.try_write(b"more").expect("room for it");
+                let (counter, gate) = (turns.clone(), Rc::new(Gate::default()));
+                gate.set_busy(true);
+                spawn_local(async move {
+                    let mut ready = Readiness::new(socket, gate);
+                    while ready.next().await.is_some() {
+                        counter.set(counter.get() + 1);
+                    }
+                    drop(endless);
+                });
+            }
             let (other, socket) = pair().await;
             other.writable().await.expect("a new socket");
             let mut ready = Readiness::new(socket.clone(), Rc::default());
@@ -212,7 +231,7 @@ mod tests {
         let turns = turns.await;
         assert!(
             turns <= 3 * ROUNDS,
-            "{turns} turns of the endless client while the other one had {ROUNDS}"
+            "{turns} turns of the busy clients while the other one had {ROUNDS}"
         );
     }
 }

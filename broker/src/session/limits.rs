@@ -15,6 +15,14 @@ use crate::metadata::arguments::LeaderLocator;
 
 /// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// A message with a larger body needs room in [`Limits::in_flight`] before the body is read.
+pub(crate) const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
+/// How often such a message checks for room.
+pub(crate) const ADMISSION_POLL_MS: u64 = 20;
+/// After this time it is read without room, so that a crowd of publishers with small messages cannot starve it.
+pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
+/// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
+pub(crate) const STALLED_MS: u64 = 3_000;
 /// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
 /// can take 40 times as much memory as it has bytes in a frame.
 pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
@@ -87,6 +95,8 @@ pub struct Limits {
     pub unfinished_bytes_max: usize,
     /// The input that all connections of the node hold, with what they have read ahead, and their limit.
     pub buffers: NodeMemory,
+    /// The same for publishes on their way to queues, see `connection/back_pressure.rs`.
+    pub in_flight: NodeMemory,
     /// The same for output that clients have not read.
     pub unread: NodeMemory,
     /// The same for channels, consumers, client properties and cached routes.
@@ -131,13 +141,14 @@ impl Default for Limits {
             publish_timeout_ms: 30_000,
             consumer_timeout_ms: Arc::new(AtomicU64::new(1_800_000)),
             unapplied_bytes_max: 8 << 20,
-            unapplied_commands_max: 32_768,
+            unapplied_commands_max: 16_384,
             output_bytes_max: 4 << 20,
             unread_bytes_max: 32 << 20,
             held_bytes_max: 4 << 20,
             transaction_bytes_max: 64 << 20,
             unfinished_bytes_max: 64 << 20,
             buffers: NodeMemory::new(BUFFER_BYTES_MAX),
+            in_flight: NodeMemory::new(BUFFER_BYTES_MAX),
             unread: NodeMemory::new(1 << 30),
             declared: NodeMemory::new(1 << 30),
             topology_bytes_max: 1 << 30,

@@ -87,6 +87,12 @@ impl HeldMemory {
         node.held.load(Ordering::Relaxed) > node.max.saturating_mul(times)
     }
 
+    /// Whether all connections together hold more than a quarter of the node's limit.
+    pub(crate) fn is_node_above_quarter(&self) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held.load(Ordering::Relaxed) > node.max / 4
+    }
+
     /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
     pub(crate) fn exceeded_limit(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;

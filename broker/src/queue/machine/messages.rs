@@ -225,6 +225,11 @@ impl QueueMachine {
         self.dead_letters.from(first)
     }
 
+    /// The number of dead letters that were not delivered to all their target queues yet.
+    pub fn dead_letters_len(&self) -> u64 {
+        self.dead_letters.len() as u64
+    }
+
     /// Whether any dead letter was not delivered to all its target queues yet.
     pub fn has_dead_letters(&self) -> bool {
         self.dead_letters.len() > 0

@@ -4,6 +4,8 @@
 //! publishers could always be faster. If consumers nearly keep up, publishes are admitted slightly more slowly than
 //! consumers settle. The queue stays short and latency low, at the same throughput. If consumers are far slower than
 //! publishers, the queue is there to buffer messages, so nothing is throttled.
+//!
+//! Publishes are also throttled while dead letters pile up, because sending those on takes longer than publishing.
 
 /// What the leader knows when it builds an entry.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +16,8 @@ pub(in crate::queue) struct Demand {
     pub(in crate::queue) settled: u64,
     /// Whether enough messages are ready to keep the consumers busy.
     pub(in crate::queue) backlog: bool,
+    /// How many dead letters have not reached their target queues yet.
+    pub(in crate::queue) dead_letters: u64,
 }
 
 /// The length of the window in which publishes and settlements are compared, in milliseconds.
@@ -28,6 +32,8 @@ const CREDIT_MAX: i64 = 2_048;
 const SHRINK_DIVISOR: u64 = 8;
 /// The longest time that throttled publishes wait before they are checked again, in milliseconds.
 const THROTTLE_MS_MAX: u64 = 20;
+/// With more undelivered dead letters than this, publishes are throttled.
+const DEAD_LETTERS_MAX: u64 = 50_000;
 
 #[derive(Default)]
 pub(super) struct PublishThrottle {
@@ -35,6 +41,7 @@ pub(super) struct PublishThrottle {
     consumers_keep_up: bool,
     /// Whether enough messages are ready to keep the consumers busy.
     backlog: bool,
+    dead_letters: u64,
     /// How many publishes may still be admitted. Negative after a batch that was larger than the remaining credit.
     credit: i64,
     now_ms: u64,
@@ -67,6 +74,7 @@ impl PublishThrottle {
             self.consumers_keep_up = window.settled > 0 && window.settled * KEEP_UP_DIVISOR >= window.published;
         }
         self.backlog = demand.backlog;
+        self.dead_letters = demand.dead_letters;
         let due = i64::try_from(settled - settled / SHRINK_DIVISOR).unwrap_or(CREDIT_MAX);
         self.credit = if self.is_throttling() {
             self.credit.saturating_add(due).min(CREDIT_MAX)
@@ -77,7 +85,7 @@ impl PublishThrottle {
 
     /// Whether publishes are throttled at the moment.
     fn is_throttling(&self) -> bool {
-        self.backlog && self.consumers_keep_up
+        (self.backlog && self.consumers_keep_up) || self.dead_letters > DEAD_LETTERS_MAX
     }
 
     /// Whether a batch with this many publishes may go into the log now. Counts it if so.

@@ -1,0 +1,141 @@
+//! Back-pressure for many publishers that are together faster than the node's queues.
+//!
+//! Each connection has a limit for unapplied commands, but hundreds of connections would still fill the node. A large
+//! message also cannot be paused halfway without holding its memory. So while the node has too many bytes in flight,
+//! connections with more than their share are not read, and large messages wait at their start until there is room.
+
+use crate::session::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, STALLED_MS};
+use crate::session::memory::{HeldMemory, NodeMemory};
+
+/// One connection's part of the node's publishes in flight.
+#[derive(Debug)]
+pub(super) struct BackPressure {
+    in_flight: HeldMemory,
+    unapplied_bytes: usize,
+    /// When a queue last applied something of this connection, or nothing was unapplied.
+    progress_ms: u64,
+    large_message: LargeMessage,
+    is_paused: bool,
+}
+
+/// The large message that the client is sending.
+#[derive(Clone, Copy, Debug)]
+enum LargeMessage {
+    None,
+    /// Room is only checked at intervals. Otherwise the connections whose publishes have just been applied would always
+    /// get it first.
+    Waiting { size: usize, since_ms: u64, check_ms: u64 },
+    /// Its whole size counts already. The reservation expires, because the client may never send the rest.
+    Admitted { size: usize, until_ms: u64 },
+}
+
+impl BackPressure {
+    pub(super) fn new(node: NodeMemory) -> Self {
+        Self {
+            in_flight: HeldMemory::new(node),
+            unapplied_bytes: 0,
+            progress_ms: 0,
+            large_message: LargeMessage::None,
+            is_paused: false,
+        }
+    }
+
+    /// The client has sent the content header of a large message.
+    pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
+        self.large_message = LargeMessage::Waiting { size, since_ms: now_ms, check_ms: now_ms };
+    }
+
+    /// Must be called at the end of each turn. `is_receiving`: some message is only partly received.
+    pub(super) fn update(&mut self, unapplied_bytes: usize, is_receiving: bool, now_ms: u64) {
+        let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
+        if before == 0 || unapplied_bytes < before {
+            self.progress_ms = now_ms;
+        }
+        // Publishes to a queue without a majority must not slow down those to other queues.
+        let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
+        let counted = if is_stalled { 0 } else { unapplied_bytes };
+        let share = self.in_flight.share();
+        self.large_message = match self.large_message {
+            _ if !is_receiving => LargeMessage::None,
+            LargeMessage::Waiting { size, since_ms, check_ms } if now_ms >= check_ms => match share {
+                Some(_) if now_ms < since_ms + ADMISSION_WAIT_MS => LargeMessage::Waiting { size, since_ms, check_ms: now_ms + ADMISSION_POLL_MS },
+                _ => LargeMessage::Admitted { size, until_ms: now_ms + STALLED_MS },
+            },
+            LargeMessage::Admitted { until_ms, .. } if now_ms >= until_ms => LargeMessage::None,
+            unchanged => unchanged,
+        };
+        let (reserved, is_paused) = match self.large_message {
+            LargeMessage::None => (0, share.is_some_and(|share| unapplied_bytes > share)),
+            LargeMessage::Waiting { .. } => (0, true),
+            LargeMessage::Admitted { size, .. } => (size, false),
+        };
+        self.in_flight.set(counted + reserved);
+        self.is_paused = is_paused;
+    }
+
+    /// Whether the socket must not be read.
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Whether the node is close to pausing connections.
+    pub(super) fn is_node_busy(&self) -> bool {
+        self.in_flight.is_node_above_quarter()
+    }
+
+    /// When [`BackPressure::update`] has to be called even if nothing happens.
+    pub(super) fn next_update_ms(&self) -> Option<u64> {
+        match self.large_message {
+            LargeMessage::None => None,
+            LargeMessage::Waiting { check_ms, .. } => Some(check_ms),
+            LargeMessage::Admitted { until_ms, .. } => Some(until_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Connections of a node that rations its memory above 8 MiB.
+    fn connections<const N: usize>() -> [BackPressure; N] {
+        let node = NodeMemory::new(16 * MIB);
+        std::array::from_fn(|_| BackPressure::new(node.clone()))
+    }
+
+    fn begin_large_message(connection: &mut BackPressure) {
+        connection.on_large_message(9 * MIB, 1);
+        connection.update(0, true, 1);
+    }
+
+    #[test]
+    fn a_large_message_waits_until_earlier_ones_are_applied() {
+        let [mut first, mut second, mut bystander] = connections();
+        begin_large_message(&mut first);
+        begin_large_message(&mut second);
+        bystander.update(1_000, false, 1);
+        assert!(!first.is_paused() && second.is_paused() && !bystander.is_paused());
+        first.update(9 * MIB, false, 100);
+        second.update(0, true, 100);
+        assert!(first.is_paused() && second.is_paused());
+        first.update(0, false, 200);
+        second.update(0, true, 200);
+        assert!(!first.is_paused() && !second.is_paused());
+    }
+
+    #[test]
+    fn neither_a_stalled_client_nor_a_stalled_queue_holds_others_up_for_long() {
+        for (unapplied_bytes, is_receiving) in [(0, true), (9 * MIB, false)] {
+            let [mut stalled, mut other] = connections();
+            begin_large_message(&mut stalled);
+            stalled.update(unapplied_bytes, is_receiving, 1);
+            begin_large_message(&mut other);
+            assert!(other.is_paused());
+            stalled.update(unapplied_bytes, is_receiving, 1 + STALLED_MS);
+            other.update(0, true, 1 + STALLED_MS);
+            assert!(!other.is_paused());
+        }
+    }
+}

@@ -358,8 +358,9 @@ def cases(ctl):
     def apart(variables, command):
         return lambda: [new_python(), HERE / "scenarios" / "apart.py", *variables, "--", *command()]
 
-    tests = ["-test.short", "-test.parallel", "20", "-test.timeout", "14m"]
+    go_flags = ["-test.short", "-test.parallel", "20", "-test.timeout", "14m"]
     url = "WATERMILL_TEST_AMQP_URI=amqp://%s"
+
     def http():
         if not os.environ.get("WARREN_TEST_HTTP") or not os.environ.get("WARREN_TEST_AMQP"):
             raise CannotBuild("needs WARREN_TEST_HTTP and WARREN_TEST_AMQP, where the nodes serve the HTTP API and AMQP")
@@ -369,7 +370,7 @@ def cases(ctl):
         return [python(HERE / "python" / "requirements-amqpstorm.txt"), HERE / "scenarios" / "amqpstorm_management.py"]
 
     yield Case("scenario amqpstorm", apart([], amqpstorm), limit=300, environment=http)
-    yield Case("scenario watermill", apart([url], lambda: [watermill(), *tests]), limit=900, environment=with_ctl)
+    yield Case("scenario watermill", apart([url], lambda: [watermill(), *go_flags]), limit=900, environment=with_ctl)
     # Left out: what is not about RabbitMQ, and a test that a slow machine fails whatever the broker.
     notify = ("simple", "multiple_topics", "multiple_servers", "independent_topics", "all_categories", "compression")
     chosen = ["CallTestCase", "CastTestCase", *("NotifyTestCase.test_" + test for test in notify)]

@@ -2,14 +2,13 @@
 
 use std::fs;
 
-use regex::Regex;
-
 use super::members::leader_of;
 use super::protocol::{CheckCall, MemberRow, ThreadRow, status};
 use super::{Failure, Inner, Rows, json, naming};
 use crate::log_line::recent;
 use crate::metadata::GROUP;
 use crate::metadata::Kind;
+use crate::pattern::Pattern;
 
 /// Maximum number of queues that a failed check lists by name.
 const NAMED_MAX: usize = 20;
@@ -74,12 +73,12 @@ impl Inner {
     /// Fails if a quorum queue with a matching name has no leader.
     async fn check_leaders(&self, vhost: Option<&str>, pattern: &str) -> Rows {
         let pattern =
-            Regex::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))?;
+            Pattern::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))?;
         let catalog = self.view.catalog();
         let chosen = catalog.all_queues().filter(|queue| {
             queue.kind == Kind::Quorum
                 && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
-                && pattern.is_match(&queue.name)
+                && pattern.matches(&queue.name)
         });
         let replicas = self.replicas_of(Vec::new()).await;
         let leaderless = chosen.filter(|queue| {

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use regex::Regex;
 use serde_json::{Value, json};
 
 use super::Exit;
@@ -16,6 +15,7 @@ use super::line::Plugins;
 use crate::RABBITMQ_VERSION;
 use crate::admin::plugins::{BUILT_IN, IMPLICIT, is_built_in};
 use crate::admin::protocol::{StatusRow, status};
+use crate::pattern::Pattern;
 
 /// The explicitly enabled plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -186,7 +186,7 @@ pub(super) fn online(
             enabled,
             implicitly_enabled: _,
         } => {
-            let Ok(pattern) = Regex::new(pattern) else {
+            let Ok(pattern) = Pattern::new(pattern) else {
                 return Exit {
                     status: status::USAGE,
                     text: format!("Error (argument validation): {pattern} is not a valid pattern\n"),
@@ -195,7 +195,7 @@ pub(super) fn online(
             let known = enabled_plugins.with_built_in();
             let shown = known
                 .into_iter()
-                .filter(|name| pattern.is_match(name) && (!enabled || enabled_plugins.0.contains(*name)));
+                .filter(|name| pattern.matches(name) && (!enabled || enabled_plugins.0.contains(*name)));
             let rows: Vec<Listed<'_>> = shown
                 .map(|name| Listed {
                     name,

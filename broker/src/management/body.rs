@@ -195,7 +195,7 @@ impl Body {
     }
 }
 
-fn accepts_gzip(client: &HeaderMap) -> bool {
+pub(super) fn accepts_gzip(client: &HeaderMap) -> bool {
     let codings = client.get_all(ACCEPT_ENCODING).into_iter();
     let codings = codings.filter_map(|value| value.to_str().ok());
     let mut codings = codings.flat_map(|value| value.split(','));

@@ -4,15 +4,19 @@
 //! credentials, and its content security policy allows no other source of scripts, styles or data. The endpoints that
 //! it needs beyond RabbitMQ's API are under `/api/warren`, with their handlers in the submodules.
 
-use std::sync::LazyLock;
+use std::io::Write as _;
+use std::sync::{LazyLock, OnceLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use hyper::HeaderMap;
 use sha2::{Digest as _, Sha256};
 
 use super::answer::Answer;
+use super::body::{Rest, accepts_gzip};
 
 pub(super) mod inspect;
 pub(super) mod messages;
@@ -28,6 +32,7 @@ struct File {
     content: &'static [u8],
     /// Weak, because the body may be sent compressed.
     etag: String,
+    gzip: OnceLock<Bytes>,
 }
 
 macro_rules! files {
@@ -88,7 +93,22 @@ impl File {
     fn new(path: &'static str, content: &'static [u8]) -> Self {
         let digest = Sha256::digest(content);
         let etag = format!("W/\"{}\"", URL_SAFE_NO_PAD.encode(&digest[..12]));
-        Self { path, content, etag }
+        Self {
+            path,
+            content,
+            etag,
+            gzip: OnceLock::new(),
+        }
+    }
+
+    /// The content in gzip format. It is compressed once, on first use, so the best level is affordable.
+    fn gzip(&self) -> Bytes {
+        let compress = || {
+            let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
+            gzip.write_all(self.content).expect("it writes to memory");
+            Bytes::from(gzip.finish().expect("it writes to memory"))
+        };
+        self.gzip.get_or_init(compress).clone()
     }
 
     fn content_type(&self) -> &'static str {
@@ -115,6 +135,11 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
         .flat_map(|value| value.split(','));
     let answer = match known.any(|etag| etag.trim() == file.etag) {
         true => Answer::text(Bytes::new()).with_status(304),
+        false if accepts_gzip(headers) => {
+            let mut answer = Answer::text(file.gzip());
+            answer.rest = Some(Rest::Compressed);
+            answer
+        }
         false => Answer::text(file.content),
     };
     let answer = answer
@@ -135,11 +160,8 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::io::Write as _;
     use std::path::Path;
 
-    use flate2::Compression;
-    use flate2::write::GzEncoder;
     use hyper::header::HeaderValue;
 
     use super::*;
@@ -187,6 +209,15 @@ mod tests {
     }
 
     #[test]
+    fn files_are_precompressed_for_clients_that_accept_gzip() {
+        let plain = get("/app.js", &HeaderMap::new()).expect("a script");
+        let compressed = get("/app.js", &with("accept-encoding", "gzip")).expect("a script");
+        assert!(matches!(compressed.rest, Some(Rest::Compressed)));
+        let text = std::io::read_to_string(flate2::bufread::GzDecoder::new(&compressed.body[..]));
+        assert_eq!(plain.body, text.expect("gzip"));
+    }
+
+    #[test]
     fn unknown_paths_are_not_served() {
         for path in ["", "/nope", "/../Cargo.toml", "/index.html/", "/cli/rabbitmqadmin"] {
             assert!(get(path, &HeaderMap::new()).is_none(), "{path}");
@@ -200,12 +231,7 @@ mod tests {
         let is_first = |file: &&File| file.path == "index.html" || page.contains(&format!("\"{}\"", file.path));
         let first: Vec<&File> = FILES.iter().filter(is_first).collect();
         assert!(first.len() > 10, "{} files", first.len());
-        let compressed = |file: &&File| {
-            let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-            gzip.write_all(file.content).expect("memory takes all that is written");
-            gzip.finish().expect("memory takes all that is written").len()
-        };
-        let sum: usize = first.iter().map(compressed).sum();
+        let sum: usize = first.iter().map(|file| file.gzip().len()).sum();
         assert!(sum < 100_000, "{sum} bytes");
         for file in first.iter().filter(|file| file.path.ends_with(".js")) {
             let text = std::str::from_utf8(file.content).expect("scripts are text");

@@ -5,18 +5,23 @@
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-use regex::RegexBuilder;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use tokio::time::{Duration, Instant};
 
 use super::answer::{Answer, Answered};
 use super::body::CHUNK_LEN;
 use super::request::Call;
+use crate::pattern::Pattern;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 /// How many rows are processed before yielding to other requests.
 const ROWS_AT_ONCE: usize = 128;
+/// The total time that one request may spend matching its regular expression.
+const MATCH_BUDGET: Duration = Duration::from_secs(1);
+/// How long a request matches names before yielding to other requests.
+const MATCH_SLICE: Duration = Duration::from_millis(2);
 
 /// The requested page.
 #[derive(Debug)]
@@ -47,20 +52,36 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
     }
 }
 
-/// Builds the name filter from the parameters `name` and `use_regex`.
-fn search(call: &Call) -> Result<impl Fn(&str) -> bool + use<>, Answer> {
-    let wanted = call.query("name").unwrap_or_default().to_owned();
-    let lower = wanted.to_lowercase();
-    let regex = if call.is_set("use_regex") && !wanted.is_empty() {
-        let regex = RegexBuilder::new(&wanted).case_insensitive(true).build();
-        Some(regex.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?)
-    } else {
-        None
+/// Keeps the items that match the parameters `name` and `use_regex`, ignoring case.
+async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) -> Result<Vec<T>, Answer> {
+    let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
+        return Ok(items);
     };
-    Ok(move |name: &str| match &regex {
-        Some(regex) => regex.is_match(name),
-        None => lower.is_empty() || name.to_lowercase().contains(&lower),
-    })
+    if !call.is_set("use_regex") {
+        let lower = wanted.to_lowercase();
+        items.retain(|item| name(item).to_lowercase().contains(&lower));
+        return Ok(items);
+    }
+    // The prefix also stops the client from raising the match limits, which PCRE accepts only at the start.
+    let pattern = Pattern::new(&format!("(?i){wanted}"));
+    let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
+    let mut kept = Vec::new();
+    let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
+    for item in items {
+        if pattern.matches(name(&item)) {
+            kept.push(item);
+        }
+        let slice = resumed.elapsed();
+        if slice >= MATCH_SLICE {
+            spent += slice;
+            if spent > MATCH_BUDGET {
+                return Err(Answer::bad_request("the regular expression in name takes too long"));
+            }
+            tokio::task::yield_now().await;
+            resumed = Instant::now();
+        }
+    }
+    Ok(kept)
 }
 
 /// The requested columns, each a path into the row. `None` selects all.
@@ -158,8 +179,7 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
     let page = page(call)?;
     let total = items.len();
     if page.is_some() {
-        let is_wanted = search(call)?;
-        items.retain(|item| is_wanted(name(item)));
+        items = search(call, items, name).await?;
     }
     let is_reversed = call.is_set("sort_reverse");
     match call.query("sort").filter(|sort| !sort.is_empty()) {

@@ -7,13 +7,14 @@
 //! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | per-object series that match the filters, with another prefix |
 //!
 //! A node reports only the queues that it leads and the connections that it serves; cluster totals are the sum over all
-//! nodes. A scrape queries neither queues nor other nodes.
+//! nodes. Only `queue_info` also lists followers. A scrape queries neither queues nor other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use regex::Regex;
+use warren_cluster::GroupId;
 
 use self::families::{
     CHANNELS, CONNECTIONS, DEAD_LETTERED, DELIVERED, EXCHANGES, Family, NODE, Node, PUBLISHED, QUEUES, RAFT, Raft,
@@ -25,7 +26,7 @@ use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
 use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
-use crate::metadata::{Catalog, Kind};
+use crate::metadata::{Catalog, Kind, Placement};
 use crate::statistics::{ExchangeMessages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals};
 
 mod families;
@@ -152,6 +153,7 @@ struct Scrape {
 
 /// A queue with the labels of its series.
 struct Queue {
+    group: GroupId,
     labels: String,
     /// The labels for the [`PUBLISHED`] family.
     published: String,
@@ -294,27 +296,18 @@ impl Scrape {
         let wanted = &self.wanted;
         let is_asked = wanted.has_any(QUEUES) || wanted.has_any(PUBLISHED) || wanted.has_any(RAFT);
         let mut queues = Vec::new();
+        let is_wanted = |queue: &crate::metadata::Queue| {
+            wanted.has_vhost(&queue.vhost) && wanted.queues.as_ref().is_none_or(|name| name.is_match(&queue.name))
+        };
         if wanted.per_object && is_asked {
-            let is_wanted = |queue: &crate::metadata::Queue| {
-                wanted.has_vhost(&queue.vhost) && wanted.queues.as_ref().is_none_or(|name| name.is_match(&queue.name))
-            };
             let reports = self.statistics.queue_reports().into_iter();
             queues.extend(reports.filter(|(queue, _)| is_wanted(queue)).map(|(queue, report)| {
                 let (vhost, name) = (queue.vhost.as_str(), queue.name.as_str());
-                let kind = match queue.kind {
-                    Kind::Classic => QUEUE_TYPES[0],
-                    Kind::Quorum => QUEUE_TYPES[1],
-                    Kind::Stream => QUEUE_TYPES[2],
-                };
                 Queue {
                     labels: labels([("vhost", vhost), ("queue", name)]),
                     published: labels([("queue_vhost", vhost), ("queue", name)]),
-                    info: labels([
-                        ("vhost", vhost),
-                        ("queue", name),
-                        ("queue_type", kind),
-                        ("membership", "leader"),
-                    ]),
+                    info: info_labels(&queue, "leader"),
+                    group: queue.group,
                     raft: report.raft.as_ref().map(Raft::of_status),
                     report,
                 }
@@ -326,6 +319,21 @@ impl Scrape {
             for queue in &queues {
                 self.text.series(&queue.info, Number::Integer(1));
                 self.text.pass_on().await;
+            }
+            let led: BTreeSet<GroupId> = queues.iter().map(|queue| queue.group).collect();
+            let (catalog, nodes) = (self.api.admin.catalog(), self.api.admin.nodes());
+            let own_name = self.api.admin.own_name();
+            let own = nodes.iter().find(|(_, name)| name.as_str() == own_name);
+            for queue in catalog.all_queues() {
+                if let Placement::Replicated { replicas, .. } = &queue.placement
+                    && own.is_some_and(|(node, _)| replicas.contains(node))
+                    && !led.contains(&queue.group)
+                    && !queue.is_hidden()
+                    && is_wanted(queue)
+                {
+                    self.text.series(&info_labels(queue, "follower"), Number::Integer(1));
+                    self.text.pass_on().await;
+                }
             }
         }
         let sum = Some(&totals.queues);
@@ -536,4 +544,19 @@ fn messages(text: &mut Text, totals: &Totals) {
     }
     text.series_of("_count", PROTOCOL, Number::Integer(count));
     text.series_of("_sum", PROTOCOL, Number::Integer(totals.sizes.sum));
+}
+
+/// The labels of `queue_info`.
+fn info_labels(queue: &crate::metadata::Queue, membership: &str) -> String {
+    let kind = match queue.kind {
+        Kind::Classic => QUEUE_TYPES[0],
+        Kind::Quorum => QUEUE_TYPES[1],
+        Kind::Stream => QUEUE_TYPES[2],
+    };
+    labels([
+        ("vhost", queue.vhost.as_str()),
+        ("queue", queue.name.as_str()),
+        ("queue_type", kind),
+        ("membership", membership),
+    ])
 }

@@ -317,6 +317,10 @@ impl Server {
         let path = path
             .strip_prefix("/api")
             .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        // Only a literal `+` can stand for a space: `%2B` is always a plus sign.
+        let form_segments = path
+            .filter(|path| path.contains('+'))
+            .and_then(|path| segments(&path.replace('+', "%20")));
         let segments = path.and_then(segments).ok_or_else(Answer::not_found)?;
         let method = match *request.method() {
             Method::HEAD => &Method::GET,
@@ -361,11 +365,11 @@ impl Server {
         let answer = run(call.clone()).await;
         // Some clients form-encode names in the path, so retry with `+` decoded as a space.
         if matches!(&answer, Err(answer) if answer.status == 404)
-            && call.names.iter().any(|(_, name)| name.contains('+'))
+            && let Some(form_segments) = form_segments
+            && let Found::Route(_, names) = routes::find(&route.method, &form_segments)
         {
-            for (_, name) in &mut call.names {
-                *name = name.replace('+', " ");
-            }
+            call.names = names;
+            self.name_default_vhost(&mut call);
             if let Some(login) = &call.login {
                 route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             }

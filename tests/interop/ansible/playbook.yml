@@ -1,4 +1,5 @@
-# Sets up a broker with the modules of community.rabbitmq that call rabbitmqctl. `own` is the prefix of all names.
+# Sets up a broker with the modules of community.rabbitmq that call rabbitmqctl or the HTTP API.
+# `own` is the prefix of all names.
 - hosts: localhost
   gather_facts: false
   module_defaults:
@@ -49,6 +50,21 @@
       loop:
         - { name: house, value: '"north"' }
         - { name: floors, value: '{"first": [1, 2]}' }
+    - name: A user for the HTTP API
+      community.rabbitmq.rabbitmq_user:
+        user: "{{ own }}.deploy"
+        password: secret
+        tags: management
+        permissions: [{ vhost: "{{ own }}.limited", configure_priv: ".*", write_priv: ".*", read_priv: ".*" }]
+    - name: A queue
+      community.rabbitmq.rabbitmq_queue:
+        <<: &api { login_host: "{{ http_host }}", login_port: "{{ http_port }}", vhost: "{{ own }}.limited", login_user: "{{ own }}.deploy", login_password: secret }
+        name: jobs
+        message_ttl: 60000
+    - name: An exchange
+      community.rabbitmq.rabbitmq_exchange: { <<: *api, name: events, exchange_type: topic }
+    - name: A binding
+      community.rabbitmq.rabbitmq_binding: { <<: *api, name: events, destination: jobs, destination_type: queue, routing_key: job.new }
     - name: A plugin, and no others
       community.rabbitmq.rabbitmq_plugin: { names: rabbitmq_management, state: enabled }
     - name: A feature flag

@@ -27,6 +27,6 @@
     - community.rabbitmq.rabbitmq_global_parameter: { name: "{{ own }}.{{ item }}", state: absent }
       loop: [house, floors]
     - community.rabbitmq.rabbitmq_user: { user: "{{ own }}.{{ item }}", state: absent }
-      loop: [anna, cert]
+      loop: [anna, cert, deploy]
     - community.rabbitmq.rabbitmq_vhost: { name: "{{ own }}.{{ item }}", state: absent }
       loop: [shop, limited]

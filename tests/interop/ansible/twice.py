@@ -33,6 +33,8 @@ def play(book, environment):
     binaries = Path(sys.executable).parent
     settings = {"own": "ansible." + os.environ["RUN_ID"], "node": os.environ.get("NODE", "rabbit")}
     settings["ansible_python_interpreter"] = sys.executable
+    http = os.environ.get("WARREN_TEST_HTTP", "localhost:15672").split(",")[0]
+    settings["http_host"], settings["http_port"] = http.rsplit(":", 1)
     line = [binaries / "ansible-playbook", "-i", "localhost,", "-c", "local", HERE / book]
     for name, value in settings.items():
         line += ["-e", "%s=%s" % (name, shlex.quote(value))]

@@ -1,4 +1,4 @@
-"""AMQPStorm's own tests of its client for the HTTP API, through the node that AMQP_URLS names first."""
+"""AMQPStorm's own tests of its AMQP and HTTP clients, through the node that AMQP_URLS names first."""
 
 import os
 import sys
@@ -41,12 +41,15 @@ def tests(suite):
             yield test
 
 
+# Not run: `ssl` needs its author's certificates, and `test_reliability` has tests of over 10 s each.
+AMQP = ("basic", "exchange", "generic", "legacy", "queue", "tx", "web_based")
+HTTP = ("api", "basic", "channel", "connection", "exchange", "healthcheck", "queue", "user", "virtual_host")
 found = list(tests(unittest.defaultTestLoader.loadTestsFromNames(
-    "amqpstorm.tests.functional.management.test_" + name
-    for name in ("api", "basic", "channel", "connection", "exchange", "healthcheck", "queue", "user", "virtual_host")
+    ["amqpstorm.tests.functional.management.test_" + name for name in HTTP]
+    + ["amqpstorm.tests.functional.test_" + name for name in AMQP]
 )))
 chosen = [test for test in found if test.id().rpartition(".")[2] not in LEFT_OUT]
 for name, reason in LEFT_OUT.items():
     print("left out: %s, which %s" % (name, reason))
 result = unittest.TextTestRunner(stream=sys.stdout, verbosity=2).run(unittest.TestSuite(chosen))
-sys.exit(not result.wasSuccessful() or result.testsRun < 50)
+sys.exit(not result.wasSuccessful() or result.testsRun < 112)

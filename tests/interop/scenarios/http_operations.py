@@ -1,16 +1,25 @@
-"""The HTTP API behind a path prefix: with many queues, a renewed certificate, a silent node, and without a majority."""
+"""The HTTP API behind a path prefix: with many queues, a renewed certificate, a silent node, and without a majority.
 
+A second cluster covers public routes, replica changes, request limits and the names of the tools.
+"""
+
+import base64
 import gzip
+import http.client
+import json
+import os
 import signal
+import socket
 import ssl
 import time
 import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 from common import check, equal
-from private_cluster import NODES, PATIENCE, Cluster, make_certificate, node_name, until
+from private_cluster import NODES, PATIENCE, Cluster, make_certificate, node_name, run, until
 
 READS = [
     "/overview", "/nodes", "/queues", "/queues/%2F/q0", "/exchanges", "/bindings", "/vhosts", "/connections", "/channels",
@@ -32,6 +41,21 @@ WRITES = [
 ]
 # More than a node lists without its cache.
 MANY = 520
+PUBLIC_CHECKS = ("is-in-service", "ready-to-serve-clients", "below-node-connection-limit", "reached-target-cluster-size")
+
+
+def fetch(method, path, login=None, source="127.0.0.1"):
+    """The status, headers and body of node 1's response. Sends credentials only if `login` is given."""
+    headers = {"authorization": "Basic " + base64.b64encode(login.encode()).decode()} if login else {}
+    with closing(http.client.HTTPConnection("127.0.0.1", 15672, PATIENCE, (source, 0))) as connection:
+        connection.request(method, "/mq" + path, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.headers, response.read()
+
+
+def await_health(status, *names, login=None):
+    for name in names:
+        until("%s answers %d" % (name, status), lambda: fetch("GET", "/api/health/checks/" + name, login)[0] == status)
 
 
 def concurrently(work, items):
@@ -80,6 +104,85 @@ def cached_responses_follow_changes(cluster):
         cluster.api("DELETE", "/vhosts/" + vhost)
 
 
+def public_routes_need_no_credentials(_):
+    await_health(200, *PUBLIC_CHECKS)
+    await_health(401, "alarms")
+    for method in ("GET", "HEAD"):
+        for path, status in (("/", 200), ("/api/health/checks/is-in-service", 200), ("/api/overview", 401)):
+            equal(fetch(method, path)[0], status, "%s %s" % (method, path))
+    equal(fetch("OPTIONS", "/api/overview")[1]["allow"], "GET, HEAD, OPTIONS", "the allowed methods")
+    description = json.loads(fetch("GET", "/api/warren/openapi.json")[2])
+    check(any(path.endswith("/queues/{vhost}") for path in description["paths"]), "OpenAPI describes the queue list")
+
+
+def definitions_can_be_downloaded(cluster):
+    _, headers, body = fetch("GET", "/api/all-configuration?download=backup.json", "guest:guest")
+    check("backup.json" in headers["content-disposition"], "the download has the requested name")
+    equal(json.loads(body)["queues"], cluster.api("GET", "/definitions")["queues"], "the exported queues")
+    cluster.api("POST", "/all-configuration", json.loads(body))
+
+
+def bad_requests_are_refused(cluster):
+    for query in ("lengths_age=x&lengths_incr=5", "msg_rates_age=60&msg_rates_incr=0"):
+        equal(cluster.request("GET", "/overview?" + query)[0], 400, query)
+    with socket.create_connection(("127.0.0.1", 15672), PATIENCE) as connection:
+        # Exactly the limit: unread bytes would reset the connection.
+        connection.sendall(b"GET /mq/ HTTP/1.1\r\nx: ".ljust(64 << 10, b"x"))
+        equal(connection.makefile("rb").readline().split()[1], b"431", "the status for oversized headers")
+
+
+def wrong_logins_are_limited_per_address(_):
+    def guess(number):
+        return fetch("GET", "/api/whoami", "guest:wrong%d" % number, source="127.0.0.9")[0]
+
+    until("guessing gets 429", lambda: 429 in concurrently(guess, range(60)))
+    equal(fetch("GET", "/api/whoami", "guest:wrong", source="127.0.0.8")[0], 401, "the status for another address")
+
+
+def replicas_are_added_and_removed(cluster):
+    queue, third = "/queues/quorum/%2F/moved", node_name(3)
+    cluster.api("PUT", "/queues/%2F/moved", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
+    for method, path, body, count in (
+        ("DELETE", queue + "/replicas/delete", {"node": third}, 2),
+        ("POST", queue + "/replicas/add", {"node": third}, 3),
+        ("DELETE", "/queues/quorum/replicas/on/%s/shrink" % third, None, 2),
+        ("POST", "/queues/quorum/replicas/on/%s/grow" % third, {"strategy": "all"}, 3),
+    ):
+        cluster.api(method, path, body)
+        until(path, lambda: [row["Membership"] for row in cluster.api("GET", queue + "/status")] == ["voter"] * count)
+        await_health(503 if count == 2 else 200, "node-is-quorum-critical", login="guest:guest")
+
+
+def a_drained_node_is_out_of_service(cluster):
+    for command, status in (("drain", 503), ("revive", 200)):
+        cluster.ctl(1, command)
+        await_health(status, "is-in-service", "ready-to-serve-clients")
+
+
+def metrics_are_per_object_if_configured(_):
+    def scrape(node):
+        with urllib.request.urlopen("http://127.0.0.%d:15692/metrics" % node, timeout=PATIENCE) as response:
+            return response.read()
+
+    until("/metrics names the queue", lambda: any(b'_messages{vhost="/",queue="moved"}' in scrape(node) for node in NODES))
+
+
+def tools_run_through_symlinks_without_an_environment(_):
+    for tool, *arguments in (
+        ("rabbitmqctl", "list_queues"),
+        ("rabbitmq-diagnostics", "check_running"),
+        ("rabbitmq-plugins", "list"),
+        ("rabbitmq-queues", "quorum_status", "moved"),
+        ("rabbitmq-streams", "help"),
+        ("rabbitmq-upgrade", "await_online_quorum_plus_one"),
+    ):
+        os.symlink(os.environ["WARREN"], tool)
+        run("env", "-i", "./" + tool, "--config", "node1.toml", *arguments)
+    # Without options the tool reads /etc/warren, which is replaced in a private mount namespace.
+    install = "mount -t tmpfs none /etc && mkdir /etc/warren && cp node1.toml /etc/warren/warren.toml"
+    run("unshare", "-m", "sh", "-c", install + " && env -i ./rabbitmqctl list_queues")
+
+
 def a_renewed_certificate_is_served(cluster):
     make_certificate("server")
     cluster.processes[1].send_signal(signal.SIGHUP)
@@ -102,6 +205,7 @@ def a_silent_node_leaves_its_rows_marked(cluster):
 
 def without_a_majority_reads_work_and_writes_say_why_not(cluster):
     cluster.kill(2, 3)
+    await_health(503, "reached-target-cluster-size")
     until("a queue is in the minority", lambda: cluster.api("GET", "/queues/%2F/q0")["state"] == "minority")
     equal([node["running"] for node in read_everything(cluster)["/nodes"]], [True, False, False], "the running nodes")
     responses = concurrently(lambda write: (write[:2], *cluster.request(*write)), WRITES)
@@ -123,6 +227,22 @@ with Cluster({"management.path_prefix": "/mq", "cluster.silence_ms": 5000, "amqp
         a_renewed_certificate_is_served,
         a_silent_node_leaves_its_rows_marked,
         without_a_majority_reads_work_and_writes_say_why_not,
+    ):
+        print(step.__name__)
+        step(nodes)
+
+os.mkdir("second")
+os.chdir("second")
+with Cluster({"management.path_prefix": "/mq", "prometheus.return_per_object_metrics": True}) as nodes:
+    for step in (
+        public_routes_need_no_credentials,
+        replicas_are_added_and_removed,
+        definitions_can_be_downloaded,
+        metrics_are_per_object_if_configured,
+        tools_run_through_symlinks_without_an_environment,
+        a_drained_node_is_out_of_service,
+        bad_requests_are_refused,
+        wrong_logins_are_limited_per_address,
     ):
         print(step.__name__)
         step(nodes)

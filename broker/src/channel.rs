@@ -20,8 +20,8 @@ use crate::amqp::frame::{Frame, Kind};
 use crate::amqp::method::peek_id;
 use crate::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
 use crate::name::QueueName;
-use crate::session::limits::LARGE_MESSAGE_BYTES;
 use crate::queue::client::ChannelId;
+use crate::session::limits::LARGE_MESSAGE_BYTES;
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally};
 
 use self::client::Client;

@@ -43,9 +43,9 @@ pub use self::tls::TlsInfo;
 pub use crate::session::{BatchSender, Effect, Limits};
 
 pub mod actor;
+mod back_pressure;
 mod blocking;
 mod certificate;
-mod back_pressure;
 mod control;
 pub mod counts;
 mod describe;
@@ -238,7 +238,7 @@ impl Connection {
             buffers,
             declared,
             unread,
-back_pressure,
+            back_pressure,
             unread_since_ms: now_ms,
             opened_bytes: 0,
             requests: requests::Requests::default(),
@@ -687,7 +687,17 @@ back_pressure,
         // Other connections can free or use up the node's memory, and this one is not told.
         let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
         let memory = depends_on_node.then_some(now_ms + TICK_MS);
-        [queues, phase, ending, report, memory, self.back_pressure.next_update_ms()].into_iter().flatten().min()
+        [
+            queues,
+            phase,
+            ending,
+            report,
+            memory,
+            self.back_pressure.next_update_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The effects that the shell has to perform.

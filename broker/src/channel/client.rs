@@ -88,7 +88,7 @@ impl Client {
             channels_to_rebalance: Vec::new(),
             transaction_bytes: 0,
             unfinished_bytes: 0,
-large_message: None,
+            large_message: None,
             alarms: ActiveAlarms::default(),
             has_published_in_alarm: false,
             parts: Vec::new(),

@@ -24,9 +24,16 @@ enum LargeMessage {
     None,
     /// Room is only checked at intervals. Otherwise the connections whose publishes have just been applied would always
     /// get it first.
-    Waiting { size: usize, since_ms: u64, check_ms: u64 },
+    Waiting {
+        size: usize,
+        since_ms: u64,
+        check_ms: u64,
+    },
     /// Its whole size counts already. The reservation expires, because the client may never send the rest.
-    Admitted { size: usize, until_ms: u64 },
+    Admitted {
+        size: usize,
+        until_ms: u64,
+    },
 }
 
 impl BackPressure {
@@ -42,7 +49,11 @@ impl BackPressure {
 
     /// The client has sent the content header of a large message.
     pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
-        self.large_message = LargeMessage::Waiting { size, since_ms: now_ms, check_ms: now_ms };
+        self.large_message = LargeMessage::Waiting {
+            size,
+            since_ms: now_ms,
+            check_ms: now_ms,
+        };
     }
 
     /// Must be called at the end of each turn. `is_receiving`: some message is only partly received.
@@ -57,9 +68,20 @@ impl BackPressure {
         let share = self.in_flight.share();
         self.large_message = match self.large_message {
             _ if !is_receiving => LargeMessage::None,
-            LargeMessage::Waiting { size, since_ms, check_ms } if now_ms >= check_ms => match share {
-                Some(_) if now_ms < since_ms + ADMISSION_WAIT_MS => LargeMessage::Waiting { size, since_ms, check_ms: now_ms + ADMISSION_POLL_MS },
-                _ => LargeMessage::Admitted { size, until_ms: now_ms + STALLED_MS },
+            LargeMessage::Waiting {
+                size,
+                since_ms,
+                check_ms,
+            } if now_ms >= check_ms => match share {
+                Some(_) if now_ms < since_ms + ADMISSION_WAIT_MS => LargeMessage::Waiting {
+                    size,
+                    since_ms,
+                    check_ms: now_ms + ADMISSION_POLL_MS,
+                },
+                _ => LargeMessage::Admitted {
+                    size,
+                    until_ms: now_ms + STALLED_MS,
+                },
             },
             LargeMessage::Admitted { until_ms, .. } if now_ms >= until_ms => LargeMessage::None,
             unchanged => unchanged,

@@ -28,7 +28,8 @@ impl Connection {
         if let Some(size) = self.client.large_message.take() {
             self.back_pressure.on_large_message(size, now_ms);
         }
-        self.back_pressure.update(queues.unapplied_bytes(), is_receiving, now_ms);
+        self.back_pressure
+            .update(queues.unapplied_bytes(), is_receiving, now_ms);
         // Only more input can free these.
         let needs_input = self.client.unfinished_bytes + self.client.transaction_bytes;
         self.buffers

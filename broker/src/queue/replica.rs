@@ -475,7 +475,7 @@ impl QueueReplica {
                 now_ms,
                 settled: machine.settled_total(),
                 backlog: machine.ready_len() >= BACKLOG_MIN,
-dead_letters: machine.dead_letters_len(),
+                dead_letters: machine.dead_letters_len(),
             };
             let bytes_max = match machine.stream() {
                 Some(_) => STREAM_ENTRY_BYTES_MAX,

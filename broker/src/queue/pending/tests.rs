@@ -85,7 +85,7 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
             now_ms: 1,
             settled: 1_000,
             backlog: true,
-dead_letters: 0,
+            dead_letters: 0,
         };
         assert!(pending.take(ALL, busy).is_empty());
         (busy.now_ms, busy.settled) = (60, 2_000);
@@ -112,7 +112,7 @@ const NO_CONSUMERS: Demand = Demand {
     now_ms: 0,
     settled: 0,
     backlog: false,
-dead_letters: 0,
+    dead_letters: 0,
 };
 
 /// Simulates publishers, which send batches of one message, and a consumer for `ms` milliseconds, with one entry each.
@@ -131,7 +131,7 @@ fn admitted_late(ms: u64, settle: u64, backlog: bool, offered_per_ms: u64) -> u6
             now_ms,
             settled: now_ms * settle,
             backlog,
-dead_letters: 0,
+            dead_letters: 0,
         };
         let taken = pending.take(10_000_000, demand).len() as u64;
         if now_ms > ms / 2 {
@@ -181,7 +181,7 @@ fn check_throttled_publishes(first_ms: u64) {
         now_ms: first_ms - 59,
         settled: 1_000,
         backlog: true,
-dead_letters: 0,
+        dead_letters: 0,
     };
     assert!(pending.take(ALL, demand).is_empty());
     demand.now_ms = first_ms;
@@ -261,7 +261,10 @@ fn publishes_are_throttled_while_dead_letters_pile_up() {
     for seq in 1..=100 {
         pending.push(publish(1, seq));
     }
-    let demand = Demand { dead_letters: 100_000, ..NO_CONSUMERS };
+    let demand = Demand {
+        dead_letters: 100_000,
+        ..NO_CONSUMERS
+    };
     assert_eq!(pending.take(ALL, demand).len(), 10);
     assert_eq!(pending.take(10 * ALL, NO_CONSUMERS).len(), 90);
 }

@@ -61,6 +61,10 @@ const KEPT: &[u64] = &[
 ///
 /// - 9682: a forced recovery chose survivors of a queue that hold nothing of it, because an earlier forced recovery
 ///   had left all of it to another node. The queue stays without a leader until it is deleted.
+///
+/// One more finding has no seed that still reaches it, and is not known to be fixed: the survivor of a forced recovery had
+/// just received a snapshot. Messages that were settled in the lost part of the log were still in its queue, without their
+/// bodies, and their consumer waited.
 const OPEN: &[u64] = &[9682];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;

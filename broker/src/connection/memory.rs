@@ -14,8 +14,8 @@ impl Connection {
         if self.channels.capacity() > 4 * self.channels.len() + 16 {
             self.channels.shrink_to_fit();
         }
-        let exceeded = self.count_buffers().and(self.count_declared());
-        if let Err(text) = exceeded
+        let (buffers, declared) = (self.count_buffers(), self.count_declared());
+        if let Err(text) = buffers.and(declared)
             && self.phase == Phase::Running
         {
             self.fault(0, Fault::new(ReplyCode::ResourceError, text));

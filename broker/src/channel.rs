@@ -289,7 +289,7 @@ impl Channel {
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
         }
         if size > LARGE_MESSAGE_BYTES {
-            client.large_message = usize::try_from(size).ok();
+            client.large_message = client.large_message.max(usize::try_from(size).ok());
         }
         let message = Message {
             address,

@@ -61,7 +61,7 @@ pub(crate) struct Client {
     pub(crate) transaction_bytes: usize,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
-    /// The body size of the last large message that has begun in this turn.
+    /// The body size of the largest message that has begun in this turn, if it is large enough to need admission.
     pub(crate) large_message: Option<usize>,
     /// The resource alarms in the cluster.
     pub(crate) alarms: ActiveAlarms,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
@@ -41,7 +41,7 @@ const SLICES: usize = 64;
 /// The size of reads adapts to the client within these bounds.
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
-/// A connection that reads this much in a turn counts as busy. On a busy node, no turn reads more.
+/// A connection that reads this much in a turn counts as busy. On a busy node, no read is larger.
 const READ_BULK: usize = 64 << 10;
 /// Maximum wait for another node's answer whether a requester of direct replies still exists.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -413,7 +413,7 @@ impl ConnectionActor {
             let read = match &mut self.tls {
                 None => {
                     self.input.reserve(self.read_len);
-                    socket.try_read_buf(&mut self.input)
+                    socket.try_read_buf(&mut (&mut self.input).limit(read_max))
                 }
                 Some(tls) => tls.read(socket, &mut self.input),
             };

@@ -4,7 +4,7 @@
 //! message also cannot be paused halfway without holding its memory. So while the node has too many bytes in flight,
 //! connections with more than their share are not read, and large messages wait at their start until there is room.
 
-use crate::session::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, STALLED_MS};
+use crate::session::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS};
 use crate::session::memory::{HeldMemory, NodeMemory};
 
 /// One connection's part of the node's publishes in flight.
@@ -29,9 +29,12 @@ enum LargeMessage {
         since_ms: u64,
         check_ms: u64,
     },
-    /// Its whole size counts already. The reservation expires, because the client may never send the rest.
+    /// Its whole size counts already. The client may never send the rest, so the reservation expires unless the body keeps
+    /// arriving.
     Admitted {
         size: usize,
+        /// The bytes that were received when the reservation was last renewed.
+        received: usize,
         until_ms: u64,
     },
 }
@@ -56,8 +59,8 @@ impl BackPressure {
         };
     }
 
-    /// Must be called at the end of each turn. `is_receiving`: some message is only partly received.
-    pub(super) fn update(&mut self, unapplied_bytes: usize, is_receiving: bool, now_ms: u64) {
+    /// Must be called at the end of each turn. `unfinished_bytes` are those of partly received messages.
+    pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
         if before == 0 || unapplied_bytes < before {
             self.progress_ms = now_ms;
@@ -65,24 +68,36 @@ impl BackPressure {
         // Publishes to a queue without a majority must not slow down those to other queues.
         let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
         let counted = if is_stalled { 0 } else { unapplied_bytes };
+        if !matches!(self.large_message, LargeMessage::Admitted { .. }) {
+            self.in_flight.set(counted);
+        }
         let share = self.in_flight.share();
+        let admitted = |size| LargeMessage::Admitted {
+            size,
+            received: unfinished_bytes,
+            until_ms: now_ms + RESERVATION_MS,
+        };
         self.large_message = match self.large_message {
-            _ if !is_receiving => LargeMessage::None,
+            _ if unfinished_bytes == 0 => LargeMessage::None,
             LargeMessage::Waiting {
                 size,
                 since_ms,
                 check_ms,
-            } if now_ms >= check_ms => match share {
-                Some(_) if now_ms < since_ms + ADMISSION_WAIT_MS => LargeMessage::Waiting {
-                    size,
-                    since_ms,
-                    check_ms: now_ms + ADMISSION_POLL_MS,
-                },
-                _ => LargeMessage::Admitted {
-                    size,
-                    until_ms: now_ms + STALLED_MS,
-                },
-            },
+            } if now_ms >= check_ms => {
+                if share.is_none_or(|share| unapplied_bytes + size <= share) || now_ms >= since_ms + ADMISSION_WAIT_MS {
+                    admitted(size)
+                } else {
+                    let check_ms = now_ms + ADMISSION_POLL_MS;
+                    LargeMessage::Waiting {
+                        size,
+                        since_ms,
+                        check_ms,
+                    }
+                }
+            }
+            LargeMessage::Admitted { size, received, .. } if unfinished_bytes >= received + RESERVATION_BYTES_MIN => {
+                admitted(size)
+            }
             LargeMessage::Admitted { until_ms, .. } if now_ms >= until_ms => LargeMessage::None,
             unchanged => unchanged,
         };
@@ -129,7 +144,7 @@ mod tests {
 
     fn begin_large_message(connection: &mut BackPressure) {
         connection.on_large_message(9 * MIB, 1);
-        connection.update(0, true, 1);
+        connection.update(0, 14, 1);
     }
 
     #[test]
@@ -137,26 +152,26 @@ mod tests {
         let [mut first, mut second, mut bystander] = connections();
         begin_large_message(&mut first);
         begin_large_message(&mut second);
-        bystander.update(1_000, false, 1);
+        bystander.update(1_000, 0, 1);
         assert!(!first.is_paused() && second.is_paused() && !bystander.is_paused());
-        first.update(9 * MIB, false, 100);
-        second.update(0, true, 100);
+        first.update(9 * MIB, 0, 100);
+        second.update(0, 14, 100);
         assert!(first.is_paused() && second.is_paused());
-        first.update(0, false, 200);
-        second.update(0, true, 200);
+        first.update(0, 0, 200);
+        second.update(0, 14, 200);
         assert!(!first.is_paused() && !second.is_paused());
     }
 
     #[test]
     fn neither_a_stalled_client_nor_a_stalled_queue_holds_others_up_for_long() {
-        for (unapplied_bytes, is_receiving) in [(0, true), (9 * MIB, false)] {
+        for (unapplied_bytes, unfinished_bytes) in [(0, 14), (9 * MIB, 0)] {
             let [mut stalled, mut other] = connections();
             begin_large_message(&mut stalled);
-            stalled.update(unapplied_bytes, is_receiving, 1);
+            stalled.update(unapplied_bytes, unfinished_bytes, 1);
             begin_large_message(&mut other);
             assert!(other.is_paused());
-            stalled.update(unapplied_bytes, is_receiving, 1 + STALLED_MS);
-            other.update(0, true, 1 + STALLED_MS);
+            stalled.update(unapplied_bytes, unfinished_bytes, 1 + STALLED_MS);
+            other.update(0, 14, 1 + STALLED_MS);
             assert!(!other.is_paused());
         }
     }

@@ -24,12 +24,11 @@ impl Connection {
 
     fn count_buffers(&mut self) -> Result<(), String> {
         let queues = &self.client.session.queues;
-        let (is_receiving, now_ms) = (self.client.unfinished_bytes > 0, self.client.session.now_ms);
+        let (unfinished, now_ms) = (self.client.unfinished_bytes, self.client.session.now_ms);
         if let Some(size) = self.client.large_message.take() {
             self.back_pressure.on_large_message(size, now_ms);
         }
-        self.back_pressure
-            .update(queues.unapplied_bytes(), is_receiving, now_ms);
+        self.back_pressure.update(queues.unapplied_bytes(), unfinished, now_ms);
         // Only more input can free these.
         let needs_input = self.client.unfinished_bytes + self.client.transaction_bytes;
         self.buffers

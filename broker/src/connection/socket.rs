@@ -13,13 +13,8 @@ use futures_util::Stream;
 use futures_util::future::LocalBoxFuture;
 use futures_util::task::AtomicWaker;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
-thread_local! {
-    /// The busy connections of a thread take their turns one at a time, in order, and all other tasks run in between. So a
-    /// quiet client waits for one long turn, however many connections are busy.
-    static BUSY_TURN: Rc<Semaphore> = Rc::new(Semaphore::new(1));
-}
+use crate::session::catch_up::BUSY_TURN;
 
 /// Pauses and resumes the reading of a socket.
 #[derive(Debug, Default)]
@@ -121,7 +116,7 @@ impl FairYield {
 
 /// Lets the other tasks of the thread run. A busy connection first waits for those that were busy before it.
 async fn wait_for_turn(is_busy: bool) {
-    let busy_turn = BUSY_TURN.with(Rc::clone);
+    let busy_turn = BUSY_TURN.with(Arc::clone);
     let _permit = if is_busy { busy_turn.acquire().await.ok() } else { None };
     let fair_yield = Arc::new(FairYield::default());
     fair_yield.start();

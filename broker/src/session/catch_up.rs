@@ -10,13 +10,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use actix::ArbiterHandle;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 /// Number of counters. A queue uses the one at its group id modulo this.
 const COUNTERS: usize = 64;
 /// How often a thread must poll its sockets to have read them all. Once is not enough: the runtime polls a connection
 /// that has just been served after all others.
 const POLLS: usize = 3;
+
+thread_local! {
+    /// The busy connections of a thread take their turns one at a time, in order, and all other tasks run in between. So a
+    /// quiet client waits for one long turn, however many connections are busy.
+    pub(crate) static BUSY_TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+}
 
 /// A counter with a cache line of its own, so that threads do not slow each other down.
 #[derive(Debug, Default)]
@@ -61,6 +67,9 @@ pub(crate) async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
             for _ in 0..POLLS {
                 tokio::task::yield_now().await;
             }
+            // Busy connections with input are in line by now.
+            let busy_turn = BUSY_TURN.with(Arc::clone);
+            drop(busy_turn.acquire().await);
             drop(polling);
         });
     }

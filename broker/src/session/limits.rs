@@ -21,6 +21,9 @@ pub(crate) const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
 pub(crate) const ADMISSION_POLL_MS: u64 = 20;
 /// After this time it is read without room, so that a crowd of publishers with small messages cannot starve it.
 pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
+/// Its room stays reserved as long as [`RESERVATION_BYTES_MIN`] of its body arrive within this time.
+pub(crate) const RESERVATION_MS: u64 = 250;
+pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
 /// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value

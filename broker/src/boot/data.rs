@@ -8,6 +8,7 @@ use warren_cluster::log::{self, Identity, LogStore};
 
 use super::Certificates;
 use crate::alarms::Reserve;
+use crate::alarms::memory_bytes;
 use crate::config::Config;
 use crate::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
 use crate::joining::{self, Joined};
@@ -47,8 +48,9 @@ impl Data {
             node: config.node.name.clone(),
         };
         let joined = joining::at_start(config, certificates.cluster.as_ref()).await?;
+        let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
-            match RocksStore::open(data_dir.join(LOG), &identity) {
+            match RocksStore::open_with_memory(data_dir.join(LOG), &identity, node_memory.unwrap_or(u64::MAX)) {
                 Ok(store) => break Arc::new(store),
                 Err(error @ log::Error::NoSpace { .. }) => {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");

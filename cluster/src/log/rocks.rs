@@ -72,6 +72,13 @@ impl RocksStore {
     /// Each names the directory and says what is wrong with it: [`Error::Unusable`], [`Error::Locked`],
     /// [`Error::Foreign`], [`Error::WrongIdentity`], [`Error::NewerFormat`], [`Error::Damaged`].
     pub fn open(path: impl AsRef<Path>, identity: &Identity) -> Result<Self, Error> {
+        Self::open_with_memory(path, identity, u64::MAX)
+    }
+
+    /// Like [`RocksStore::open`], for a node that may use `node_memory` bytes. Below 1 GiB its memtables are smaller, so
+    /// more entries are flushed before they are removed.
+    pub fn open_with_memory(path: impl AsRef<Path>, identity: &Identity, node_memory: u64) -> Result<Self, Error> {
+        let memtable_bytes = (node_memory / 64).clamp(2 * MIB as u64, ENTRIES_BUFFER as u64) as usize;
         let path = path.as_ref().to_path_buf();
         let exists = prepare_directory(&path)?;
         if exists {
@@ -80,7 +87,7 @@ impl RocksStore {
         let cache = Cache::new_lru_cache(BLOCK_CACHE);
         let families = [
             ColumnFamilyDescriptor::new(keys::REPLICAS, replicas_options(&cache)),
-            ColumnFamilyDescriptor::new(keys::ENTRIES, entries_options(&cache)),
+            ColumnFamilyDescriptor::new(keys::ENTRIES, entries_options(&cache, memtable_bytes)),
         ];
         let options = database_options(supports_direct_io(&path));
         let db = DB::open_cf_descriptors(&options, &path, families).map_err(|error| open_error(&path, &error))?;
@@ -617,13 +624,13 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     table
 }
 
-fn entries_options(cache: &Cache) -> Options {
+fn entries_options(cache: &Cache, memtable_bytes: usize) -> Options {
     let mut options = Options::default();
     let mut table = table_options(cache);
     table.set_bloom_filter(10.0, false);
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::None);
-    options.set_write_buffer_size(ENTRIES_BUFFER);
+    options.set_write_buffer_size(memtable_bytes);
     options.set_max_write_buffer_number(ENTRIES_BUFFERS);
     options.set_min_write_buffer_number_to_merge(ENTRIES_BUFFERS_FLUSHED);
     options.set_enable_blob_files(true);

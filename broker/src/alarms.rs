@@ -168,7 +168,7 @@ impl WriteRate {
     }
 }
 
-/// See the module's documentation.
+/// The memory and disk alarms, as this node knows them.
 pub struct Alarms {
     node: NodeId,
     data_dir: PathBuf,

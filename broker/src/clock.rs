@@ -86,7 +86,7 @@ pub(crate) fn wall_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// See the module. Times are in milliseconds.
+/// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.
 struct Clock {
     /// The wall clock at the beginning.
     start_ms: u64,

@@ -68,7 +68,7 @@ const CLOSE_OK_MS: u64 = 10_000;
 const LINGER_MS: u64 = 10_000;
 /// How soon a batch is sent again after the mailbox or link was full.
 const RETRY_MS: u64 = 10;
-/// Interval for checking whether a client has paused for which messages are held.
+/// Interval for checking whether a client with held read-ahead messages has paused.
 const HELD_TICK_MS: u64 = 50;
 /// Interval for checking timeouts while a queue owes an answer.
 const TICK_MS: u64 = 300;

@@ -24,7 +24,7 @@ use crate::fatal;
 use crate::mailbox::Post;
 use crate::replicas::metadata::News;
 
-/// See the module.
+/// Dispatches messages from the links to the actors' mailboxes.
 pub struct NodeInbox {
     pub directory: Arc<Directory>,
     /// The actor of this node's replicas.
@@ -194,7 +194,7 @@ impl Inbox for NodeInbox {
 
     fn link_reset(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
-            // One message for each group and reset.
+            // Bypassing the mailbox's limit is safe: each link reset sends only two messages per group.
             mailbox.always(Inbound::Group(Event::LinkReset(node)));
             mailbox.always(Inbound::LinkReset(node));
         }

@@ -89,9 +89,9 @@ impl fmt::Debug for Secret {
 /// Another node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The peer's node id.
     pub node: NodeId,
-    /// Its name.
+    /// The peer's node name.
     pub name: String,
     /// `host:port`; the host is looked up again at each connect.
     pub address: String,
@@ -121,7 +121,7 @@ impl Port {
 pub struct Envelope {
     /// The kind of mailbox.
     pub port: Port,
-    /// Which mailbox of that kind.
+    /// The id of the destination mailbox within `port`.
     pub to: u64,
     /// At most [`PAYLOAD_LEN_MAX`] bytes. A received payload may be a slice of a buffer of about 1 MiB, so copy it if
     /// you keep it for long.

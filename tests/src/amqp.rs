@@ -183,9 +183,9 @@ pub struct Delivery {
     pub tag: u64,
     /// Whether it may have been handed out before.
     pub redelivered: bool,
-    /// Where it was published.
+    /// The exchange that the message was published to.
     pub exchange: String,
-    /// With which key.
+    /// The routing key that the message was published with.
     pub routing_key: String,
     /// Properties and body.
     pub content: Content,

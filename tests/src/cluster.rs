@@ -34,7 +34,7 @@ const SECRET: &str = "the secret of a cluster under test";
 static RUNNING: Mutex<()> = Mutex::new(());
 static NEXT_PORTS: AtomicU16 = AtomicU16::new(FIRST_PORT);
 
-/// See the module.
+/// A test cluster of real broker processes, with its own directory and ports.
 pub struct Cluster {
     directory: PathBuf,
     binaries: PathBuf,
@@ -632,7 +632,7 @@ fn binaries() -> PathBuf {
         .join("release")
 }
 
-/// The first of enough ports that nothing listens on.
+/// Finds a range of free ports for one cluster, and returns its first port.
 fn free_ports() -> u16 {
     for _ in 0..200 {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);

@@ -55,7 +55,7 @@ impl Inner {
     /// Tells the local metadata replica that `node` leaves. If it is the leader, it removes `node` from the group.
     pub(super) fn note_leaving(&self, node: NodeId) {
         if let Some(metadata) = self.directory.mailbox(GROUP) {
-            // At most one message for each reminder.
+            // Bypassing the mailbox's limit is safe: each reminder that the node leaves sends one message.
             metadata.always(Inbound::Leaves(node));
         }
     }

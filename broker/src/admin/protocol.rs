@@ -433,7 +433,7 @@ pub struct JoinedRow {
     pub members: Vec<MemberRow>,
 }
 
-/// Which queues grow.
+/// Selects the queues that get an additional replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Growth {

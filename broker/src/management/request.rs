@@ -14,7 +14,7 @@ use super::body::ChunkSink;
 use crate::config::Secret;
 use crate::metadata::User;
 
-/// See the module.
+/// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) peer: IpAddr,

@@ -158,7 +158,7 @@ pub enum Refusal {
     NodeInUse {
         /// The node's name.
         node: String,
-        /// One of the queues.
+        /// One of the queues that are still placed on the node.
         queue: Resource,
         /// How many others there are.
         more: usize,

@@ -38,7 +38,7 @@ pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
 pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
-/// A connection that has made more declarations is refused at 3/4 of [`Limits::topology_bytes_max`] already.
+/// Beyond this many declarations, a connection's further ones are refused at 3/4 of [`Limits::topology_bytes_max`].
 pub(crate) const FEW_DECLARATIONS: usize = 100;
 
 /// How many of a node's connections may be without a login at a time.

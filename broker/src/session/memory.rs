@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Connections that hold less do not count when the limit is divided.
+/// Connections that hold fewer bytes than this are not counted when the node's limit is divided into shares.
 const COUNTED_MIN: usize = 64 << 10;
 
 /// What all connections of a node hold together. Clones share the same count.

@@ -31,8 +31,8 @@ pub(crate) enum Operation {
     Get {
         queue: Arc<Queue>,
         no_ack: bool,
-        /// What [`PublishCounts`](super::catch_up::PublishCounts) counted for the queue before it was asked. `None`:
-        /// the queue was asked for the second time, and "empty" is final.
+        /// The queue's [`PublishCounts`](super::catch_up::PublishCounts) value before the get was sent. `None` for the
+        /// second attempt, whose answer "empty" is final.
         publish_count: Option<u64>,
     },
     /// Waits until the queue has started a consumer.

@@ -119,7 +119,7 @@ const FENCE_LEN: usize = FENCE_TAG.len() + 8;
 pub(super) struct Decoded {
     pub(super) message: Message,
     pub(super) payloads: Vec<(EntryId, Bytes)>,
-    /// See the module; none from an older build.
+    /// The sender's recovery epoch; `None` if an older build sent the message.
     pub(super) recovery_epoch: Option<u64>,
 }
 

@@ -428,7 +428,7 @@ fn tombstone(group: GroupId, state: &ReplicaState, last_index: u64, last_term: u
         promised_index: ended.1,
         removed: true,
         recovery_epoch: state.recovery_epoch,
-        // After log loss the promises are incomplete, so a later replica inherits the log-loss state.
+        // After log loss the stored Raft state may be incomplete, so a later replica inherits the log-loss state.
         may_have_lost_log: state.may_have_lost_log,
         ..ReplicaState::default()
     };

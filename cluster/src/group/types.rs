@@ -247,7 +247,7 @@ pub enum Error {
         index: u64,
         /// Its version.
         version: u16,
-        /// The newest known here.
+        /// The newest entry version that this node supports.
         supported: u16,
     },
     /// The machine cannot be restored from the stored snapshot.

@@ -2,7 +2,7 @@
 
 use super::wire::{Reader, Table, Wire, Writer};
 
-/// A method's place in the protocol and its arguments.
+/// An AMQP method: its class and method ids, its name and its arguments.
 pub trait Method: Wire {
     /// Class and method number.
     const ID: (u16, u16);

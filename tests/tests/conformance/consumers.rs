@@ -482,7 +482,7 @@ fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
         fill(&mut other, &third, &["got"]);
         let (got, _) = client.get(channel, &third, false).expect("a message");
         assert_eq!(got.text(), "got");
-        // Room for as many as are settled, and for more when the limit is raised.
+        // Each ack allows one more delivery, and so does raising the prefetch limit by one.
         client.send(channel, &ack(tags.remove(0)));
         tags.push(client.delivery(channel).tag);
         client.call(channel, &global(4));

@@ -402,7 +402,7 @@ fn at_least_once_waits_for_a_target() {
     };
     client.send(channel, &reject);
     assert_eq!(counts(&mut client, channel, &queue).0, 0);
-    // Nothing was bound when it died. A full target comes first.
+    // No queue was bound when the message was dead-lettered. First try a target queue that is full.
     if !differs("at-least-once-retry") {
         let full = case.queue("full");
         let mut arguments = Table::from([("x-overflow", "reject-publish")]);

@@ -13,8 +13,8 @@ fn keyed(key: impl Into<Value>) -> Properties {
     }
 }
 
-/// A queue of that type that wants no duplicates, and a channel in confirm mode. `None` for a stock broker, of which
-/// this is no part.
+/// Declares a de-duplicating queue of type `kind`, with a channel in confirm mode. `None` if the broker under test has
+/// no de-duplication.
 #[track_caller]
 fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
     if differs("deduplication") {

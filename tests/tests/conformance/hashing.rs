@@ -8,7 +8,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 
 use crate::case::{Case, bind, counts, differs, drain, durable, exchange, unbind};
 
-/// Whether the broker may do without this type.
+/// Whether this exchange type needs a plugin that the broker under test may lack.
 fn is_plugin(kind: &str) -> bool {
     differs("exchange-plugins") && kind != "x-modulus-hash"
 }

@@ -164,7 +164,7 @@ fn requests_have_the_answers_that_tools_expect() {
         {
             let line = line.replace("$V", &name);
             match line.strip_prefix("! ") {
-                // RabbitMQ answers otherwise.
+                // Lines that start with `!` are skipped for RabbitMQ, which responds differently.
                 Some(_) if is_rabbitmq => {}
                 Some(line) => wrong.extend(check(line).err()),
                 // Other cases declare queues meanwhile, which have no leader yet for a moment.

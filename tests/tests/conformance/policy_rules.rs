@@ -90,7 +90,7 @@ fn the_highest_priority_applies_and_those_for_other_types_are_passed_over() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let prefix = case.prefix();
-    // The first does not suit classic queues, for the key of quorum queues in it.
+    // Policy "a" does not apply to classic queues, because `delivery-limit` is a key for quorum queues.
     for (label, priority, apply_to, definition) in [
         ("a", 9, "queues", r#"{"max-length":1,"delivery-limit":5}"#),
         ("b", 5, "quorum_queues", r#"{"max-length":2}"#),

@@ -638,7 +638,7 @@ fn who_looks_at_a_queue_finds_what_reached_it_before() {
     for declare in [durable(&case.queue("classic")), quorum(&case.queue("quorum"))] {
         let queue = declare.queue.clone();
         client.call(channel, &declare);
-        // It is led, or there is nobody whom anything could have reached.
+        // Wait until the queue has a leader: before that, no publish could have reached it.
         assert_eq!(counts(&mut client, channel, &queue), (0, 0));
         let publish = |publisher: &mut Client, text: &str| {
             publisher.publish(publishing, "", &queue, &Properties::persistent(), text.as_bytes());

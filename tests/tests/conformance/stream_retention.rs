@@ -9,7 +9,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use crate::case::{Case, ctl, differs, fill};
 use crate::streams::{filled, from, offset, read, stream};
 
-/// Publishes until so many bytes have come.
+/// Publishes messages whose bodies add up to about `bytes`.
 fn publish_bytes(client: &mut Client, queue: &str, bytes: usize) {
     let channel = client.channel();
     client.confirm(channel);

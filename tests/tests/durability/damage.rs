@@ -112,7 +112,7 @@ fn damage(path: &Path, thousandths: usize) {
 enum Fate {
     /// It ended and said why, at once or when it learnt from the others what it had forgotten.
     Refused,
-    /// It serves, and its replicas are level with the others'.
+    /// The node serves clients, and its replicas have caught up.
     Recovered,
 }
 

@@ -40,7 +40,7 @@ struct State {
     closed: Vec<Target>,
 }
 
-/// See the module.
+/// The simulated mailboxes of one incarnation of a node.
 pub(crate) struct Boxes {
     capacity: usize,
     state: Mutex<State>,

@@ -41,7 +41,7 @@ struct Message {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation(pub(crate) String);
 
-/// See the module.
+/// Checks invariants on what clients observe and on the replicas' state.
 #[derive(Default)]
 pub(crate) struct Checker {
     messages: BTreeMap<MessageId, Message>,

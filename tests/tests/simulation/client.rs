@@ -37,7 +37,7 @@ enum Phase {
     Closed,
 }
 
-/// See the module.
+/// A simulated AMQP client.
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) purpose: Purpose,
@@ -349,7 +349,7 @@ impl Client {
             | Method::BasicQosOk {}
             | Method::BasicConsumeOk { .. }
             | Method::QueueDeleteOk { .. } => {}
-            // The queue was deleted, the node was cut off: it comes back.
+            // The queue was deleted or the node was partitioned: the client reconnects.
             Method::ChannelClose { .. } => {
                 self.put(1, &Method::ChannelCloseOk {});
                 self.enter(Phase::Closed, now_ms);

@@ -12,7 +12,7 @@ use super::world::{Ended, Event, World};
 pub(crate) const CRASH: &str = "a simulated fault";
 /// The shortest pause between two faults.
 const PAUSE_MS: u64 = 50;
-/// How long nothing breaks after the only node that began the cluster has lost its disk: it may be down for most of it.
+/// Fault-free period after the cluster's only founder has lost its disk. That node may be down for most of it.
 const CALM_US: u64 = 12_000_000;
 
 impl World {

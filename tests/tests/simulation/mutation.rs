@@ -93,7 +93,7 @@ impl Mutation {
         }
     }
 
-    /// The events that a session is told too early, when this batch of its commands is sent.
+    /// Forges events that report this batch as applied as soon as it is sent, before it is committed.
     pub(crate) fn early(group: u64, batch: &Bytes) -> Option<(Batch<'_>, Events)> {
         let batch = batches(batch).next()?.ok()?;
         let events = Events {

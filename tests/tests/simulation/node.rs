@@ -1,4 +1,4 @@
-//! One node: what outlives a crash, and one run of the production code around its mailboxes, disk and links.
+//! A simulated node: the state that survives a crash, and one incarnation of the production code.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -52,7 +52,7 @@ const ASKED_AGAIN_MS: u64 = 1_000;
 /// A queue's timer, as its actor keeps it.
 #[derive(Default)]
 struct Alarm {
-    /// On the simulation's clock.
+    /// When the timer fires, in simulated time.
     armed_us: Option<u64>,
     due: Option<Deadline>,
     asked: Option<(u64, u64)>,
@@ -68,23 +68,23 @@ pub(crate) struct Node {
     pub(crate) run: Option<NodeRun>,
     /// Offset of the node's wall clock from simulated time.
     pub(crate) skew_ms: i64,
-    /// It does nothing until then.
+    /// The node is frozen until this time.
     pub(crate) frozen_until_us: u64,
-    /// Its disk is slow until then.
+    /// The node's disk is slow until this time.
     pub(crate) slow_until_us: u64,
-    /// Its machine answers, even if the process is not there.
+    /// Whether the node's host is up, even if its process is not running.
     pub(crate) host_up: bool,
     /// Whether a start of the process is pending.
     pub(crate) starting: bool,
     /// The node joins an existing cluster instead of bootstrapping one.
     pub(crate) is_late: bool,
-    /// The directory that has joined a cluster which others had begun, and how.
+    /// The result of joining an existing cluster, with the data directory that joined.
     pub(crate) joined: Option<Joined>,
     /// The forced recovery that an operator recorded on this node.
     pub(crate) recovery: Option<Recovery>,
     /// An operator keeps the node stopped.
     pub(crate) held: bool,
-    /// The cluster may tell it that it is no part of it.
+    /// Whether the cluster may legitimately reject this node as a non-member.
     pub(crate) may_be_expelled: bool,
 }
 
@@ -141,9 +141,9 @@ impl Start for Starter {
     }
 }
 
-/// One process.
+/// One incarnation of a node.
 pub(crate) struct NodeRun {
-    /// Counts the runs of all nodes.
+    /// The incarnation's number, unique among all nodes.
     pub(crate) number: u64,
     pub(crate) incarnation: u64,
     pub(crate) boxes: Arc<Boxes>,
@@ -311,7 +311,7 @@ impl NodeRun {
         self.metadata.has_joined()
     }
 
-    /// Carries rounds out until none is left. Exchanges other than the default one are not simulated.
+    /// Performs the metadata replica's output until none is left. Only the default exchange is simulated.
     fn carry_out(&mut self, round: Round, wall_ms: u64) -> Result<(), Error> {
         let mut next = Some(round);
         while let Some(round) = next {
@@ -330,7 +330,7 @@ impl NodeRun {
         }
     }
 
-    /// A queue's actor begins.
+    /// Starts a queue's replica.
     fn begin(&mut self, queue: Arc<Queue>, wall_ms: u64) -> Result<(), Error> {
         let group = queue.group;
         let environment = Environment {
@@ -370,7 +370,7 @@ impl NodeRun {
         here.map(|queue| queue.group).collect()
     }
 
-    /// Groups that are stored here although their queues are no more, or are elsewhere.
+    /// Groups that are still stored here although their queues were deleted or moved away.
     pub(crate) fn left_over(&self) -> Vec<GroupId> {
         let catalog = self.metadata.core().machine().catalog();
         let mut groups = self.io.store.groups().expect("a healthy store");
@@ -386,18 +386,18 @@ impl NodeRun {
         groups
     }
 
-    /// Whether it knows all that was agreed on before it started.
+    /// Whether this node has applied all metadata changes that were committed before it started.
     pub(crate) fn is_up_to_date(&self) -> bool {
         self.directory.is_up_to_date()
     }
 
-    /// Whether that node is part of the cluster as far as this one knows: by which decision, or the greatest number if
-    /// it was before, with another directory.
+    /// The reply to a join request of `node`; `None` if this node does not know it as a member. The placement epoch is
+    /// `u64::MAX` for a founding member, or one that was a member with another data directory.
     pub(crate) fn has_joined(&self, node: NodeId, directory: u64) -> Option<Joined> {
         let catalog = self.view.catalog();
         let known = catalog.node(node)?;
         if self.metadata.core().recovery_epoch() > recovery_epoch_of(catalog.cluster_id()) {
-            // Who is part of the cluster is about to be decided.
+            // A forced recovery is about to change the membership.
             return None;
         }
         let placement_epoch = match known.directory == directory {
@@ -424,7 +424,7 @@ impl NodeRun {
         self.view.catalog()
     }
 
-    /// An operator asks for a change; asked for again until it is done.
+    /// Submits an operator's metadata change, which is retried until it is applied.
     pub(crate) fn ask(&self, change: Change) {
         self.client.submit_later(change);
     }
@@ -435,7 +435,7 @@ impl NodeRun {
         core.is_pair() && core.members().contains(&node)
     }
 
-    /// A new node is to be part of the cluster.
+    /// Requests that a new node be added to the cluster.
     pub(crate) fn ask_to_join(&self, node: NodeId, directory: u64) {
         self.client.submit_later(Change::JoinNode {
             node,
@@ -445,7 +445,7 @@ impl NodeRun {
         });
     }
 
-    /// Has one of the replicated queues move, if there is any; answers which.
+    /// Requests a move of one replicated queue, if there is any, and returns its group id.
     pub(crate) fn place_any_queue(&self, drawn: u64, replicas: Vec<NodeId>, leader: NodeId) -> Option<GroupId> {
         let catalog = self.view.catalog();
         let groups: Vec<GroupId> = catalog
@@ -462,7 +462,7 @@ impl NodeRun {
         Some(group)
     }
 
-    /// The metadata's or a queue's actor takes one letter.
+    /// Passes one mailbox item to the metadata's or a queue's replica.
     pub(crate) fn letter(&mut self, target: Target, letter: Letter, wall_ms: u64) -> Result<(), Error> {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
@@ -511,7 +511,7 @@ impl NodeRun {
                 continue;
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
-            // One that runs out earlier sets the next.
+            // If an earlier timer is armed, the next one is armed when it fires.
             if alarm
                 .armed_us
                 .is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us)
@@ -529,7 +529,7 @@ impl NodeRun {
             return Ok(());
         };
         if alarm.armed_us != Some(now_us) {
-            // Another was set in its place.
+            // The timer was replaced by another.
             return Ok(());
         }
         alarm.armed_us = None;
@@ -589,7 +589,7 @@ impl NodeRun {
         self.sessions.insert(key, session);
     }
 
-    /// What the connection's actor does: takes `input` in, ends the turn, and performs what comes of it.
+    /// Mirrors the connection's actor: handles `input`, ends the turn, and performs the effects.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         let Self {
             sessions,
@@ -692,12 +692,12 @@ pub(crate) enum Turn {
     Lost,
     Tick,
     Event(SessionEvent),
-    /// Something that it waits for may have come.
+    /// Check whether something that the connection waits for has arrived.
     Look,
 }
 
 impl Session {
-    /// Whether the metadata have answered something that it waits for.
+    /// Whether the outcome of one of this session's metadata changes has arrived.
     pub(crate) fn has_answer(&self) -> bool {
         // What is taken off the channel is given to the core at once.
         self.outcomes
@@ -734,7 +734,7 @@ impl Session {
                     let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
                     self.core.on_password_checked(is_right);
                 }
-                // One thread serves all, and has read what there was.
+                // All connections run on one thread, so they have read their input already.
                 Effect::CatchUp(channel) => self.core.on_caught_up(channel),
                 Effect::Reply(reply) => directory.send_reply(*reply),
                 Effect::AskReply(channel, token) => {
@@ -753,7 +753,7 @@ impl Session {
         }
     }
 
-    /// The socket takes everything.
+    /// Writes all pending output: the simulated socket is never full.
     fn write(&mut self, out: &mut BytesMut) {
         loop {
             let written = {

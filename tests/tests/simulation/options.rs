@@ -69,7 +69,7 @@ pub(crate) struct Faults {
     pub(crate) broken_snapshots: u64,
 }
 
-/// See the module.
+/// The parameters of a simulation run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) nodes: u64,
@@ -218,7 +218,7 @@ impl Options {
             _ => {}
         }
         if options.shrinks {
-            // The metadata keep their majority without two of them.
+            // With five nodes, the metadata group keeps its quorum when two are lost.
             options.nodes = 5;
         }
         if options.forgets || options.recovers || options.shrinks {

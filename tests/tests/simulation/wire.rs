@@ -1,4 +1,4 @@
-//! The links between nodes: what one run sends, and what is on its way.
+//! Simulated links between nodes: what each incarnation sends, and the envelopes in flight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ struct State {
     out: Vec<(NodeId, Envelope)>,
     snapshots: Vec<(NodeId, OutgoingSnapshot)>,
     peers: BTreeMap<NodeId, PeerState>,
-    /// Envelopes that wait or are on their way.
+    /// Number of queued and in-flight envelopes, per peer.
     lens: BTreeMap<NodeId, usize>,
     /// Links that refused something since they last had room.
     refusing: BTreeSet<NodeId>,
@@ -21,11 +21,11 @@ struct State {
     told: BTreeSet<NodeId>,
     /// Added and removed peers.
     changes: (Vec<NodeId>, Vec<NodeId>),
-    /// Nodes that were removed for good, with the last run whose disk is meant.
+    /// Permanently removed nodes, each with the highest data directory id that the removal applies to.
     forgotten: BTreeMap<NodeId, u64>,
 }
 
-/// One run's end of all its links.
+/// One incarnation's end of all its links.
 pub(crate) struct Net {
     len_max: usize,
     own: NodeId,
@@ -170,15 +170,15 @@ pub(crate) struct Link {
     pub(crate) receiver: u64,
     /// The newest stream.
     pub(crate) newest: u64,
-    /// Sender's and receiver's runs that the newest stream was opened between.
+    /// The sender's and the receiver's incarnations when the newest stream was opened.
     pub(crate) runs: (u64, u64),
     /// The newest stream was broken; its ends may not have noticed.
     pub(crate) broken: bool,
-    /// Accepted while no stream was open.
+    /// Envelopes that were queued while no stream was open.
     pub(crate) waiting: VecDeque<Envelope>,
-    /// On the way: when it arrives at the soonest, on which stream.
+    /// Envelopes in flight, each with its earliest arrival time and its stream.
     pub(crate) flying: VecDeque<(u64, u64, Envelope)>,
-    /// Nothing gets through, and nobody is told.
+    /// The link is partitioned: nothing gets through, and neither end is notified.
     pub(crate) blocked: bool,
     /// When the receiver last heard of the sender.
     pub(crate) heard_us: u64,

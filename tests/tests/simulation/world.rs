@@ -25,11 +25,11 @@ use super::wire::Link;
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
 /// Raft's and the metadata's tick.
 const TICK_US: u64 = 100_000;
-/// How often a run looks at its links.
+/// How often a node checks its links.
 pub(crate) const BEAT_US: u64 = 50_000;
-/// After the faults end, everything must have been consumed by then.
+/// Time limit for consuming all messages after the faults end.
 const DRAIN_MS: u64 = 150_000;
-/// A run that takes more events than this never comes to rest.
+/// A run with more events than this counts as a livelock.
 const EVENTS_MAX: u64 = 3_000_000;
 
 /// A scheduled event. Events for a node name its incarnation, and are dropped if that has ended.
@@ -42,15 +42,15 @@ pub(crate) enum Event {
     Timer(NodeId, u64, u64),
     /// A queue's timer.
     Ring(NodeId, u64, GroupId),
-    /// A run looks at its links.
+    /// A node checks its links.
     Beat(NodeId, u64),
     /// The write that was under way is done.
     Written(NodeId, u64),
     /// The link's first envelope is due.
     Arrive(NodeId, NodeId),
-    /// An envelope that came out of turn.
+    /// An envelope arrives out of order.
     Stray(NodeId, u64, NodeId, Envelope),
-    /// A run tries to open its link to a peer.
+    /// A node tries to open its link to a peer.
     Open(NodeId, u64, NodeId),
     /// An end of a link notices that a stream has ended.
     Ended(Ended),
@@ -104,23 +104,23 @@ pub(crate) struct Summary {
     pub(crate) delivered: u64,
     /// Of these, dead letters.
     pub(crate) letters: u64,
-    /// Processes that ended before their time.
+    /// The number of process crashes.
     pub(crate) crashes: u64,
     /// Replicas that panicked and restarted.
     pub(crate) panics: u64,
     /// Disks that were lost.
     pub(crate) lost_disks: u64,
-    /// Records that were corrupt from some time on.
+    /// The number of stored records that were corrupted.
     pub(crate) rots: u64,
-    /// Nodes that ended because they read one.
+    /// The number of nodes that stopped because they read a corrupt record.
     pub(crate) found_rotten: u64,
-    /// Snapshots that replicas took over.
+    /// The number of snapshot installs.
     pub(crate) snapshots: u64,
     /// Nodes that were forgotten.
     pub(crate) forgotten: u64,
     /// Forced recoveries of the cluster.
     pub(crate) recoveries: u64,
-    /// Queues that went on with one replica of those that they had.
+    /// The number of queues that were forcibly shrunk to one replica.
     pub(crate) shrunk: u64,
     /// Nodes that were turned away, and joined again.
     pub(crate) expelled: u64,
@@ -128,7 +128,7 @@ pub(crate) struct Summary {
     pub(crate) trace: u64,
 }
 
-/// See the module.
+/// The state of a simulation run: nodes, links, clients and scheduled events.
 pub(crate) struct World {
     pub(crate) options: Options,
     pub(crate) mutation: Option<Mutation>,
@@ -138,7 +138,7 @@ pub(crate) struct World {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     /// The nodes that bootstrap the cluster.
     pub(crate) founders: Vec<NodeId>,
-    /// All that are part of it.
+    /// All members of the cluster.
     pub(crate) members: Vec<NodeId>,
     pub(crate) links: BTreeMap<(NodeId, NodeId), Link>,
     pub(crate) seats: Vec<Seat>,
@@ -152,7 +152,7 @@ pub(crate) struct World {
     pub(crate) runs: u64,
     pub(crate) next_session: u64,
     pub(crate) healed: bool,
-    /// What an operator is doing, and for how many looks.
+    /// The operator's current task.
     pub(crate) task: Task,
     pub(crate) looks: u32,
     /// Each queue's recovery epoch when its forced shrink was requested; the request may commit much later.
@@ -161,7 +161,7 @@ pub(crate) struct World {
     pub(crate) has_recovered: bool,
     /// See [`World::is_assembled`].
     pub(crate) assembled: bool,
-    /// Nothing breaks until then.
+    /// No fault is injected before this time.
     pub(crate) calm_until_us: u64,
     /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    /// Puts an event on the agenda.
+    /// Schedules an event.
     pub(crate) fn after(&mut self, delay_us: u64, event: Event) {
         self.at(self.now_us + delay_us, event);
     }
@@ -431,7 +431,7 @@ impl World {
         }
         let is_empty = node.store.groups().expect("a healthy store").is_empty();
         let is_late = node.is_late;
-        // It keeps its number while it asks.
+        // A node keeps its data directory id while its join request is pending.
         let asks = is_late && node.directory > 0 && node.joined.is_none_or(|joined| joined.directory != node.directory);
         if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.directory == 0) {
             node.directory = node.incarnation;
@@ -445,7 +445,7 @@ impl World {
         node.host_up = true;
         self.runs = number;
         let founders: &[NodeId] = if is_late { &[] } else { &self.founders };
-        // Those that its configuration names, or those that there were when it joined.
+        // A founder knows the other founders; a joining node knows the current members.
         let known: &[NodeId] = if is_late { &self.members } else { &self.founders };
         let started = NodeRun::start(node, number, known, founders, &self.options, wall_ms);
         let result = match started {
@@ -502,7 +502,7 @@ impl World {
         }
     }
 
-    /// A node without a disk asks to be part of the cluster; whether it was told that it is.
+    /// Requests that a node with an empty disk join the cluster. Returns whether it was admitted.
     fn may_begin(&mut self, id: NodeId, directory: u64) -> bool {
         let asked = self.members.clone();
         let asked = *self.faults.pick(&asked);
@@ -543,7 +543,7 @@ impl World {
         }
     }
 
-    /// One letter of one mailbox.
+    /// Handles one item of a mailbox.
     fn wake(&mut self, id: NodeId, target: Target) {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -601,7 +601,7 @@ impl World {
         self.after_step(id, result);
     }
 
-    /// The checker looks at a replica that may have moved.
+    /// Runs the checker on a replica whose state may have changed.
     fn look(&mut self, id: NodeId, target: Target) {
         if !self.members.contains(&id) {
             // An abandoned or forgotten replica may diverge until it learns of its removal.
@@ -668,7 +668,7 @@ impl World {
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
         let failed = node.run.as_ref().is_some_and(|run| run.disk.has_failed());
         if (result.is_err() || failed) && node.store.has_met_rot() {
-            // It says so and ends; its operator gives it an empty disk.
+            // The node stops on a corrupt record, and its operator gives it an empty disk.
             self.summary.found_rotten += 1;
             return self.lose_disk(id);
         }
@@ -740,7 +740,7 @@ impl World {
             self.after(delay, Event::Wake(id, number, target));
         }
         for key in waiting {
-            // An answer of the metadata comes without a letter.
+            // The outcome of a metadata change does not arrive through a mailbox.
             let answered = self.session(id, key).is_some_and(|session| session.has_answer());
             if answered {
                 self.turn(id, key, Turn::Look);
@@ -773,7 +773,7 @@ impl World {
             self.unblock(pair);
         }
         let options = &self.options;
-        // A queue that was declared before all were there may have two replicas.
+        // A queue that was declared before all nodes had joined may have two replicas.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
         // Joining and forgetting nodes need an agreed entry version that supports them.

@@ -35,7 +35,7 @@ const PAUSE_MS: u64 = 100;
 /// bursts would go back and forth.
 const REST_MS: u64 = 2_000;
 
-/// How often the queue is told how many messages to read ahead, as long as that stays the same.
+/// Interval for resending an unchanged read-ahead count to the queue.
 const REPEAT_MS: u64 = 1_000;
 
 /// What to do with a new delivery.

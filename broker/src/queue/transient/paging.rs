@@ -277,7 +277,7 @@ impl Hole {
         }
     }
 
-    /// Takes in the hole that follows, or gives it back.
+    /// Merges `next` into this hole if it directly follows in the same file; otherwise returns it as the error.
     pub(super) fn extend(&mut self, next: Self) -> Result<(), Self> {
         if next.start == self.end && Arc::ptr_eq(&self.file, &next.file) {
             self.end = next.end;

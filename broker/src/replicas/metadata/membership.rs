@@ -100,8 +100,8 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
-    /// Has the links tell other nodes what this replica knows now. If that has changed, compares it with all
-    /// introductions again.
+    /// Updates the membership that the links announce to peers. If it has changed, compares it again with what each
+    /// peer has announced.
     pub(super) fn publish_membership(&mut self) {
         let catalog = self.setup.client.view().catalog();
         // Nodes of older builds do not tell a node that rejoins the epoch. The cluster id contains it.

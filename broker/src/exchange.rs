@@ -94,7 +94,14 @@ impl Kind {
     pub fn since(self) -> u16 {
         match self {
             Self::LocalRandom | Self::RecentHistory | Self::JmsTopic => 5,
-            _ => warren_cluster::version::FIRST,
+            Self::Direct
+            | Self::Fanout
+            | Self::Topic
+            | Self::Headers
+            | Self::ConsistentHash
+            | Self::ModulusHash
+            | Self::Random
+            | Self::Delayed => warren_cluster::version::FIRST,
         }
     }
 

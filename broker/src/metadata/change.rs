@@ -188,7 +188,37 @@ impl Change {
             Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
             // Removing lost nodes cannot wait for them to be upgraded. `NodeForgotten` is gated by
             // `Catalog::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
-            _ => version::FIRST,
+            Self::NodeForgotten { .. } | Self::ForceRecovery { .. } => version::FIRST,
+            // No wildcard: a new change must state its version.
+            Self::Bootstrap(_)
+            | Self::AddVhost(_)
+            | Self::SetVhost(_)
+            | Self::DeleteVhost { .. }
+            | Self::AddUser(_)
+            | Self::ChangePassword { .. }
+            | Self::SetTags { .. }
+            | Self::DeleteUser { .. }
+            | Self::SetPermissions(_)
+            | Self::ClearPermissions { .. }
+            | Self::DeleteExchange(_)
+            | Self::DeleteQueue { .. }
+            | Self::PlaceQueue { .. }
+            | Self::QueueMoved { .. }
+            | Self::DrainNode { .. }
+            | Self::Bind(_)
+            | Self::Unbind(_)
+            | Self::NodeUp { .. }
+            | Self::RaiseVersion { .. }
+            | Self::NodeDown { .. }
+            | Self::SessionEnded { .. }
+            | Self::SetPolicy(_)
+            | Self::ClearPolicy { .. }
+            | Self::SetVhostLimits { .. }
+            | Self::SetUserLimits { .. }
+            | Self::SetTopicPermission(_)
+            | Self::ClearTopicPermission { .. }
+            | Self::SetParameter(_)
+            | Self::ClearParameter { .. } => version::FIRST,
         }
     }
 }

@@ -34,6 +34,7 @@ pub mod pattern;
 pub mod perf;
 pub mod process;
 pub mod queue;
+pub mod queue_settings;
 pub mod recovery;
 pub mod renewal;
 pub mod replicas;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use warren_cluster::machine::{Machine, Meta, RestoreError, Stamp};
 
 use crate::metadata::Queue;
-use crate::metadata::arguments::{Arguments, Overflow};
+use crate::metadata::arguments::Arguments;
 use machine::{Effect, QueueMachine};
 
 pub mod actor;
@@ -46,21 +46,13 @@ pub(crate) fn config(queue: &Queue) -> machine::Config {
 
 fn machine_config(queue: &Queue, settings: &Arguments) -> machine::Config {
     machine::Config {
-        kind: match queue.kind {
-            crate::metadata::Kind::Classic => machine::Kind::Classic,
-            crate::metadata::Kind::Quorum => machine::Kind::Quorum,
-            crate::metadata::Kind::Stream => machine::Kind::Stream,
-        },
+        kind: queue.kind,
         delivery_limit: settings.delivery_limit,
         message_ttl_ms: settings.message_ttl_ms,
         expires_ms: settings.expires_ms,
         len_max: settings.len_max,
         bytes_max: settings.bytes_max,
-        overflow: match settings.overflow {
-            Overflow::DropHead => machine::Overflow::DropHead,
-            Overflow::RejectPublish => machine::Overflow::RejectPublish,
-            Overflow::RejectPublishDlx => machine::Overflow::RejectPublishDlx,
-        },
+        overflow: settings.overflow,
         has_dead_letter_exchange: settings.dead_letter_exchange.is_some(),
         single_active_consumer: settings.single_active_consumer,
         priority_max: settings.priority_max,
@@ -68,12 +60,7 @@ fn machine_config(queue: &Queue, settings: &Arguments) -> machine::Config {
         deduplicates: queue.settings.deduplicates,
         age_max_ms: settings.age_max_ms,
         segment_bytes: settings.segment_bytes,
-        delayed_retry: settings.delayed_retry.map(|retry| machine::DelayedRetry {
-            failed: retry.failed,
-            returned: retry.returned,
-            min_ms: retry.min_ms,
-            max_ms: retry.max_ms,
-        }),
+        delayed_retry: settings.delayed_retry,
     }
 }
 

@@ -23,10 +23,11 @@ const MAY_USE: &[(&str, &str)] = &[
     ("fatal", "contain files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),
     ("message", "amqp"),
-    ("metadata", "amqp auth exchange mailbox name pattern"),
+    ("metadata", "amqp auth exchange mailbox name pattern queue_settings"),
     ("node", "admin alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
-    ("queue/machine", "message"),
+    ("queue/machine", "message queue_settings"),
+    ("queue_settings", ""),
     ("recovery", "admin config data_dir metadata name replicas"),
     (
         "replicas",

@@ -12,16 +12,7 @@ use crate::amqp::short_str::LEN_MAX;
 use crate::amqp::{Table, Value};
 use crate::exchange::term;
 use crate::name::{ExchangeName, RoutingKey};
-
-/// The declared type of a queue. Durable, non-exclusive queues of every type are replicated. Between classic and quorum
-/// queues, the type selects the defaults and what is refused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
-    #[default]
-    Classic,
-    Quorum,
-    Stream,
-}
+pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
 
 impl Kind {
     /// As `x-queue-type` and listings spell it.
@@ -67,34 +58,12 @@ impl Kind {
     }
 }
 
-/// What a full queue does with one more message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Overflow {
-    #[default]
-    DropHead,
-    RejectPublish,
-    /// Dead-letters what it rejects.
-    RejectPublishDlx,
-}
-
 /// The delivery guarantee for dead letters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterStrategy {
     #[default]
     AtMostOnce,
     AtLeastOnce,
-}
-
-/// How long a quorum queue delays the redelivery of requeued messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DelayedRetry {
-    /// Whether messages are delayed after a failed delivery.
-    pub failed: bool,
-    /// Whether messages are delayed that a consumer returned without failing them.
-    pub returned: bool,
-    /// The minimum delay. It is multiplied by the number of failed deliveries.
-    pub min_ms: u64,
-    pub max_ms: u64,
 }
 
 impl DelayedRetry {

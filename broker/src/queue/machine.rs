@@ -62,7 +62,6 @@ pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_MAX};
 use self::dead_letters::DeadLetters;
 pub use self::dead_letters::{DeadLetter, Reason};
 use self::delayed::DelayedMessages;
-pub use self::delayed::DelayedRetry;
 pub use self::details::{Cached, Details};
 use self::live_entries::LiveEntries;
 use self::ready::Ready;
@@ -71,6 +70,7 @@ use self::slab::Slab;
 pub use self::snapshot::Error as RestoreError;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
 pub use self::stream::Stream;
+pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -98,30 +98,6 @@ const EXPIRED_MAX: usize = 10_000;
 const QUORUM_PRIORITY_MAX: u8 = 31;
 /// The priority of a message without the priority property in a quorum queue.
 const QUORUM_DEFAULT_PRIORITY: u8 = 4;
-
-/// The queue type. All types run this state machine; the type determines the defaults in [`Config`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Kind {
-    /// `x-queue-type: classic`, the default.
-    #[default]
-    Classic,
-    /// `x-queue-type: quorum`.
-    Quorum,
-    /// `x-queue-type: stream`.
-    Stream,
-}
-
-/// What the queue does when it exceeds a length limit (`x-overflow`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Overflow {
-    /// Removes ready messages from the head of the queue.
-    #[default]
-    DropHead,
-    /// Refuses new messages.
-    RejectPublish,
-    /// Refuses new messages and dead-letters them.
-    RejectPublishDlx,
-}
 
 /// The queue's settings. Those from its declaration are the same on every replica; a policy can change some of them
 /// later, with a command in the log: see `configure.rs`.

@@ -3,19 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ready::Message;
-
-/// Which requeued messages are delayed, and for how long.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DelayedRetry {
-    /// Whether to delay messages whose delivery failed: the consumer rejected them, or its session ended.
-    pub failed: bool,
-    /// Whether to delay messages that were returned without a failure.
-    pub returned: bool,
-    /// The delay is this multiplied by the number of failed deliveries, or by 1 if there were none.
-    pub min_ms: u64,
-    /// The longest delay.
-    pub max_ms: u64,
-}
+use crate::queue_settings::DelayedRetry;
 
 impl DelayedRetry {
     /// The delay for a message with this number of failed deliveries; 0 if it is not delayed. `has_failed` says whether

@@ -26,7 +26,7 @@ use warren_proto::record::{Command, Events, SessionId, system};
 use crate::amqp::ReplyCode;
 use crate::direct_reply::{AcceptedReply, Registry};
 use crate::mailbox::{Mailbox, Post, Refused};
-use crate::metadata::{Run, View};
+use crate::metadata::{NodeIncarnation, View};
 use crate::name::{UserName, VhostName};
 use crate::queue::client::ChannelId;
 use crate::statistics::Statistics;
@@ -165,7 +165,7 @@ struct Group {
 
 impl Directory {
     /// An empty directory for an incarnation of this node.
-    pub fn new(run: Run, view: View, transport: Arc<dyn Transport>) -> Self {
+    pub fn new(run: NodeIncarnation, view: View, transport: Arc<dyn Transport>) -> Self {
         Self {
             node: run.node,
             incarnation: run.incarnation,

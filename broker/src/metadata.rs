@@ -34,13 +34,13 @@ pub use self::checks::{
 };
 pub use self::edit::predeclared;
 pub use self::facts::{
-    Binding, Destination, Exchange, Forgotten, Node, Placement, Purpose, Queue, Resource, Run, User, Vhost,
+    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource, User, Vhost,
 };
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
-pub use self::policy::{Applied, ApplyTo, Definition, Policy, SetPolicy};
+pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policy, SetPolicy};
 pub use self::refusal::{Reason, Refusal};
 pub use self::view::{Catalog, Load, Unroutable, View};
 use crate::name::{UserName, VhostName};
@@ -103,8 +103,8 @@ pub enum Effect {
     QueuePlaced(Arc<Queue>),
     /// The queue's settings changed.
     QueueConfigured(Arc<Queue>),
-    NodeUp(Run),
-    NodeDown(Run),
+    NodeUp(NodeIncarnation),
+    NodeDown(NodeIncarnation),
     /// The node started or stopped draining.
     NodeDrains(NodeId),
     /// A node was added or removed, or its name or address changed.

@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use warren_cluster::GroupId;
 
-use crate::metadata::{Placement, Queue, Run};
+use crate::metadata::{NodeIncarnation, Placement, Queue};
 
 pub mod actor;
 pub mod exchange;
@@ -130,14 +130,14 @@ pub enum Effect {
 /// See the module.
 #[derive(Debug)]
 pub struct Replicas {
-    run: Run,
+    run: NodeIncarnation,
     groups: BTreeMap<GroupId, State>,
     has_joined: bool,
 }
 
 impl Replicas {
     /// The state at startup, without any replicas.
-    pub fn new(run: Run) -> Self {
+    pub fn new(run: NodeIncarnation) -> Self {
         Self {
             run,
             groups: BTreeMap::new(),

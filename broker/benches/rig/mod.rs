@@ -17,13 +17,15 @@ use warren_broker::amqp::{Method, Properties, ShortStr, Table, put_content, put_
 use warren_broker::auth::{Algorithm, PasswordHash};
 use warren_broker::connection::{Addresses, BatchSender, Connection, Effect, Limits};
 use warren_broker::directory::NotSent;
-use warren_broker::metadata::{self, AddUser, Bootstrap, Change, MetadataMachine, Outcome, Request, Run, View};
+use warren_broker::metadata::{
+    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, View,
+};
 use warren_broker::queue::machine::{self, Config, QueueMachine};
 use warren_cluster::machine::{Machine as _, Meta};
 use warren_proto::queue::Resync;
 use warren_proto::record::{Events, SessionId};
 
-const RUN: Run = Run {
+const RUN: NodeIncarnation = NodeIncarnation {
     node: 1,
     incarnation: 1,
 };

@@ -32,7 +32,7 @@ const KEYS_MAX: usize = 3;
 /// The kind of result that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Look {
+pub(super) enum Projection {
     /// One [`BrowsedRow`].
     Messages { count: u64, body_max: u64 },
     /// One [`DeadLettersRow`].
@@ -162,9 +162,9 @@ enum Found {
 }
 
 impl Found {
-    fn new(look: Look) -> Self {
-        match look {
-            Look::Messages { count, body_max } => Self::Messages {
+    fn new(projection: Projection) -> Self {
+        match projection {
+            Projection::Messages { count, body_max } => Self::Messages {
                 row: BrowsedRow::default(),
                 count: usize::try_from(count.min(COUNT_MAX)).unwrap_or(0),
                 body_max: usize::try_from(body_max)
@@ -172,7 +172,7 @@ impl Found {
                     .min(SHOWN_BYTES_MAX),
                 bytes: 0,
             },
-            Look::Origins => Self::Origins(DeadLettersRow::default()),
+            Projection::Origins => Self::Origins(DeadLettersRow::default()),
         }
     }
 
@@ -229,9 +229,15 @@ impl Found {
 
 impl Inner {
     /// Queries all nodes; only the node of the queue's leader returns a row.
-    pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, look: Look) -> Rows {
+    pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
         let group = self.queue(vhost, queue, status::DATA)?.group;
-        let rows = self.rows_of_all(Question::Browse { group, scan, look }).await;
+        let rows = self
+            .rows_of_all(Question::Browse {
+                group,
+                scan,
+                projection,
+            })
+            .await;
         if rows.is_empty() {
             return Err(Failure::new(
                 status::TEMPORARY,
@@ -258,7 +264,7 @@ impl Inner {
     }
 
     /// One row if this node leads the queue, else none.
-    pub(super) async fn browse_here(&self, group: u64, scan: &Scan, look: Look) -> Vec<String> {
+    pub(super) async fn browse_here(&self, group: u64, scan: &Scan, projection: Projection) -> Vec<String> {
         let began = Instant::now();
         let words = words(scan);
         let mut from = match (scan.from, scan.last) {
@@ -266,7 +272,7 @@ impl Inner {
             (None, Some(count)) => BrowseFrom::End(count),
             (None, None) => BrowseFrom::Number(0),
         };
-        let (mut found, mut scanned) = (Found::new(look), 0);
+        let (mut found, mut scanned) = (Found::new(projection), 0);
         loop {
             let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,

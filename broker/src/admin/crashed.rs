@@ -30,7 +30,7 @@ impl Inner {
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
             // A leader reports voters only once it has applied its whole log. Until then it can still crash on it.
-            if leader_of(&replicas).is_some_and(|leader| !leader.able.is_empty()) {
+            if leader_of(&replicas).is_some_and(|leader| !leader.caught_up_voters.is_empty()) {
                 return Ok(Vec::new());
             }
             if tokio::time::Instant::now() > until {

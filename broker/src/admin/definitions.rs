@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use super::protocol::{ImportedRow, status};
 use super::{Admin, Failure, Inner, Rows, json};
 use crate::metadata::client::MetadataClient;
-use crate::metadata::{Change, Outcome, Refusal, Run};
+use crate::metadata::{Change, NodeIncarnation, Outcome, Refusal};
 
 pub(crate) mod arguments;
 mod document;
@@ -103,7 +103,7 @@ impl Inner {
         let metadata = &self.metadata;
         let catalog = self.view.catalog();
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
-        let home = Run {
+        let home = NodeIncarnation {
             node: self.directory.node(),
             incarnation: self.directory.incarnation(),
         };

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use warren_proto::record::SessionId;
 
-use super::browse::Look;
+use super::browse::Projection;
 use super::definitions::arguments::to_json;
 use super::local::{Question, Replica};
 use super::members::leader_of;
@@ -407,7 +407,7 @@ impl Inner {
                 count,
                 body_max,
             } => {
-                self.browse(&vhost, &queue, scan, Look::Messages { count, body_max })
+                self.browse(&vhost, &queue, scan, Projection::Messages { count, body_max })
                     .await
             }
             InspectCall::NodeLoss { node } => self.node_loss(&node).await,
@@ -419,7 +419,9 @@ impl Inner {
             } => self.route(&vhost, &exchange, &routing_key, &headers),
             InspectCall::Replays => self.list_replays().await,
             InspectCall::StopReplay { id } => self.stop_replay(id).await,
-            InspectCall::DeadLetters { vhost, queue, scan } => self.browse(&vhost, &queue, scan, Look::Origins).await,
+            InspectCall::DeadLetters { vhost, queue, scan } => {
+                self.browse(&vhost, &queue, scan, Projection::Origins).await
+            }
         }
     }
 

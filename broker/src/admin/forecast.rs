@@ -50,7 +50,7 @@ impl Inner {
                 }
                 Some(leader) if leader.node == node => {
                     row.moving += 1;
-                    for other in leader.able.iter().filter(|other| **other != node) {
+                    for other in leader.caught_up_voters.iter().filter(|other| **other != node) {
                         *successors.entry(*other).or_default() += 1;
                     }
                 }

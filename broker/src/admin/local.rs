@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_proto::record::SessionId;
 
-use super::browse::Look;
+use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use super::{Inner, NODES_TIMEOUT, json};
@@ -49,8 +49,13 @@ pub(super) enum Question {
     StopReplay { id: u32 },
     /// Keep a copy of this progress report. No rows.
     ReplayProgress { row: Box<ReplayRow> },
-    /// Messages of a queue, if that node leads it: see [`Look`].
-    Browse { group: u64, scan: Scan, look: Look },
+    /// Messages of a queue, if that node leads it: see [`Projection`].
+    Browse {
+        group: u64,
+        scan: Scan,
+        #[serde(rename = "look")]
+        projection: Projection,
+    },
     /// The rows of [`Ask`].
     Statistics(Ask),
     /// Reset that node's counters of login attempts. No rows.
@@ -78,7 +83,8 @@ pub(crate) struct Replica {
     #[serde(rename = "reformed")]
     pub(crate) recovery_epoch: u64,
     /// Voters that could take over leadership immediately. Only the leader reports them.
-    pub(crate) able: Vec<u64>,
+    #[serde(rename = "able")]
+    pub(crate) caught_up_voters: Vec<u64>,
     pub(crate) term: Option<u64>,
     pub(crate) last_index: Option<u64>,
     pub(crate) commit: Option<u64>,
@@ -160,7 +166,7 @@ impl From<Description> for Replica {
             may_have_lost_log,
             is_pair: _,
             recovery_epoch,
-            able,
+            caught_up_voters,
             stats,
             consumers,
             utilisation,
@@ -190,7 +196,7 @@ impl From<Description> for Replica {
             learners,
             may_have_lost_log,
             recovery_epoch,
-            able,
+            caught_up_voters,
             term: raft.map(|raft| raft.term),
             last_index: raft.map(|raft| raft.last_index),
             commit: raft.map(|raft| raft.commit),
@@ -267,7 +273,11 @@ impl Inner {
                 self.replays.stop(*id);
                 Vec::new()
             }
-            Question::Browse { group, scan, look } => self.browse_here(*group, scan, *look).await,
+            Question::Browse {
+                group,
+                scan,
+                projection,
+            } => self.browse_here(*group, scan, *projection).await,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {
                     self.directory.statistics().reset_login_counts();

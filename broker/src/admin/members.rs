@@ -204,11 +204,11 @@ impl Inner {
         let nodes: Vec<NodeId> = running.into_iter().filter(|node| !drains(*node)).collect();
         let replicas = self.replicas_of(Vec::new()).await;
         let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
-        let mut led: Vec<Led> = Vec::new();
+        let mut led: Vec<LeaderAssignment> = Vec::new();
         for queue in catalog.all_queues().filter(chosen) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             if let Some(leader) = leader_of(found) {
-                led.push(Led {
+                led.push(LeaderAssignment {
                     queue: queue.clone(),
                     leader: leader.node,
                     len: leader.last_index.unwrap_or(0) - leader.snapshot_index.unwrap_or(0),
@@ -216,7 +216,7 @@ impl Inner {
             }
         }
         balance(&mut led, &nodes);
-        let other = |led: &&Led| led.queue.preferred_leader() != led.leader;
+        let other = |led: &&LeaderAssignment| led.queue.preferred_leader() != led.leader;
         let moves = led.iter().filter(other).map(|led| Move {
             queue: led.queue.clone(),
             wanted: led.queue.wanted().to_vec(),
@@ -224,7 +224,7 @@ impl Inner {
         });
         self.place_all(moves.collect(), false).await;
         let count = |node: NodeId, kind: Kind| {
-            let of = |led: &&Led| led.leader == node && led.queue.kind == kind;
+            let of = |led: &&LeaderAssignment| led.leader == node && led.queue.kind == kind;
             led.iter().filter(of).count() as u64
         };
         let rows = nodes.iter().map(|node| BalanceRow {
@@ -261,7 +261,8 @@ impl Inner {
     async fn led_here(&self) -> usize {
         let here = self.replicas(&[], false).await;
         let own = self.directory.node();
-        let goes = |replica: &&Replica| replica.role == "leader" && replica.able.iter().any(|node| *node != own);
+        let goes =
+            |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(|node| *node != own);
         here.iter().filter(goes).count()
     }
 
@@ -384,7 +385,7 @@ fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
 
 /// Whether the queue of this leader would have a quorum without that node.
 pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
-    let others = leader.able.iter().filter(|other| **other != node).count();
+    let others = leader.caught_up_voters.iter().filter(|other| **other != node).count();
     !leader.voters.contains(&node) || 2 * others > leader.voters.len()
 }
 
@@ -394,7 +395,7 @@ pub(super) fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
 }
 
 /// A queue and its leader.
-struct Led {
+struct LeaderAssignment {
     queue: Arc<Queue>,
     leader: NodeId,
     /// Log entries since the last snapshot.
@@ -402,7 +403,7 @@ struct Led {
 }
 
 /// Reassigns leaders until no node has more than its share, or no transfer improves the balance.
-fn balance(led: &mut [Led], nodes: &[NodeId]) {
+fn balance(led: &mut [LeaderAssignment], nodes: &[NodeId]) {
     let share = led.len().div_ceil(nodes.len().max(1));
     led.sort_by_key(|led| led.len);
     let mut counts: BTreeMap<NodeId, usize> = nodes.iter().map(|node| (*node, 0)).collect();

@@ -27,7 +27,7 @@ use crate::directory::Directory;
 use crate::fatal;
 use crate::joining;
 use crate::metadata::client::MetadataClient;
-use crate::metadata::{AddUser, Bootstrap, Run, View};
+use crate::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use crate::name::node_id;
 use crate::node::{NodeInbox, Reports};
 use crate::queue::transient::PagingFiles;
@@ -132,7 +132,7 @@ impl Node {
     pub(super) fn start(config: &Config, certificates: &Certificates, data: Data) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id(&name);
-        let run = Run {
+        let run = NodeIncarnation {
             node,
             incarnation: data.incarnation,
         };

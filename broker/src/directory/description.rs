@@ -31,7 +31,7 @@ pub struct Description {
     /// See [`warren_cluster::group::GroupCore::recovery_epoch`].
     pub recovery_epoch: u64,
     /// Voters that could lead at once, as the leader sees them.
-    pub able: Vec<NodeId>,
+    pub caught_up_voters: Vec<NodeId>,
     /// Figures of the queue machine.
     pub stats: Stats,
     /// The queue's consumers.

@@ -40,7 +40,7 @@ impl Transport for Unlinked {
 }
 
 fn alone() -> Directory {
-    let run = Run {
+    let run = NodeIncarnation {
         node: 1,
         incarnation: 1,
     };

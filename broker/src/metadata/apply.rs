@@ -10,7 +10,7 @@ use warren_proto::metadata as proto;
 
 use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, Request, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
-use super::facts::{Node, Placement, Resource, Run, User, Vhost};
+use super::facts::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::limits::Limits;
 use super::permission::Permission;
 use super::policy::{Dialect, Policy};
@@ -421,7 +421,7 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
     if let Some(owner) = declare.exclusive_owner {
         check_alive(
             edit.catalog,
-            Run {
+            NodeIncarnation {
                 node: owner.node,
                 incarnation: owner.incarnation,
             },
@@ -443,7 +443,7 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
 }
 
 /// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
-fn check_alive(catalog: &Catalog, run: Run) -> Result<(), Refusal> {
+fn check_alive(catalog: &Catalog, run: NodeIncarnation) -> Result<(), Refusal> {
     match catalog.nodes.get(&run.node) {
         Some(node) if node.run.incarnation > run.incarnation => Err(Refusal::NodeDown),
         Some(node) if node.run.incarnation == run.incarnation && !node.live => Err(Refusal::NodeDown),
@@ -453,7 +453,7 @@ fn check_alive(catalog: &Catalog, run: Run) -> Result<(), Refusal> {
 
 /// See [`Change::NodeUp`].
 struct Announcement {
-    run: Run,
+    run: NodeIncarnation,
     name: String,
     address: String,
     directory: u64,
@@ -540,7 +540,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     }
 }
 
-pub(super) fn node_down(mut edit: Edit<'_>, run: Run) {
+pub(super) fn node_down(mut edit: Edit<'_>, run: NodeIncarnation) {
     edit.remove_transient(run.node, run.incarnation);
     if let Some(known) = edit.catalog.nodes.get(&run.node).cloned()
         && known.run.incarnation <= run.incarnation
@@ -550,7 +550,7 @@ pub(super) fn node_down(mut edit: Edit<'_>, run: Run) {
     edit.remove_orphaned_exchanges();
 }
 
-fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, run: Run) {
+fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, run: NodeIncarnation) {
     if known.live {
         edit.out.push(Effect::NodeDown(known.run));
     }

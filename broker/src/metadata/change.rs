@@ -4,7 +4,7 @@ use warren_cluster::{GroupId, NodeId, version};
 use warren_proto::record::SessionId;
 
 use super::arguments::Kind;
-use super::facts::{Destination, Placement, Run};
+use super::facts::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
 use super::nodes;
 use super::policy::SetPolicy;
@@ -83,7 +83,7 @@ pub enum Change {
     Bind(Bind),
     Unbind(Bind),
     NodeUp {
-        run: Run,
+        run: NodeIncarnation,
         name: String,
         address: String,
         /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
@@ -97,11 +97,11 @@ pub enum Change {
     /// unless they are exactly the cluster's current ones.
     RaiseVersion {
         version: u16,
-        nodes: Vec<Run>,
+        nodes: Vec<NodeIncarnation>,
     },
     /// All incarnations of `run.node` up to `run.incarnation` have ended.
     NodeDown {
-        run: Run,
+        run: NodeIncarnation,
     },
     /// Adds the node to the cluster. Idempotent.
     JoinNode {

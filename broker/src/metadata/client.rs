@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 
-use super::{Change, Outcome, Request, Run, View};
+use super::{Change, NodeIncarnation, Outcome, Request, View};
 use crate::mailbox::{Mailbox, Post};
 
 /// The change may or may not take effect: no majority answered in time.
@@ -32,14 +32,14 @@ pub struct Submit {
 #[derive(Clone)]
 pub struct MetadataClient {
     view: View,
-    run: Run,
+    run: NodeIncarnation,
     actor: Post<Submit>,
     next: Arc<AtomicU64>,
 }
 
 impl MetadataClient {
     /// Creates a handle on `actor` for this incarnation of the node.
-    pub fn new(view: View, run: Run, actor: impl Mailbox<Submit> + 'static) -> Self {
+    pub fn new(view: View, run: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
         Self {
             view,
             run,

@@ -7,7 +7,7 @@ use warren_proto::record::SessionId;
 
 use super::arguments::{Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
-use super::facts::{Binding, Destination, Exchange, Placement, Purpose, Queue, Run, User, Vhost};
+use super::facts::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::{Dialect, Policy};
 use super::view::{BindingKey, Catalog, Load, Space};
@@ -518,8 +518,8 @@ impl Edit<'_> {
 
     /// Removes the transient queues of `node`'s incarnations up to `incarnation`, inclusive.
     pub(super) fn remove_transient(&mut self, node: NodeId, incarnation: u64) {
-        let first = (Run { node, incarnation: 0 }, GroupId::MIN);
-        let last = (Run { node, incarnation }, GroupId::MAX);
+        let first = (NodeIncarnation { node, incarnation: 0 }, GroupId::MIN);
+        let last = (NodeIncarnation { node, incarnation }, GroupId::MAX);
         let groups: Vec<_> = self
             .catalog
             .transient

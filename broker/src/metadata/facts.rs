@@ -8,7 +8,7 @@ use warren_proto::record::SessionId;
 
 use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
 use super::limits::Limits;
-use super::policy::Applied;
+use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
 use crate::amqp::Table;
 use crate::amqp::table::PackedTable;
@@ -21,7 +21,7 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// One incarnation of one node. A node's incarnation numbers increase and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Run {
+pub struct NodeIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
 }
@@ -45,7 +45,7 @@ pub enum Placement {
         recovery_epoch: u64,
     },
     /// In the memory of one node. The queue ends with that incarnation.
-    Transient { home: Run },
+    Transient { home: NodeIncarnation },
 }
 
 impl Placement {
@@ -88,7 +88,7 @@ pub struct Queue {
     pub exclusive_owner: Option<SessionId>,
     /// As the client sent them.
     pub arguments: PackedTable,
-    pub policies: Applied,
+    pub policies: EffectivePolicies,
     /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
     pub settings: Arguments,
     /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
@@ -135,7 +135,7 @@ impl Queue {
             auto_delete: false,
             exclusive_owner: None,
             arguments: PackedTable::default(),
-            policies: Applied::default(),
+            policies: EffectivePolicies::default(),
             configured: 0,
             settings,
             placement,
@@ -241,7 +241,7 @@ impl Queue {
     }
 
     /// The incarnation that hosts a transient queue.
-    pub fn home(&self) -> Option<Run> {
+    pub fn home(&self) -> Option<NodeIncarnation> {
         match self.placement {
             Placement::Replicated { .. } => None,
             Placement::Transient { home } => Some(home),
@@ -277,7 +277,7 @@ pub struct Exchange {
     /// Only other exchanges may publish to it.
     pub internal: bool,
     pub arguments: PackedTable,
-    pub policies: Applied,
+    pub policies: EffectivePolicies,
     /// The alternate exchange for unroutable messages, set by an argument or a policy.
     pub alternate: Option<ExchangeName>,
     /// Shared by all versions of the exchange.
@@ -307,14 +307,14 @@ impl Exchange {
             auto_delete,
             internal,
             arguments: PackedTable::from(&arguments),
-            policies: Applied::default(),
+            policies: EffectivePolicies::default(),
             alternate,
             routes,
         }
     }
 
     /// The same exchange with those policies.
-    pub(super) fn with_policies(&self, policies: Applied) -> Self {
+    pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
         let own = super::arguments::alternate_exchange(&self.arguments.unpack());
         Self {
             id: self.id,
@@ -463,7 +463,7 @@ impl User {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// Its latest incarnation.
-    pub run: Run,
+    pub run: NodeIncarnation,
     /// Whether that incarnation is considered alive.
     pub live: bool,
     /// The log position since which this incarnation knows the cluster to have been up continuously.

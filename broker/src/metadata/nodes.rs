@@ -18,7 +18,7 @@ use warren_cluster::{GroupId, NodeId};
 use super::apply::node_down;
 use super::change::{Change, DeclareExchange, DeclareQueue};
 use super::edit::Edit;
-use super::facts::{Forgotten, Node, Placement, Queue, Run};
+use super::facts::{Forgotten, Node, NodeIncarnation, Placement, Queue};
 use super::refusal::Refusal;
 use super::view::Catalog;
 use super::{Effect, moves};
@@ -96,7 +96,7 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         }
     }
     let joined = Node {
-        run: Run { node, incarnation: 0 },
+        run: NodeIncarnation { node, incarnation: 0 },
         live: false,
         since: edit.id,
         name,
@@ -154,7 +154,7 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     let Some(known) = edit.catalog.nodes.get(&node).cloned() else {
         return;
     };
-    let all = Run {
+    let all = NodeIncarnation {
         node,
         incarnation: u64::MAX,
     };

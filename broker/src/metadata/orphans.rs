@@ -9,21 +9,21 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_proto::record::SessionId;
 
-use super::{Catalog, Outcome, Run};
+use super::{Catalog, NodeIncarnation, Outcome};
 
 /// The limit for sessions with a deletion in flight. The others wait for a later sweep.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// See the module.
 pub(crate) struct Orphans {
-    run: Run,
+    run: NodeIncarnation,
     /// Sessions whose end was submitted and has no outcome yet.
     asked: BTreeMap<SessionId, oneshot::Receiver<Outcome>>,
 }
 
 impl Orphans {
     /// Watches the sessions of the incarnation `run`.
-    pub(crate) fn new(run: Run) -> Self {
+    pub(crate) fn new(run: NodeIncarnation) -> Self {
         Self {
             run,
             asked: BTreeMap::new(),

@@ -151,19 +151,19 @@ impl fmt::Debug for Policy {
 
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, Default)]
-pub struct Applied {
+pub struct EffectivePolicies {
     pub user: Option<Arc<Policy>>,
     pub operator: Option<Arc<Policy>>,
 }
 
-impl Applied {
+impl EffectivePolicies {
     /// Selects the policies that apply to a queue. `policies` are the vhost's, sorted by name.
-    pub(super) fn to_queue<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, kind: Kind, name: &str) -> Self {
+    pub(super) fn for_queue<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, kind: Kind, name: &str) -> Self {
         Self::of(policies, |policy| policy.matches_queue(kind, name))
     }
 
     /// The same for an exchange.
-    pub(super) fn to_exchange<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, name: &str) -> Self {
+    pub(super) fn for_exchange<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, name: &str) -> Self {
         Self::of(policies, |policy| policy.matches_exchange(name))
     }
 

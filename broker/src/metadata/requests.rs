@@ -15,11 +15,11 @@ const AHEAD_MAX: usize = 1 << 16;
 /// The applied requests of each node's latest incarnation that made any. Requests of older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Requests {
-    pub(super) nodes: OrdMap<NodeId, Applied>,
+    pub(super) nodes: OrdMap<NodeId, AppliedRequests>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Applied {
+pub(super) struct AppliedRequests {
     pub(super) incarnation: u64,
     /// Every number up to this one has been applied.
     pub(super) floor: u64,
@@ -38,9 +38,9 @@ impl Requests {
             return false;
         }
         if request.incarnation > applied.incarnation {
-            *applied = Applied {
+            *applied = AppliedRequests {
                 incarnation: request.incarnation,
-                ..Applied::default()
+                ..AppliedRequests::default()
             };
         }
         applied.first_time(request.id)
@@ -51,7 +51,7 @@ impl Requests {
     }
 }
 
-impl Applied {
+impl AppliedRequests {
     fn first_time(&mut self, id: u64) -> bool {
         if id <= self.floor || self.ahead.insert(id).is_some() {
             return false;

@@ -17,7 +17,7 @@ use super::limits::Limits;
 use super::permission::{Access, Permission};
 use super::policy::{Dialect, Policy, SetPolicy};
 use super::refusal::Refusal;
-use super::requests::Applied;
+use super::requests::AppliedRequests;
 use super::view::{Catalog, Space};
 
 /// Raised when rows change their meaning; adding fields needs no new one.
@@ -320,7 +320,7 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
         row::Row::AppliedRequests(row) => {
             let run = codec::run(row.run)?;
             let ahead = row.ahead.into_iter().collect();
-            let applied = Applied {
+            let applied = AppliedRequests {
                 incarnation: run.incarnation,
                 floor: row.floor,
                 ahead,

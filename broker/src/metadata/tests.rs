@@ -145,8 +145,8 @@ impl Node {
     }
 }
 
-fn run(node: u64, incarnation: u64) -> Run {
-    Run { node, incarnation }
+fn run(node: u64, incarnation: u64) -> NodeIncarnation {
+    NodeIncarnation { node, incarnation }
 }
 
 fn session(id: u64) -> SessionId {

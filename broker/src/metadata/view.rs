@@ -15,9 +15,9 @@ use warren_proto::record::SessionId;
 
 use super::Effect;
 use super::arguments::Kind;
-use super::facts::{Binding, Destination, Exchange, Forgotten, Node, Queue, Resource, Run, User, Vhost};
+use super::facts::{Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, User, Vhost};
 use super::permission::{Permission, TopicPermissions};
-use super::policy::{Applied, Policy};
+use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
 use crate::amqp::{Table, Value};
@@ -119,7 +119,7 @@ pub struct Catalog {
     /// Exclusive queues by owner.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by home.
-    pub(super) transient: OrdSet<(Run, GroupId)>,
+    pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
     /// The load of each node. Nodes without load have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
     /// The non-durable exchanges, by vhost and name.
@@ -222,12 +222,12 @@ fn canonical(table: &Table) -> Vec<u8> {
 }
 
 impl Space {
-    pub(super) fn policies_of_queue(&self, kind: Kind, name: &str) -> Applied {
-        Applied::to_queue(self.policies.values(), kind, name)
+    pub(super) fn policies_of_queue(&self, kind: Kind, name: &str) -> EffectivePolicies {
+        EffectivePolicies::for_queue(self.policies.values(), kind, name)
     }
 
-    pub(super) fn policies_of_exchange(&self, name: &str) -> Applied {
-        Applied::to_exchange(self.policies.values(), name)
+    pub(super) fn policies_of_exchange(&self, name: &str) -> EffectivePolicies {
+        EffectivePolicies::for_exchange(self.policies.values(), name)
     }
 
     /// The bindings with this source.
@@ -495,9 +495,9 @@ impl Catalog {
     }
 
     /// The policies that a queue of that type and name has, or would have.
-    pub fn policies_of_queue(&self, vhost: &str, kind: Kind, name: &str) -> Applied {
+    pub fn policies_of_queue(&self, vhost: &str, kind: Kind, name: &str) -> EffectivePolicies {
         let space = self.vhosts.get(vhost);
-        space.map_or_else(Applied::default, |space| space.policies_of_queue(kind, name))
+        space.map_or_else(EffectivePolicies::default, |space| space.policies_of_queue(kind, name))
     }
 
     /// Nodes that were removed for good; others may have joined under their names.
@@ -621,7 +621,7 @@ impl Catalog {
     }
 
     /// The sessions of this incarnation that own exclusive queues, each once, in order.
-    pub fn exclusive_owners(&self, run: Run) -> impl Iterator<Item = SessionId> {
+    pub fn exclusive_owners(&self, run: NodeIncarnation) -> impl Iterator<Item = SessionId> {
         let first = SessionId {
             node: run.node,
             incarnation: run.incarnation,

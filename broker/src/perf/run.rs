@@ -42,7 +42,7 @@ const BINDINGS_AT_ONCE: u32 = 100;
 pub async fn run(options: &Options) -> Result<Report, Error> {
     let mut control = Connection::open(&options.uri[0], options.stall()).await?;
     let waiting = declare(&mut control, options).await?;
-    let mut run = Run {
+    let mut run = Benchmark {
         options,
         waiting,
         meters: Vec::new(),
@@ -59,7 +59,7 @@ pub async fn run(options: &Options) -> Result<Report, Error> {
     Ok(report)
 }
 
-struct Run<'a> {
+struct Benchmark<'a> {
     options: &'a Options,
     /// The number of messages in the queues before the run.
     waiting: u64,
@@ -81,7 +81,7 @@ struct Measured {
     cpu: Cpu,
 }
 
-impl Run<'_> {
+impl Benchmark<'_> {
     async fn perform(&mut self, control: &mut Connection) -> Result<Measured, Error> {
         let options = self.options;
         let mut baseline = self.begin();

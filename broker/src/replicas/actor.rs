@@ -22,7 +22,7 @@ use crate::fatal;
 use crate::mailbox::Post;
 use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::orphans::Orphans;
-use crate::metadata::{Bootstrap, Change, Exchange, GROUP, Queue, Run, View};
+use crate::metadata::{Bootstrap, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
 use crate::queue::actor::QueueActor;
 use crate::queue::transient::{PagingFiles, TransientActor};
 
@@ -60,7 +60,7 @@ pub struct Environment {
     /// The initial metadata of a new cluster.
     pub bootstrap: Bootstrap,
     /// This incarnation, and the node's name and address.
-    pub announce: (Run, String, String),
+    pub announce: (NodeIncarnation, String, String),
     /// Options of the queues' groups.
     pub queue_options: Options,
     /// Where transient queues keep what does not fit into memory.

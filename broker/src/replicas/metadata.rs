@@ -30,7 +30,7 @@ use crate::amqp::ReplyCode;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
 use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::{
-    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, Outcome, Queue, Request, Run,
+    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
 
 mod membership;
@@ -83,7 +83,7 @@ pub struct Setup {
     /// What the first leader puts into the metadata of a new cluster.
     pub bootstrap: Bootstrap,
     /// This incarnation, and the node's name and address.
-    pub announce: (Run, String, String),
+    pub announce: (NodeIncarnation, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
     /// Bounds of the group.
@@ -152,12 +152,12 @@ pub struct Round {
     /// Changes of bindings by exchange.
     pub updates: Updates,
     /// For [`MetadataReplica::publish`].
-    pub applied: Applied,
+    pub applied: Unpublished,
 }
 
-/// The rest of a [`Round`].
+/// The catalog and the answers of a [`Round`], which stay invisible until [`MetadataReplica::publish`].
 #[must_use]
-pub struct Applied {
+pub struct Unpublished {
     catalog: Catalog,
     index: u64,
     answers: Answers,
@@ -321,7 +321,7 @@ impl MetadataReplica {
         Round {
             exchanges: Vec::new(),
             updates: Updates::new(),
-            applied: Applied {
+            applied: Unpublished {
                 catalog: Catalog::default(),
                 index: 0,
                 answers: Vec::new(),
@@ -365,8 +365,8 @@ impl MetadataReplica {
 
     /// Publishes what a round applied. Returns what was decided about queues, which the owner of this node's replicas
     /// must apply before [`MetadataReplica::conclude`].
-    pub fn publish(&mut self, applied: Applied) -> Vec<Decision> {
-        let Applied {
+    pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
+        let Unpublished {
             catalog,
             index,
             answers,
@@ -445,7 +445,7 @@ impl MetadataReplica {
                 let known = known.nodes().find(|(_, node)| node.run == run);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
                 self.setup.directory.marked_alive(run.node, run.incarnation, from);
-                self.run_ended(Run {
+                self.run_ended(NodeIncarnation {
                     node: run.node,
                     incarnation: run.incarnation.saturating_sub(1),
                 });
@@ -526,7 +526,7 @@ impl MetadataReplica {
         }
     }
 
-    fn run_ended(&self, run: Run) {
+    fn run_ended(&self, run: NodeIncarnation) {
         self.setup.directory.marked_down(run.node, run.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
             mailbox.always(Inbound::RunEnded {
@@ -832,11 +832,11 @@ impl MetadataReplica {
             }
         }
         if let PeerState::Dead { incarnation } = state {
-            self.end_run(Run { node, incarnation });
+            self.end_run(NodeIncarnation { node, incarnation });
         }
     }
 
-    fn end_run(&self, run: Run) {
+    fn end_run(&self, run: NodeIncarnation) {
         if self.role == Role::Leader {
             self.setup.client.submit_later(Change::NodeDown { run });
         }

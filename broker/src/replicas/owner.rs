@@ -14,7 +14,7 @@ use super::metadata::Decision;
 use super::{Effect, Event, Replicas, Stored};
 use crate::directory::{Directory, Inbound};
 use crate::mailbox::Post;
-use crate::metadata::{Queue, Run, View};
+use crate::metadata::{NodeIncarnation, Queue, View};
 
 /// Starts the actors of queues: on this node's threads, or in a simulation.
 pub trait Start {
@@ -53,7 +53,14 @@ pub struct Owner<S> {
 
 impl<S: Start> Owner<S> {
     /// Creates the owner for the incarnation `run`. The caller must pass messages from `notices` to [`Owner::notice`].
-    pub fn new(run: Run, starts: S, directory: Arc<Directory>, view: View, io: Io, notices: Post<Notice>) -> Self {
+    pub fn new(
+        run: NodeIncarnation,
+        starts: S,
+        directory: Arc<Directory>,
+        view: View,
+        io: Io,
+        notices: Post<Notice>,
+    ) -> Self {
         Self {
             replicas: Replicas::new(run),
             starts,

@@ -4,9 +4,9 @@ use warren_cluster::NodeId;
 
 use super::*;
 use crate::amqp::table::PackedTable;
-use crate::metadata::{Applied, Arguments, Kind, Purpose};
+use crate::metadata::{Arguments, EffectivePolicies, Kind, Purpose};
 
-const OWN: Run = Run {
+const OWN: NodeIncarnation = NodeIncarnation {
     node: 1,
     incarnation: 7,
 };
@@ -21,7 +21,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
         auto_delete: false,
         exclusive_owner: None,
         arguments: PackedTable::default(),
-        policies: Applied::default(),
+        policies: EffectivePolicies::default(),
         settings: Arguments::default(),
         configured: 0,
         placement,
@@ -217,7 +217,7 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
 #[test]
 fn a_transient_queue_runs_on_its_home_in_one_run() {
     let transient = |incarnation| {
-        let home = Run { node: 1, incarnation };
+        let home = NodeIncarnation { node: 1, incarnation };
         placed(queue(Placement::Transient { home }))
     };
     check(&[(transient(6), "", "gone")]);

@@ -17,9 +17,9 @@ use crate::amqp::{Table, Value};
 use crate::direct_reply::is_reply_name;
 use crate::exchange::Kind;
 use crate::metadata::{
-    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, Placement, Queue, Run,
-    check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type, place_hidden_queue,
-    place_replicas,
+    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
+    Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
+    place_hidden_queue, place_replicas,
 };
 use crate::name::{ExchangeName, QueueName, RoutingKey};
 use crate::queue::client::{Asked, ChannelId};
@@ -221,7 +221,7 @@ impl Session {
             exclusive_owner: new.exclusive.then_some(self.id),
             arguments: new.arguments.detach(),
             placement: Placement::Transient {
-                home: Run {
+                home: NodeIncarnation {
                     node: self.id.node,
                     incarnation: self.id.incarnation,
                 },

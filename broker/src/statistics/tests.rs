@@ -9,7 +9,7 @@ use super::figures::{ChannelGauges, Delivered};
 use super::session::Sizes;
 use super::*;
 use crate::amqp::table::PackedTable;
-use crate::metadata::{Applied, Arguments, Kind, Placement, Purpose, Queue, Run};
+use crate::metadata::{Arguments, EffectivePolicies, Kind, NodeIncarnation, Placement, Purpose, Queue};
 
 const SESSION: SessionId = SessionId {
     node: 1,
@@ -146,11 +146,11 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
         auto_delete: false,
         exclusive_owner: None,
         arguments: PackedTable::default(),
-        policies: Applied::default(),
+        policies: EffectivePolicies::default(),
         settings: Arguments::default(),
         configured: 0,
         placement: Placement::Transient {
-            home: Run {
+            home: NodeIncarnation {
                 node: 1,
                 incarnation: 1,
             },

@@ -218,8 +218,8 @@ impl<M: Machine> GroupCore<M> {
     fn keeps_majority(&self, added: Option<NodeId>, removed: Option<NodeId>) -> bool {
         let voters = self.members.iter().copied().filter(|voter| Some(*voter) != removed);
         let voters: Vec<NodeId> = voters.chain(added).collect();
-        let able = voters.iter().filter(|voter| self.has_caught_up(**voter)).count();
-        2 * able > voters.len()
+        let caught_up = voters.iter().filter(|voter| self.has_caught_up(**voter)).count();
+        2 * caught_up > voters.len()
     }
 
     fn propose_change(&mut self, kind: ConfChangeType, node: NodeId, placement_epoch: u64) {

@@ -18,7 +18,7 @@ use warren_broker::directory::{Directory, Inbound, SessionEvent};
 use warren_broker::mailbox::Post;
 use warren_broker::metadata::client::MetadataClient;
 use warren_broker::metadata::{
-    AddUser, Bootstrap, Catalog, Change, GROUP, Outcome, Queue, Run, View, recovery_epoch_of,
+    AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, Queue, View, recovery_epoch_of,
 };
 use warren_broker::node::{NodeInbox, Reports};
 use warren_broker::queue::Deadline;
@@ -191,7 +191,7 @@ impl NodeRun {
         let id = node.id;
         let incarnation = node.incarnation;
         let view = View::new();
-        let own = Run { node: id, incarnation };
+        let own = NodeIncarnation { node: id, incarnation };
         let boxes = Boxes::new(options.mailbox);
         let disk = Disk::new(node.store.clone());
         // Ignore the lost nodes until their removal is committed.

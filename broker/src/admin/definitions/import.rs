@@ -13,7 +13,7 @@ use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange;
-use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, Run};
+use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
 mod accounts;
 mod settings;
@@ -23,7 +23,7 @@ mod topology;
 pub(in crate::admin) struct Target<'a> {
     /// The vhost for entries that specify none.
     pub(super) vhost: Option<&'a str>,
-    pub(super) home: Run,
+    pub(super) home: NodeIncarnation,
     pub(super) members: &'a [NodeId],
     pub(super) group_size: usize,
     /// The queue type to use if neither the entry nor its vhost specifies one.

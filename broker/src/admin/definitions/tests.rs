@@ -5,7 +5,7 @@ use super::*;
 use crate::auth::{Algorithm, PasswordHash};
 use crate::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request};
 
-const HOME: Run = Run {
+const HOME: NodeIncarnation = NodeIncarnation {
     node: 1,
     incarnation: 1,
 };

@@ -2,7 +2,7 @@ use super::*;
 use crate::amqp::Table;
 use crate::metadata::{Arguments, Placement};
 
-fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> Led {
+fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssignment {
     let arguments = Table::new();
     let queue = Queue {
         group,
@@ -14,20 +14,20 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> Led {
         exclusive_owner: None,
         settings: Arguments::read(Kind::Quorum, &arguments),
         arguments: (&arguments).into(),
-        policies: crate::metadata::Applied::default(),
+        policies: crate::metadata::EffectivePolicies::default(),
         configured: 0,
         purpose: crate::metadata::Purpose::Clients,
         skipped_entries: Vec::new(),
         placement: Placement::on(replicas.to_vec(), leader),
     };
-    Led {
+    LeaderAssignment {
         queue: Arc::new(queue),
         leader,
         len,
     }
 }
 
-fn leaders(led: &[Led]) -> Vec<(u64, NodeId)> {
+fn leaders(led: &[LeaderAssignment]) -> Vec<(u64, NodeId)> {
     let mut leaders: Vec<_> = led.iter().map(|led| (led.queue.group, led.leader)).collect();
     leaders.sort_unstable();
     leaders
@@ -35,7 +35,7 @@ fn leaders(led: &[Led]) -> Vec<(u64, NodeId)> {
 
 #[test]
 fn leaders_are_spread_and_the_shortest_queues_go() {
-    let mut queues: Vec<Led> = (1..=6).map(|group| led(group, 1, &[1, 2, 3], 100 - group)).collect();
+    let mut queues: Vec<LeaderAssignment> = (1..=6).map(|group| led(group, 1, &[1, 2, 3], 100 - group)).collect();
     balance(&mut queues, &[1, 2, 3]);
     let moved = leaders(&queues);
     for node in [1, 2, 3] {
@@ -64,7 +64,7 @@ fn a_node_that_drains_leads_nothing_that_others_can_lead() {
 
 #[test]
 fn balanced_leaders_do_not_move() {
-    let mut queues: Vec<Led> = (1..=3).map(|group| led(group, group, &[1, 2, 3], 1)).collect();
+    let mut queues: Vec<LeaderAssignment> = (1..=3).map(|group| led(group, group, &[1, 2, 3], 1)).collect();
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 2), (3, 3)]);
 }

@@ -6,7 +6,7 @@ use warren_proto::record::SessionId;
 use super::harness::{Broker, RUN, Received, consume, declare, put_publish, short};
 use crate::amqp::{Method, Properties};
 use crate::direct_reply::{QUEUE, Token};
-use crate::metadata::{Change, Run};
+use crate::metadata::{Change, NodeIncarnation};
 
 /// A client that consumes direct replies on channel 1.
 fn requester(broker: &mut Broker) -> usize {
@@ -240,7 +240,7 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
 /// Adds a second live node, and returns the reply-to name of a requester there.
 fn with_other_node(broker: &mut Broker) -> String {
     broker.change(Change::NodeUp {
-        run: Run {
+        run: NodeIncarnation {
             node: 2,
             incarnation: 7,
         },

@@ -21,7 +21,9 @@ use crate::connection::counts::{ConnectionCounts, LimitUsage};
 use crate::connection::{Addresses, BatchSender, Connection, Effect, Limits};
 use crate::direct_reply::{Registry, Reply, Token};
 use crate::directory::NotSent;
-use crate::metadata::{self, AddUser, Bootstrap, Change, MetadataMachine, Outcome, Request, Run, SetPermissions, View};
+use crate::metadata::{
+    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
+};
 use crate::queue;
 use crate::queue::client::ChannelId;
 use crate::queue::machine::{self, QueueMachine};
@@ -190,7 +192,7 @@ pub(super) struct Broker {
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
 }
 
-pub(super) const RUN: Run = Run {
+pub(super) const RUN: NodeIncarnation = NodeIncarnation {
     node: 1,
     incarnation: 1,
 };

@@ -6,7 +6,7 @@ use warren_cluster::version;
 use warren_proto::metadata::{self as proto, binding, command};
 use warren_proto::record::SessionId;
 
-use super::super::facts::{Destination, Placement, Run};
+use super::super::facts::{Destination, NodeIncarnation, Placement};
 use super::super::refusal::Refusal;
 use super::{
     AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Request,
@@ -339,8 +339,8 @@ impl From<proto::Request> for Request {
     }
 }
 
-impl From<Run> for proto::NodeIncarnation {
-    fn from(run: Run) -> Self {
+impl From<NodeIncarnation> for proto::NodeIncarnation {
+    fn from(run: NodeIncarnation) -> Self {
         Self {
             node: run.node,
             incarnation: run.incarnation,
@@ -348,9 +348,9 @@ impl From<Run> for proto::NodeIncarnation {
     }
 }
 
-pub(in crate::metadata) fn run(wire: Option<proto::NodeIncarnation>) -> Result<Run, Refusal> {
+pub(in crate::metadata) fn run(wire: Option<proto::NodeIncarnation>) -> Result<NodeIncarnation, Refusal> {
     let wire = wire.ok_or(Refusal::Malformed("invalid node incarnation"))?;
-    Ok(Run {
+    Ok(NodeIncarnation {
         node: wire.node,
         incarnation: wire.incarnation,
     })

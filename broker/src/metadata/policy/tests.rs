@@ -23,9 +23,9 @@ fn set(name: &str, value: Value) -> SetPolicy {
     }
 }
 
-fn applied(user: Value, operator: Value) -> Applied {
+fn applied(user: Value, operator: Value) -> EffectivePolicies {
     let policy = |value: Value| (!value.is_null()).then(|| Arc::new(Policy::new(set("p", value), Dialect::Pcre)));
-    Applied {
+    EffectivePolicies {
         user: policy(user),
         operator: policy(operator),
     }
@@ -235,8 +235,8 @@ fn one_policy_applies_of_each_kind() {
         Arc::new(Policy::new(set, Dialect::Pcre))
     })
     .collect();
-    let name = |applied: Applied| applied.user.map(|policy| policy.set.name.clone());
-    let queue = |kind, of| name(Applied::to_queue(policies.iter(), kind, of));
+    let name = |applied: EffectivePolicies| applied.user.map(|policy| policy.set.name.clone());
+    let queue = |kind, of| name(EffectivePolicies::for_queue(policies.iter(), kind, of));
     assert_eq!(
         queue(Kind::Quorum, "q1").as_deref(),
         Some("c"),
@@ -249,9 +249,12 @@ fn one_policy_applies_of_each_kind() {
     );
     assert_eq!(queue(Kind::Classic, "x"), None);
     assert_eq!(queue(Kind::Stream, "q1").as_deref(), Some("i"));
-    assert_eq!(name(Applied::to_exchange(policies.iter(), "q1")).as_deref(), Some("b"));
     assert_eq!(
-        name(Applied::to_exchange(policies.iter(), "other")).as_deref(),
+        name(EffectivePolicies::for_exchange(policies.iter(), "q1")).as_deref(),
+        Some("b")
+    );
+    assert_eq!(
+        name(EffectivePolicies::for_exchange(policies.iter(), "other")).as_deref(),
         Some("g")
     );
 }

@@ -128,7 +128,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
     text
 }
 
-fn parse_run(word: &str) -> Run {
+fn parse_run(word: &str) -> NodeIncarnation {
     let (node, incarnation) = word.split_once('.').expect("a run is node.incarnation");
     run(
         node.parse().expect("a node"),

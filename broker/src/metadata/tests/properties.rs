@@ -13,7 +13,7 @@ fn name(names: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
     prop::sample::select(names)
 }
 
-fn any_run() -> impl Strategy<Value = Run> {
+fn any_run() -> impl Strategy<Value = NodeIncarnation> {
     (1..4u64, 1..4u64).prop_map(|(node, incarnation)| run(node, incarnation))
 }
 

@@ -18,7 +18,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         version,
         sessions_from: 0,
     };
-    let raise = |nodes: &[Run]| Change::RaiseVersion {
+    let raise = |nodes: &[NodeIncarnation]| Change::RaiseVersion {
         version: version::LATEST,
         nodes: nodes.to_vec(),
     };

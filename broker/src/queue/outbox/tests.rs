@@ -7,7 +7,7 @@ use warren_proto::node::{NodeMessage, node_message::Kind};
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
 use super::*;
-use crate::metadata::{Run, View};
+use crate::metadata::{NodeIncarnation, View};
 
 #[derive(Default)]
 struct Link {
@@ -33,7 +33,7 @@ impl Transport for Link {
 
 fn outbox() -> (Arc<Link>, Outbox) {
     let link = Arc::new(Link::default());
-    let run = Run {
+    let run = NodeIncarnation {
         node: 1,
         incarnation: 1,
     };

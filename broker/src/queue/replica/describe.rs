@@ -30,7 +30,7 @@ impl QueueReplica {
             may_have_lost_log: self.shell.core().may_have_lost_log(),
             is_pair: self.shell.core().is_pair(),
             recovery_epoch: self.shell.core().recovery_epoch(),
-            able: self.able(),
+            caught_up_voters: self.caught_up_voters(),
             stats: machine.stats(),
             consumers: machine.consumers().map(Into::into).collect(),
             utilisation: self.utilisation.share(now_ms),
@@ -68,15 +68,15 @@ impl QueueReplica {
         })
     }
 
-    fn able(&self) -> Vec<NodeId> {
+    fn caught_up_voters(&self) -> Vec<NodeId> {
         let core = self.shell.core();
-        let able = core
+        let caught_up = core
             .members()
             .iter()
             .copied()
             .filter(|member| core.has_caught_up(*member));
         if self.role == Role::Leader {
-            able.collect()
+            caught_up.collect()
         } else {
             Vec::new()
         }

@@ -1,7 +1,7 @@
 use warren_proto::record::{BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string};
 
 use super::*;
-use crate::metadata::{Kind, Placement, Run};
+use crate::metadata::{Kind, NodeIncarnation, Placement};
 use crate::queue::machine::LogRef;
 
 /// A message that was published to exchange `x` with routing key `k`, as stored in a queue's log.
@@ -46,12 +46,12 @@ fn queue(name: &str, key: Option<&str>) -> Queue {
         durable: false,
         auto_delete: false,
         exclusive_owner: None,
-        policies: crate::metadata::Applied::default(),
+        policies: crate::metadata::EffectivePolicies::default(),
         configured: 0,
         settings: crate::metadata::Arguments::read(Kind::Classic, &arguments),
         arguments: (&arguments).into(),
         placement: Placement::Transient {
-            home: Run {
+            home: NodeIncarnation {
                 node: 1,
                 incarnation: 1,
             },

@@ -1,5 +1,5 @@
-//! Checks the source text for what the compiler does not check: which module may use which, who may know the store, and
-//! whether every file is compiled.
+//! Checks the source text for what the compiler does not check: which module may use which, who may know the store,
+//! whether the cores are pure, and whether every file is compiled.
 //!
 //! A module is a file or folder directly below `src`. Tests may use everything.
 
@@ -40,10 +40,26 @@ const MAY_USE: &[(&str, &str)] = &[
 /// What only `boot` may name: the store, its writes, and how the links are made.
 const OF_BOOT: [&str; 5] = ["RocksStore", "LogStore", "log::Write", "Writer::start", "GrpcTransport"];
 
-/// The source text of each module, without comments and tests.
-fn modules() -> BTreeMap<String, String> {
+/// The pure cores, each with all its submodules except those in [`SHELLS`].
+const PURE: [&str; 6] = [
+    "amqp",
+    "channel",
+    "exchange",
+    "metadata",
+    "queue/client",
+    "queue/machine",
+];
+
+/// Submodules of a pure core that talk to its actor.
+const SHELLS: [&str; 2] = ["metadata/client", "metadata/orphans"];
+
+/// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
+const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
+
+/// The source text of each file, without comments and tests, by its path below `src` without the extension.
+fn sources() -> BTreeMap<String, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut modules: BTreeMap<String, String> = BTreeMap::new();
+    let mut sources = BTreeMap::new();
     let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).expect("the sources are there") {
@@ -56,25 +72,37 @@ fn modules() -> BTreeMap<String, String> {
             if path.is_dir() {
                 folders.push(path);
             } else {
-                modules
-                    .entry(module_of(&root, &path))
-                    .or_default()
-                    .push_str(&code(&path));
+                let inner: PathBuf = path.strip_prefix(&root).expect("it is below").with_extension("");
+                sources.insert(inner.to_string_lossy().into_owned(), code(&path));
             }
         }
+    }
+    sources
+}
+
+/// The source text of each module, without comments and tests.
+fn modules() -> BTreeMap<String, String> {
+    let mut modules: BTreeMap<String, String> = BTreeMap::new();
+    for (file, text) in sources() {
+        modules.entry(module_of(&file).to_owned()).or_default().push_str(&text);
     }
     modules
 }
 
-fn module_of(root: &Path, path: &Path) -> String {
-    let inner: PathBuf = path.strip_prefix(root).expect("it is below").with_extension("");
-    let inner = inner.to_string_lossy();
-    let core = CORES.iter().find(|core| {
-        let rest = inner.strip_prefix(**core);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    });
-    let top = inner.split('/').next().unwrap_or_default();
-    core.map_or_else(|| top.to_owned(), |core| (*core).to_owned())
+fn module_of(file: &str) -> &str {
+    let top = file.split('/').next().unwrap_or_default();
+    CORES.into_iter().find(|core| is_within(file, core)).unwrap_or(top)
+}
+
+/// Whether `file` is `module` or one of its submodules.
+fn is_within(file: &str, module: &str) -> bool {
+    Path::new(file).starts_with(module)
+}
+
+/// The identifiers of [`IMPURE`] that a text contains as whole words.
+fn impure_names(text: &str) -> BTreeSet<&str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    words.filter(|word| IMPURE.contains(word)).collect()
 }
 
 fn code(path: &Path) -> String {
@@ -207,6 +235,29 @@ fn only_boot_knows_the_store() {
         wrong.extend(known.map(|word| format!("{name} names {word}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join(", "));
+}
+
+#[test]
+fn cores_name_no_runtime_store_or_clock() {
+    let sources = sources();
+    for name in PURE.into_iter().chain(SHELLS) {
+        assert!(sources.contains_key(name), "there is no module {name}");
+    }
+    let mut wrong = Vec::new();
+    for (file, text) in &sources {
+        if PURE.iter().any(|core| is_within(file, core)) && !SHELLS.contains(&file.as_str()) {
+            for name in impure_names(text) {
+                wrong.push(format!("{file}.rs names {name}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));
+}
+
+#[test]
+fn impure_names_are_found_as_whole_words() {
+    let text = "use std::time::{Duration, Instant}; tokio::spawn(monotonic);";
+    assert_eq!(impure_names(text), BTreeSet::from(["Instant", "tokio"]));
 }
 
 /// The compiler says nothing of a file that no `mod` names.

@@ -57,6 +57,7 @@ mod memory;
 pub mod registry;
 mod report;
 mod requests;
+pub mod shell;
 mod socket;
 mod tls;
 

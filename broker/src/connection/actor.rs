@@ -21,6 +21,7 @@ use warren_cluster::admission::{Eviction, Ticket};
 
 use super::counts::{ConnectionCounts, OtherNodes};
 use super::registry::Registry;
+use super::shell::Shell;
 use super::socket::{Gate, Readiness};
 use super::tls::Tls;
 use super::{Addresses, Connection, Description, Effect, Limits, linger};
@@ -238,13 +239,7 @@ impl ConnectionActor {
     fn end(&mut self, context: &mut Context<Self>) {
         self.is_end_scheduled = false;
         self.core.begin(self.now_ms());
-        self.core.end_turn(&mut self.leaders);
-        self.perform(context);
-        self.write(context);
-        // Written deliveries may have added settlements or credit for queues.
-        self.core.flush(&mut self.leaders);
-        self.perform(context);
-        for group in self.leaders.end_turn() {
+        for group in self.end_turn(context) {
             self.begin(context).on_queue_gone(group);
         }
         if self.ticket.is_some() && self.core.has_logged_in() {
@@ -276,6 +271,107 @@ impl ConnectionActor {
         self.gate.set_open(reads);
         self.gate.set_has_work(self.core.has_unfinished_work());
         self.arm(context);
+    }
+
+    fn read(&mut self) {
+        let Some(socket) = &self.socket else { return };
+        let mut total = 0;
+        let mut is_lost = false;
+        // Before the login, the buffer stays small.
+        let read_max = match self.core.has_logged_in() {
+            false => READ_MIN,
+            true if self.core.back_pressure.is_node_busy() => READ_BULK,
+            true => READ_MAX,
+        };
+        self.read_len = self.read_len.min(read_max);
+        while total < read_max {
+            let read = match &mut self.tls {
+                None => {
+                    self.input.reserve(self.read_len);
+                    socket.try_read_buf(&mut (&mut self.input).limit(read_max))
+                }
+                Some(tls) => tls.read(socket, &mut self.input),
+            };
+            match read {
+                Ok(0) => {
+                    is_lost = true;
+                    break;
+                }
+                Ok(read) => {
+                    total += read;
+                    if read >= self.read_len {
+                        self.read_len = (self.read_len * 2).min(read_max);
+                    } else if read < self.read_len / 4 {
+                        self.read_len = (self.read_len / 2).max(READ_MIN);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    let peer = socket
+                        .peer_addr()
+                        .map_or_else(|_| String::new(), |peer| peer.to_string());
+                    tracing::warn!(%peer, %error, "a client's TLS failed");
+                    is_lost = true;
+                    break;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a client's socket cannot be read");
+                    is_lost = true;
+                    break;
+                }
+            }
+        }
+        if let Some(tls) = &mut self.tls
+            && let Some(take_info) = tls.take_info()
+        {
+            self.core.on_tls_established(take_info);
+        }
+        self.gate.set_busy(total >= READ_BULK);
+        if total > 0 {
+            self.core.on_input(&mut self.input, total);
+        }
+        // What the client sent before is handled first. The next read finds the socket closed again.
+        if is_lost && !self.core.has_input_left {
+            self.core.on_lost();
+        }
+    }
+
+    fn hang_up(&mut self) {
+        self.gate.end();
+        if let (Some(mut tls), Some(socket)) = (self.tls.take(), &self.socket) {
+            tls.close(socket);
+        }
+        self.socket = None;
+        self.input = BytesMut::new();
+    }
+
+    fn arm(&mut self, context: &mut Context<Self>) {
+        let Some(due_ms) = self.core.next_tick_ms() else { return };
+        if let Some((handle, armed_ms)) = self.timer {
+            if armed_ms <= due_ms + TIMER_SLACK_MS {
+                return;
+            }
+            context.cancel_future(handle);
+        }
+        let delay = Duration::from_millis(due_ms.saturating_sub(self.now_ms()).max(1));
+        let handle = context.run_later(delay, |actor, context| {
+            actor.timer = None;
+            actor.leaders.on_tick(actor.now_ms());
+            if actor.input.is_empty() {
+                actor.input = BytesMut::new();
+            }
+            actor.contained(context, |actor, context| actor.begin(context).on_tick());
+        });
+        self.timer = Some((handle, due_ms));
+    }
+}
+
+impl Shell for ConnectionActor {
+    type Io = Context<Self>;
+
+    fn parts(&mut self) -> (&mut Connection, &mut Leaders) {
+        (&mut self.core, &mut self.leaders)
     }
 
     fn perform(&mut self, context: &mut Context<Self>) {
@@ -397,99 +493,6 @@ impl ConnectionActor {
             }
         }));
     }
-
-    fn read(&mut self) {
-        let Some(socket) = &self.socket else { return };
-        let mut total = 0;
-        let mut is_lost = false;
-        // Before the login, the buffer stays small.
-        let read_max = match self.core.has_logged_in() {
-            false => READ_MIN,
-            true if self.core.back_pressure.is_node_busy() => READ_BULK,
-            true => READ_MAX,
-        };
-        self.read_len = self.read_len.min(read_max);
-        while total < read_max {
-            let read = match &mut self.tls {
-                None => {
-                    self.input.reserve(self.read_len);
-                    socket.try_read_buf(&mut (&mut self.input).limit(read_max))
-                }
-                Some(tls) => tls.read(socket, &mut self.input),
-            };
-            match read {
-                Ok(0) => {
-                    is_lost = true;
-                    break;
-                }
-                Ok(read) => {
-                    total += read;
-                    if read >= self.read_len {
-                        self.read_len = (self.read_len * 2).min(read_max);
-                    } else if read < self.read_len / 4 {
-                        self.read_len = (self.read_len / 2).max(READ_MIN);
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    let peer = socket
-                        .peer_addr()
-                        .map_or_else(|_| String::new(), |peer| peer.to_string());
-                    tracing::warn!(%peer, %error, "a client's TLS failed");
-                    is_lost = true;
-                    break;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "a client's socket cannot be read");
-                    is_lost = true;
-                    break;
-                }
-            }
-        }
-        if let Some(tls) = &mut self.tls
-            && let Some(take_info) = tls.take_info()
-        {
-            self.core.on_tls_established(take_info);
-        }
-        self.gate.set_busy(total >= READ_BULK);
-        if total > 0 {
-            self.core.on_input(&mut self.input, total);
-        }
-        // What the client sent before is handled first. The next read finds the socket closed again.
-        if is_lost && !self.core.has_input_left {
-            self.core.on_lost();
-        }
-    }
-
-    fn hang_up(&mut self) {
-        self.gate.end();
-        if let (Some(mut tls), Some(socket)) = (self.tls.take(), &self.socket) {
-            tls.close(socket);
-        }
-        self.socket = None;
-        self.input = BytesMut::new();
-    }
-
-    fn arm(&mut self, context: &mut Context<Self>) {
-        let Some(due_ms) = self.core.next_tick_ms() else { return };
-        if let Some((handle, armed_ms)) = self.timer {
-            if armed_ms <= due_ms + TIMER_SLACK_MS {
-                return;
-            }
-            context.cancel_future(handle);
-        }
-        let delay = Duration::from_millis(due_ms.saturating_sub(self.now_ms()).max(1));
-        let handle = context.run_later(delay, |actor, context| {
-            actor.timer = None;
-            actor.leaders.on_tick(actor.now_ms());
-            if actor.input.is_empty() {
-                actor.input = BytesMut::new();
-            }
-            actor.contained(context, |actor, context| actor.begin(context).on_tick());
-        });
-        self.timer = Some((handle, due_ms));
-    }
 }
 
 impl Actor for ConnectionActor {
@@ -533,32 +536,16 @@ impl Handler<SessionEvent> for ConnectionActor {
 
 impl ConnectionActor {
     fn session_event(&mut self, event: SessionEvent, context: &mut Context<Self>) {
-        match event {
-            SessionEvent::Events(events) => {
-                if self.begin(context).is_output_filling() {
-                    self.write(context);
-                }
-                self.core.on_events(&events);
-            }
-            SessionEvent::Leader { group, leader } => {
-                self.leaders.moved(group, leader);
-                self.begin(context).on_leader(group);
-            }
-            SessionEvent::QueueGone { group } => {
-                self.leaders.forget(group);
-                self.begin(context).on_queue_gone(group);
-            }
-            SessionEvent::QueueCrashed { group } => self.begin(context).on_queue_crashed(group),
-            SessionEvent::Deleted(deleted) => self.begin(context).on_deleted(&deleted),
-            SessionEvent::Reply(accepted) => self.begin(context).on_reply(*accepted),
-            SessionEvent::ReplyQueueIs { channel, queue, exists } => {
-                if let Some(timer) = self.reply_timers.remove(&channel) {
-                    context.cancel_future(timer);
-                }
-                self.begin(context).on_reply_queue(channel, &queue, exists);
-            }
-            SessionEvent::Close { code, text } => self.begin(context).on_close(code, &text),
+        self.begin(context);
+        if matches!(event, SessionEvent::Events(_)) && self.core.is_output_filling() {
+            self.write(context);
         }
+        if let SessionEvent::ReplyQueueIs { channel, .. } = &event
+            && let Some(timer) = self.reply_timers.remove(channel)
+        {
+            context.cancel_future(timer);
+        }
+        self.dispatch(event);
     }
 }
 

@@ -13,6 +13,7 @@ use warren_broker::alarms::{Alarms, Bounds};
 use warren_broker::auth::{Algorithm, PasswordHash};
 use warren_broker::config::Watermark;
 use warren_broker::connection::counts::LimitUsage;
+use warren_broker::connection::shell::Shell;
 use warren_broker::connection::{Addresses, Connection, Effect, Limits};
 use warren_broker::directory::{Directory, Inbound, SessionEvent};
 use warren_broker::mailbox::Post;
@@ -115,6 +116,8 @@ impl Forwarded for NoOperators {
 pub(crate) struct Session {
     pub(crate) core: Connection,
     leaders: Leaders,
+    metadata: MetadataClient,
+    directory: Arc<Directory>,
     input: BytesMut,
     outcomes: Vec<(Option<ChannelId>, oneshot::Receiver<Outcome>)>,
     /// The client at the other end of the socket, and which of its connections; none when the socket is gone.
@@ -580,6 +583,8 @@ impl NodeRun {
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,
+            metadata: self.client.clone(),
+            directory: self.directory.clone(),
             input: BytesMut::new(),
             outcomes: Vec::new(),
             client: Some(client),
@@ -593,7 +598,6 @@ impl NodeRun {
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         let Self {
             sessions,
-            client,
             directory,
             boxes,
             ..
@@ -613,22 +617,7 @@ impl NodeRun {
                 session.leaders.on_tick(now_ms);
                 session.core.on_tick();
             }
-            Turn::Event(SessionEvent::Events(events)) => session.core.on_events(&events),
-            Turn::Event(SessionEvent::Leader { group, leader }) => {
-                session.leaders.moved(group, leader);
-                session.core.on_leader(group);
-            }
-            Turn::Event(SessionEvent::QueueGone { group }) => {
-                session.leaders.forget(group);
-                session.core.on_queue_gone(group);
-            }
-            Turn::Event(SessionEvent::QueueCrashed { group }) => session.core.on_queue_crashed(group),
-            Turn::Event(SessionEvent::Deleted(deleted)) => session.core.on_deleted(&deleted),
-            Turn::Event(SessionEvent::Reply(admitted)) => session.core.on_reply(*admitted),
-            Turn::Event(SessionEvent::ReplyQueueIs { channel, queue, exists }) => {
-                session.core.on_reply_queue(channel, &queue, exists);
-            }
-            Turn::Event(SessionEvent::Close { code, text }) => session.core.on_close(code, &text),
+            Turn::Event(event) => session.dispatch(event),
             Turn::Look => {}
         }
         let mut turned = Turned::default();
@@ -643,12 +632,7 @@ impl NodeRun {
                 session.core.on_input(&mut session.input, waiting);
             }
             let moved = session.input.len() < waiting;
-            session.core.end_turn(&mut session.leaders);
-            session.perform(client, directory);
-            session.write(&mut turned.output);
-            session.core.flush(&mut session.leaders);
-            session.perform(client, directory);
-            let gone = session.leaders.end_turn();
+            let gone = session.end_turn(&mut turned.output);
             // Input that was paused by back-pressure from the queues may be read now.
             let reads = session.core.wants_input() && !session.input.is_empty();
             if gone.is_empty()
@@ -723,8 +707,18 @@ impl Session {
         }
         self.outcomes = waiting;
     }
+}
 
-    fn perform(&mut self, client: &MetadataClient, directory: &Arc<Directory>) {
+impl Shell for Session {
+    /// The bytes that go to the client.
+    type Io = BytesMut;
+
+    fn parts(&mut self) -> (&mut Connection, &mut Leaders) {
+        (&mut self.core, &mut self.leaders)
+    }
+
+    fn perform(&mut self, _: &mut BytesMut) {
+        let (client, directory) = (&self.metadata, &self.directory);
         for effect in self.core.take_effects() {
             match effect {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),

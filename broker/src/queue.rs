@@ -20,6 +20,7 @@ mod placement;
 mod readers;
 pub mod replica;
 pub(crate) mod report;
+mod schedule;
 pub mod supervisor;
 mod tail;
 mod timer;
@@ -27,7 +28,7 @@ pub mod transient;
 mod unreachable;
 mod utilisation;
 
-pub use timer::Deadline;
+pub use schedule::{Deadline, WakeSchedule};
 
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
 /// later, through the log.

@@ -5,31 +5,17 @@ use std::time::Duration;
 
 use actix::prelude::*;
 
+use super::schedule::{Deadline, WakeSchedule};
 use crate::clock::now_ms;
 
-/// After an entry was requested for a deadline, no other is requested for the same deadline within this time, because
-/// the first is still on its way.
-const REQUEST_INTERVAL_MS: u64 = 1_000;
 /// A running timer that fires at most this much too late is kept.
 const SLACK_MS: u64 = 1;
-
-/// The next deadline of a queue's state machine. Times are in milliseconds since 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline {
-    /// The deadline by the clock of the leaders, which determines the time of log entries.
-    pub deadline_ms: u64,
-    /// The same moment by this node's clock.
-    pub at_ms: u64,
-}
 
 /// See the module's text.
 #[derive(Default)]
 pub(super) struct QueueTimer {
     timer: Option<(SpawnHandle, u64)>,
-    /// The next deadline of the state machine.
-    due: Option<Deadline>,
-    /// The last deadline for which an entry was requested, and when that was.
-    requested: Option<(u64, u64)>,
+    schedule: WakeSchedule,
 }
 
 impl QueueTimer {
@@ -44,12 +30,7 @@ impl QueueTimer {
     ) where
         A: Actor<Context = Context<A>> + HasTimer,
     {
-        self.due = due;
-        let entry = due.map(|due| match self.requested {
-            Some((requested, at_ms)) if requested == due.deadline_ms => (at_ms + REQUEST_INTERVAL_MS).max(due.at_ms),
-            _ => due.at_ms,
-        });
-        let Some(due_ms) = entry.into_iter().chain(check_ms).min() else {
+        let Some(due_ms) = self.schedule.update(due, check_ms) else {
             return;
         };
         if let Some((timer, armed_ms)) = self.timer {
@@ -66,19 +47,9 @@ impl QueueTimer {
         self.timer = Some((timer, due_ms));
     }
 
-    /// Whether the machine's deadline has passed and an entry has to be requested for it. Counts as requested if so.
+    /// See [`WakeSchedule::needs_entry`].
     pub(super) fn needs_entry(&mut self, now_ms: u64) -> bool {
-        let Some(due) = self.due.filter(|due| due.at_ms <= now_ms) else {
-            return false;
-        };
-        let deadline = due.deadline_ms;
-        let requested = self
-            .requested
-            .is_some_and(|(requested, at_ms)| requested == deadline && now_ms < at_ms + REQUEST_INTERVAL_MS);
-        if !requested {
-            self.requested = Some((deadline, now_ms));
-        }
-        !requested
+        self.schedule.needs_entry(now_ms)
     }
 
     /// Stops the timer.

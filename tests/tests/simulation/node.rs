@@ -22,7 +22,7 @@ use warren_broker::metadata::{
     AddUser, Bootstrap, Catalog, Change, GROUP, Outcome, Queue, Run, View, recovery_epoch_of,
 };
 use warren_broker::node::{NodeInbox, Reports};
-use warren_broker::queue::Deadline;
+use warren_broker::queue::WakeSchedule;
 use warren_broker::queue::client::ChannelId;
 use warren_broker::queue::replica::QueueReplica;
 use warren_broker::queue::supervisor::{Environment, SupervisedReplica};
@@ -47,16 +47,12 @@ use super::wire::Net;
 /// Milliseconds since 1970 when the simulation begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Minimum interval between two proposals for the same deadline.
-const ASKED_AGAIN_MS: u64 = 1_000;
-
 /// A queue's timer, as its actor keeps it.
 #[derive(Default)]
 struct Alarm {
     /// When the timer fires, in simulated time.
     armed_us: Option<u64>,
-    due: Option<Deadline>,
-    asked: Option<(u64, u64)>,
+    schedule: WakeSchedule,
 }
 
 /// The node state that survives a crash.
@@ -505,12 +501,7 @@ impl NodeRun {
                 continue;
             };
             let alarm = alarms.entry(*group).or_default();
-            alarm.due = due;
-            let entry = due.map(|due| match alarm.asked {
-                Some((asked, at_ms)) if asked == due.deadline_ms => (at_ms + ASKED_AGAIN_MS).max(due.at_ms),
-                _ => due.at_ms,
-            });
-            let Some(due_ms) = entry.into_iter().chain(look).min() else {
+            let Some(due_ms) = alarm.schedule.update(due, look) else {
                 continue;
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
@@ -536,15 +527,7 @@ impl NodeRun {
             return Ok(());
         }
         alarm.armed_us = None;
-        let due = alarm.due.filter(|due| due.at_ms <= wall_ms);
-        let is_due = due.is_some_and(|due| {
-            let asked = alarm.asked;
-            !asked.is_some_and(|(asked, at_ms)| asked == due.deadline_ms && wall_ms < at_ms + ASKED_AGAIN_MS)
-        });
-        if is_due {
-            alarm.asked = due.map(|due| (due.deadline_ms, wall_ms));
-        }
-        replica.wake(is_due, wall_ms)
+        replica.wake(alarm.schedule.needs_entry(wall_ms), wall_ms)
     }
 
     /// 100 ms have passed for the metadata.

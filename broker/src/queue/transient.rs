@@ -1,13 +1,13 @@
-//! The actor of a transient queue: the same state machine as for a durable queue, but without a log, in the memory of
-//! one node.
+//! A transient queue: the same state machine as for a durable queue, but without a log, in the memory of one node.
 //!
 //! Each mailbox message takes the place of a log entry. It is kept while the queue holds a message from it, in memory or,
 //! if there are many, in a file.
+//!
+//! It uses no actor and no clock: its shell, `transient/actor.rs`, passes in messages and the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use actix::prelude::*;
 use bytes::Bytes;
 use warren_cluster::machine::Meta;
 use warren_cluster::{GroupId, NodeId};
@@ -24,27 +24,24 @@ use super::readers::StreamLog;
 use super::report::{ReplicaStats, report};
 use super::schedule::Deadline;
 use super::tail::Tail;
-use super::timer::{HasTimer, QueueTimer};
 use super::utilisation::Utilisation;
-use crate::clock::now_ms;
-use crate::contain::contain;
+use crate::contain::Panic;
 use crate::directory::{Description, Details, Directory, Inbound, SessionEvent};
-use crate::mailbox::{Post, start_registered};
+use crate::mailbox::Post;
 use crate::message::timestamp;
 use crate::metadata::Queue;
 use crate::metadata::client::MetadataClient;
 use crate::statistics::Reporter;
 
+pub mod actor;
 mod entries;
 mod paging;
 
-/// The capacity of the mailbox, in messages.
-const MAILBOX: usize = 1_024;
 /// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
 const TERM: u64 = 1;
 
 /// See the module's text.
-pub struct TransientActor {
+pub struct TransientQueue {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
     metadata: MetadataClient,
@@ -58,56 +55,165 @@ pub struct TransientActor {
     dead_letters: DeadLetterPublisher,
     /// The mailbox for events to the session through which the queue sends its dead letters.
     dead_letter_events: Post<SessionEvent>,
-    timer: QueueTimer,
     utilisation: Utilisation,
     reporter: Reporter,
     tail: Tail,
 }
 
-impl TransientActor {
-    /// Starts the actor of an empty queue on `arbiter`. `register` receives its address before it starts.
-    pub fn start(
-        arbiter: &ArbiterHandle,
+impl TransientQueue {
+    /// An empty queue. Events for the session through which it sends its dead letters go to `dead_letter_events`.
+    pub fn new(
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
         files: Arc<PagingFiles>,
-        register: impl FnOnce(Addr<Self>),
-    ) {
-        start_registered(arbiter, MAILBOX, register, move |ctx| {
-            let machine = QueueMachine::new(super::declared(&queue));
-            let outbox = Outbox::new(queue.group, directory.clone());
-            let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
-            let reporter = Reporter::new(directory.statistics().clone());
-            reporter.created(&queue);
-            Self {
-                queue,
-                directory,
-                metadata,
-                machine,
-                index: 0,
-                time_ms: 0,
-                entries: Entries::new(files),
-                effects: Vec::new(),
-                freed: Vec::new(),
-                outbox,
-                dead_letters,
-                dead_letter_events: Arc::new(ctx.address().recipient()),
-                timer: QueueTimer::default(),
-                utilisation: Utilisation::begin(now_ms()),
-                reporter,
-                tail: Tail::default(),
+        dead_letter_events: Post<SessionEvent>,
+        now_ms: u64,
+    ) -> Self {
+        let machine = QueueMachine::new(super::declared(&queue));
+        let outbox = Outbox::new(queue.group, directory.clone());
+        let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
+        let reporter = Reporter::new(directory.statistics().clone());
+        reporter.created(&queue);
+        Self {
+            queue,
+            directory,
+            metadata,
+            machine,
+            index: 0,
+            time_ms: 0,
+            entries: Entries::new(files),
+            effects: Vec::new(),
+            freed: Vec::new(),
+            outbox,
+            dead_letters,
+            dead_letter_events,
+            utilisation: Utilisation::begin(now_ms),
+            reporter,
+            tail: Tail::default(),
+        }
+    }
+
+    /// To be called once, before the first message: applies settings that have changed since the declaration.
+    pub fn begin(&mut self, now_ms: u64) {
+        if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
+            self.apply_settings(queue, now_ms);
+        }
+        self.flush(now_ms);
+    }
+
+    /// Handles a mailbox message. After [`Inbound::Stop`], the queue must be dropped.
+    pub fn handle(&mut self, message: Inbound, now_ms: u64) {
+        match message {
+            Inbound::Batch { from, bytes, .. } => {
+                if batches(&bytes).any(|batch| batch.is_err()) {
+                    tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
+                    return;
+                }
+                // A late batch from an ended process would create a session that nobody ends.
+                if self.directory.has_ended(record::peek(&bytes).0) {
+                    return;
+                }
+                self.tail.sample(&bytes, || now_ms);
+                // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
+                // message could keep the whole buffer in memory.
+                let own = from == self.directory.node();
+                self.apply(if own { bytes } else { Bytes::copy_from_slice(&bytes) }, now_ms);
             }
+            Inbound::Resync(request) => {
+                self.outbox.on_resync(request.session());
+                let mut effects = Vec::new();
+                self.machine.resync(&request, &mut effects);
+                for effect in effects {
+                    let entries = &self.entries;
+                    self.outbox.add_redelivery(effect, TERM, |at| entries.payload(at));
+                }
+            }
+            Inbound::RunEnded { node, incarnation } => {
+                let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
+                if self.machine.sessions().any(knows) {
+                    self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
+                }
+            }
+            Inbound::LinkReset(node) => {
+                self.outbox.on_link_reset(node);
+                self.check_sessions(node);
+            }
+            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
+            Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
+            Inbound::Browse { from, answer } => {
+                let mut memory = Memory(&self.machine, &self.entries);
+                drop(answer.send(browse(&mut memory, from)));
+                self.entries.end_round();
+                return;
+            }
+            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
+            Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
+            Inbound::Stop { .. } => {
+                self.dead_letters.stop();
+                self.reporter.deleted(&self.queue);
+                return;
+            }
+            // These are only for replicated queues.
+            Inbound::Group(_)
+            | Inbound::Raft { .. }
+            | Inbound::LeaderQuery(_)
+            | Inbound::Placed(_)
+            | Inbound::ReplicaQuery(_)
+            | Inbound::ReplicaIs { .. }
+            | Inbound::Drains(_)
+            | Inbound::Leaves(_)
+            | Inbound::Restart(_)
+            | Inbound::Resume
+            | Inbound::Retire(_) => {}
+        }
+        self.flush(now_ms);
+    }
+
+    /// Handles an event for the session through which the queue sends its dead letters.
+    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) {
+        self.dead_letters.on_event(event, now_ms);
+        self.flush(now_ms);
+    }
+
+    /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next check for other work.
+    pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
+        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
+            deadline_ms,
+            at_ms: deadline_ms,
         });
+        let resumes = self.outbox.is_pausing().then_some(now_ms);
+        let checks = [
+            resumes,
+            self.dead_letters.next_tick_ms(now_ms),
+            self.reporter.next_check_ms(),
+        ];
+        (due, checks.into_iter().flatten().min())
+    }
+
+    /// The timer has fired. `is_due` says that the state machine's deadline has passed.
+    pub fn wake(&mut self, is_due: bool, now_ms: u64) {
+        self.outbox.end_pause();
+        if is_due {
+            self.apply(system(&Command::Tick), now_ms);
+        }
+        self.dead_letters.tick(now_ms);
+        self.flush(now_ms);
+    }
+
+    /// Requests the queue's deletion after a panic, because there is no log to rebuild it from.
+    pub fn crashed(&self, panic: &Panic) {
+        tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
+        self.metadata.remove_queue(self.queue.group);
     }
 
     fn group(&self) -> GroupId {
         self.queue.group
     }
 
-    fn apply(&mut self, bytes: Bytes) {
+    fn apply(&mut self, bytes: Bytes, now_ms: u64) {
         self.index += 1;
-        self.time_ms = self.time_ms.max(now_ms());
+        self.time_ms = self.time_ms.max(now_ms);
         let meta = Meta {
             index: self.index,
             term: TERM,
@@ -138,10 +244,10 @@ impl TransientActor {
         }
     }
 
-    fn flush(&mut self, ctx: &mut Context<Self>) {
+    fn flush(&mut self, now_ms: u64) {
         let mut source = Memory(&self.machine, &self.entries);
-        let delivered = self.dead_letters.work(&mut source, now_ms(), &self.dead_letter_events);
-        delivered.into_iter().for_each(|command| self.apply(command));
+        let delivered = self.dead_letters.work(&mut source, now_ms, &self.dead_letter_events);
+        delivered.into_iter().for_each(|command| self.apply(command, now_ms));
         if self.outbox.can_send_deferred() {
             let entries = &self.entries;
             self.outbox.send_deferred(|at| entries.payload(at));
@@ -152,49 +258,27 @@ impl TransientActor {
                 break;
             }
             for session in gone {
-                self.apply(system(&Command::SessionDown(session)));
+                self.apply(system(&Command::SessionDown(session)), now_ms);
             }
         }
         if self.outbox.take_queue_ended() {
             self.metadata.remove_queue(self.queue.group);
         }
-        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
-            deadline_ms,
-            at_ms: deadline_ms,
-        });
-        let now = now_ms();
-        self.reporter.note(&self.queue, now, || {
+        self.reporter.note(&self.queue, now_ms, || {
             let replica = ReplicaStats {
                 stream_deliveries: self.outbox.stream_deliveries(),
                 memory: size_of::<Self>() as u64 + self.entries.memory() as u64,
-                utilisation: self.utilisation.share(now),
+                utilisation: self.utilisation.share(now_ms),
                 disk_reads: 0,
                 raft: None,
             };
             report(&self.machine, replica)
         });
         self.entries.end_round();
-        let resumes = self.outbox.is_pausing().then_some(now);
-        let looks = [
-            resumes,
-            self.dead_letters.next_tick_ms(now),
-            self.reporter.next_check_ms(),
-        ];
-        let tick = looks.into_iter().flatten().min();
-        self.timer.arm(ctx, due, tick, |actor, ctx| {
-            actor.contained(ctx, |actor, ctx| {
-                actor.outbox.end_pause();
-                if actor.timer.needs_entry(now_ms()) {
-                    actor.apply(system(&Command::Tick));
-                }
-                actor.dead_letters.tick(now_ms());
-                actor.flush(ctx);
-            });
-        });
     }
 
     /// Applies the current settings from the metadata.
-    fn apply_settings(&mut self, queue: Arc<Queue>) {
+    fn apply_settings(&mut self, queue: Arc<Queue>, now_ms: u64) {
         let version = queue.configured;
         if version < self.queue.configured {
             return;
@@ -203,7 +287,7 @@ impl TransientActor {
         self.dead_letters.apply_settings(self.queue.clone());
         if version > self.machine.config_version() {
             let configure = super::config(&self.queue).to_proto(version);
-            self.apply(system(&Command::Configure(configure)));
+            self.apply(system(&Command::Configure(configure)), now_ms);
         }
     }
 
@@ -232,7 +316,7 @@ impl TransientActor {
         }
     }
 
-    fn describe(&self, in_detail: bool) -> Description {
+    fn describe(&self, in_detail: bool, now_ms: u64) -> Description {
         Description {
             group: self.group(),
             node: self.directory.node(),
@@ -241,7 +325,7 @@ impl TransientActor {
             raft: None,
             stats: self.machine.stats(),
             consumers: self.machine.consumers().map(Into::into).collect(),
-            utilisation: self.utilisation.share(now_ms()),
+            utilisation: self.utilisation.share(now_ms),
             details: in_detail.then(|| self.details()),
             ..Description::default()
         }
@@ -269,122 +353,5 @@ impl StreamLog for Memory<'_> {
     /// Without a time, which is not kept.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         Some((0, self.1.entry(index)?))
-    }
-}
-
-impl HasTimer for TransientActor {
-    fn queue_timer(&mut self) -> &mut QueueTimer {
-        &mut self.timer
-    }
-}
-
-impl Actor for TransientActor {
-    type Context = Context<Self>;
-
-    fn started(&mut self, ctx: &mut Self::Context) {
-        if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
-            self.apply_settings(queue);
-        }
-        // Starts the timer, for example for the queue's expiry.
-        self.flush(ctx);
-    }
-}
-
-impl Handler<Inbound> for TransientActor {
-    type Result = ();
-
-    fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
-        self.contained(ctx, |actor, ctx| actor.inbound(message, ctx));
-    }
-}
-
-impl TransientActor {
-    /// Calls `act`. If it panics, the queue is deleted, because there is no log to rebuild it from.
-    fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>)) {
-        if let Err(panic) = contain(|| act(self, ctx)) {
-            tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
-            self.metadata.remove_queue(self.queue.group);
-            ctx.stop();
-        }
-    }
-
-    fn inbound(&mut self, message: Inbound, ctx: &mut Context<Self>) {
-        match message {
-            Inbound::Batch { from, bytes, .. } => {
-                if batches(&bytes).any(|batch| batch.is_err()) {
-                    tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
-                    return;
-                }
-                // A late batch from an ended process would create a session that nobody ends.
-                if self.directory.has_ended(record::peek(&bytes).0) {
-                    return;
-                }
-                self.tail.sample(&bytes, now_ms);
-                // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
-                // message could keep the whole buffer in memory.
-                let own = from == self.directory.node();
-                self.apply(if own { bytes } else { Bytes::copy_from_slice(&bytes) });
-            }
-            Inbound::Resync(request) => {
-                self.outbox.on_resync(request.session());
-                let mut effects = Vec::new();
-                self.machine.resync(&request, &mut effects);
-                for effect in effects {
-                    let entries = &self.entries;
-                    self.outbox.add_redelivery(effect, TERM, |at| entries.payload(at));
-                }
-            }
-            Inbound::RunEnded { node, incarnation } => {
-                let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
-                if self.machine.sessions().any(knows) {
-                    self.apply(system(&Command::NodeDown { node, incarnation }));
-                }
-            }
-            Inbound::LinkReset(node) => {
-                self.outbox.on_link_reset(node);
-                self.check_sessions(node);
-            }
-            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
-            Inbound::Configured(queue) => self.apply_settings(queue),
-            Inbound::Browse { from, answer } => {
-                let mut memory = Memory(&self.machine, &self.entries);
-                drop(answer.send(browse(&mut memory, from)));
-                self.entries.end_round();
-                return;
-            }
-            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms()))),
-            Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail))),
-            Inbound::Stop { .. } => {
-                self.dead_letters.stop();
-                self.reporter.deleted(&self.queue);
-                ctx.stop();
-                return;
-            }
-            // These are only for replicated queues.
-            Inbound::Group(_)
-            | Inbound::Raft { .. }
-            | Inbound::LeaderQuery(_)
-            | Inbound::Placed(_)
-            | Inbound::ReplicaQuery(_)
-            | Inbound::ReplicaIs { .. }
-            | Inbound::Drains(_)
-            | Inbound::Leaves(_)
-            | Inbound::Restart(_)
-            | Inbound::Resume
-            | Inbound::Retire(_) => {}
-        }
-        self.flush(ctx);
-    }
-}
-
-impl Handler<SessionEvent> for TransientActor {
-    type Result = ();
-
-    /// An event for the session through which the queue sends its dead letters.
-    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
-        self.contained(ctx, |actor, ctx| {
-            actor.dead_letters.on_event(event, now_ms());
-            actor.flush(ctx);
-        });
     }
 }

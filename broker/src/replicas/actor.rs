@@ -24,7 +24,8 @@ use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::orphans::Orphans;
 use crate::metadata::{Bootstrap, Change, Exchange, GROUP, Queue, Run, View};
 use crate::queue::actor::QueueActor;
-use crate::queue::transient::{PagingFiles, TransientActor};
+use crate::queue::transient::PagingFiles;
+use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
 const TICK: Duration = Duration::from_millis(100);

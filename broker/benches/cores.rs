@@ -1,4 +1,4 @@
-//! What the cores on a message's way cost, per message, with nothing else running: no thread, socket, log or disk.
+//! Per-message cost of the cores on the message path, without threads, sockets, log or disk.
 //!
 //! `cargo bench -p warren-broker --bench cores`; throughput is in messages.
 
@@ -21,7 +21,7 @@ mod rig;
 
 use rig::{Rig, publishes};
 
-/// Messages in one go: a socket read of publishes, an entry.
+/// Messages per socket read and per log entry.
 const COUNT: usize = 100;
 const SIZES: [usize; 2] = [16, 1024];
 
@@ -204,7 +204,7 @@ fn long_entries(criterion: &mut Criterion) {
         ("expire and dead-letter", dead_letters, &tick),
     ] {
         let machine = filled(config);
-        // Those with a TTL have not expired yet when they are purged.
+        // Messages with a TTL have not expired yet when they are purged.
         let time_ms = if batch == &tick { 5_000 } else { 2 };
         group.bench_function(name, |bencher| {
             bencher.iter_batched(
@@ -220,8 +220,7 @@ fn long_entries(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// What a connection does with publishes, from the socket's bytes to a queue's batch; and the whole way with a queue and
-/// a consumer on another connection.
+/// Measures publishes from socket input to a queue's batch, and end to end to a consumer on another connection.
 fn connection(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("connection");
     group.throughput(Throughput::Elements(COUNT as u64));

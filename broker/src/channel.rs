@@ -95,7 +95,7 @@ enum Assembly {
     },
 }
 
-/// See the module's documentation.
+/// The state of one AMQP channel.
 #[derive(Debug)]
 pub(crate) struct Channel {
     id: ChannelId,

@@ -119,7 +119,7 @@ pub enum NotSent {
     NoLeader,
 }
 
-/// See the module.
+/// This node's lookup table of local mailboxes and queue leaders.
 pub struct Directory {
     node: NodeId,
     incarnation: u64,

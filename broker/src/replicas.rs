@@ -127,7 +127,7 @@ pub enum Effect {
     TellGivenUp(Arc<Queue>),
 }
 
-/// See the module.
+/// The core that decides when this node starts, moves, retires and deletes its queue replicas.
 #[derive(Debug)]
 pub struct Replicas {
     run: Run,

@@ -32,7 +32,7 @@ pub(crate) fn settle() {
     SETTLED.store(true, Ordering::Relaxed);
 }
 
-/// See the module.
+/// Whether the node is running, stopped, or leaving its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {

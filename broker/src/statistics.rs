@@ -44,7 +44,7 @@ mod rows;
 mod scrape;
 mod session;
 
-/// See the module.
+/// This node's client and queue statistics.
 #[derive(Debug, Default)]
 pub struct Statistics {
     clients: Mutex<Clients>,

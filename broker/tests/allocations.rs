@@ -1,4 +1,4 @@
-//! How often the message path asks the allocator: per read of a socket, not per message.
+//! Checks that the message path allocates per socket read, not per message.
 
 #![allow(clippy::expect_used, reason = "a test")]
 
@@ -12,7 +12,7 @@ use rig::{Rig, publishes};
 /// Messages in one read of a socket.
 const COUNT: usize = 200;
 
-/// Allocations of one turn of a publisher's connection, on the steady path.
+/// Counts the allocations in one turn of a publisher's connection, in steady state.
 fn of_a_turn(body_len: usize, queues: usize) -> u64 {
     let mut rig = Rig::new();
     let publisher = rig.connect();
@@ -23,7 +23,7 @@ fn of_a_turn(body_len: usize, queues: usize) -> u64 {
         bytes.extend(publishes(COUNT / queues, "", &name, body_len));
     }
     let mut last = 0;
-    // What a connection keeps for later turns has its size after some.
+    // Warm up, so that the connection's reusable buffers reach their final size.
     for _ in 0..20 {
         rig.input().extend_from_slice(&bytes);
         let counted = measure(|| rig.take_in(publisher));

@@ -124,7 +124,7 @@ impl Incoming {
 /// A close the broker sent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Closed {
-    /// The connection, not only the channel.
+    /// Whether the whole connection was closed, rather than only the channel.
     pub hard: bool,
     /// Reply code.
     pub code: u16,
@@ -135,7 +135,7 @@ pub struct Closed {
 }
 
 impl Closed {
-    /// A channel was closed with this code and text, because of this method.
+    /// Asserts that method `M` caused a channel error with this code and text.
     #[track_caller]
     pub fn channel_error<M: Method>(&self, code: u16, text: &str) {
         assert_eq!(
@@ -145,7 +145,7 @@ impl Closed {
         );
     }
 
-    /// The connection was closed with this code and text, because of this method.
+    /// Asserts that method `M` caused a connection error with this code and text.
     #[track_caller]
     pub fn connection_error<M: Method>(&self, code: u16, text: &str) {
         assert_eq!(
@@ -155,7 +155,7 @@ impl Closed {
         );
     }
 
-    /// The connection was closed with this code and a text that holds every one of these parts.
+    /// Asserts a connection error with this code and a text that contains all of `parts`.
     #[track_caller]
     pub fn connection_error_like(&self, code: u16, parts: &[&str]) {
         assert!(
@@ -168,9 +168,9 @@ impl Closed {
 /// How a failed connection attempt ended.
 #[derive(Debug, Clone, PartialEq)]
 pub enum End {
-    /// With a close from the broker.
+    /// The broker sent connection.close.
     Closed(Closed),
-    /// With the TCP connection gone and no close.
+    /// The TCP connection ended without connection.close.
     Dropped,
 }
 
@@ -201,7 +201,7 @@ impl Delivery {
 /// Handshake parameters.
 #[derive(Debug, Clone)]
 pub struct Login {
-    /// Which of the endpoints.
+    /// Index of the endpoint to connect to.
     pub endpoint: usize,
     /// A `host:port` that overrides `endpoint`.
     pub address: Option<String>,
@@ -211,9 +211,9 @@ pub struct Login {
     pub response: Vec<u8>,
     /// Virtual host.
     pub vhost: String,
-    /// Instead of what the broker proposes.
+    /// Overrides the broker's proposed channel limit.
     pub channel_max: Option<u16>,
-    /// Instead of what the broker proposes.
+    /// Overrides the broker's proposed frame size limit.
     pub frame_max: Option<u32>,
     /// Seconds; 0 for none.
     pub heartbeat: u16,
@@ -265,7 +265,7 @@ impl Login {
         })
     }
 
-    /// The same over a connection that is there already.
+    /// Performs the handshake over an existing socket.
     pub fn attempt_over(&self, socket: Socket) -> Result<Client, End> {
         let mut client = Self::start_over(socket);
         client.login = Some(self.clone());
@@ -306,7 +306,7 @@ impl Login {
         }
     }
 
-    /// Only as far as the broker's connection.start.
+    /// Performs the handshake up to the broker's connection.start.
     #[track_caller]
     pub fn start(&self) -> Client {
         Self::start_over(match &self.address {
@@ -397,7 +397,7 @@ impl Client {
         self.channels
     }
 
-    /// Sends a method and awaits nothing.
+    /// Sends a method without waiting for a reply.
     pub fn send<M: Method>(&mut self, channel: u16, method: &M) {
         self.socket.send(&Frame::method(channel, method).bytes());
     }
@@ -434,7 +434,7 @@ impl Client {
         }
     }
 
-    /// Awaits the close that something sent earlier must bring about, past deliveries and confirms.
+    /// Waits for the close caused by an earlier frame, skipping deliveries and confirms.
     #[track_caller]
     pub fn closed(&mut self, channel: u16) -> Closed {
         let answer = self.wait(|incoming| {
@@ -540,7 +540,7 @@ impl Client {
         Some((delivery, got.messages))
     }
 
-    /// Publishes with whole control over the method; the body is cut to the agreed frame size.
+    /// Publishes with the given basic.publish arguments, splitting the body at the negotiated frame size.
     pub fn publish_with(&mut self, channel: u16, method: &BasicPublish, properties: &Properties, body: &[u8]) {
         let mut bytes = Frame::method(channel, method).bytes();
         bytes.extend(Frame::header(channel, 60, body.len() as u64, &properties.bytes()).bytes());
@@ -579,7 +579,7 @@ impl Client {
         assert!(nacked.is_empty(), "nacked: {nacked:?}");
     }
 
-    /// Awaits an ack or a nack, and no second one, for everything published on a channel in confirm mode. Returns the nacked delivery tags.
+    /// Waits for exactly one ack or nack per publish on a channel in confirm mode. Returns the nacked delivery tags.
     #[track_caller]
     pub fn answered(&mut self, channel: u16) -> Vec<u64> {
         let mut nacked = Vec::new();
@@ -622,7 +622,7 @@ impl Client {
         Vec::from_iter::<VecDeque<_>>(of_channel)
     }
 
-    /// Reads incoming frames for the given time.
+    /// Reads one incoming frame, waiting up to `within` for it.
     pub fn pump(&mut self, within: Duration) {
         if let Input::Frame(frame) = self.socket.frame(within) {
             self.accept(frame);

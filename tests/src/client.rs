@@ -1,4 +1,5 @@
-//! A blocking AMQP client for brokers that die: every wait has a limit, and every end is a value, not a panic.
+//! A blocking AMQP client for tests that kill brokers. Every wait has a timeout, and connection loss is returned as an
+//! error.
 //!
 //! One connection with one channel. [`Session::next`] returns asynchronous events in arrival order, including those
 //! that arrived while a call waited for its reply.
@@ -18,34 +19,34 @@ use crate::amqp::{BODY, Frame, HEADER, Login, METHOD, PROTOCOL_HEADER};
 const CHANNEL: u16 = 1;
 /// Write timeout, after which the connection counts as lost.
 const WRITE_MAX: Duration = Duration::from_secs(10);
-/// Larger than any frame that is agreed.
+/// Upper bound on the negotiated frame size.
 const FRAME_MAX: u32 = 1 << 20;
 
 /// An asynchronous event from the broker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The broker took these publishes.
+    /// The broker acked these publishes.
     Confirmed(Tags),
-    /// The broker did not take these publishes, or does not know.
+    /// The broker nacked these publishes: they were refused, or their outcome is unknown.
     Nacked(Tags),
     /// A message for a consumer.
     Delivered(Delivery),
-    /// The broker ended a consumer.
+    /// The broker cancelled a consumer.
     Cancelled(String),
-    /// A mandatory message that went nowhere.
+    /// A mandatory message was returned as unroutable.
     Returned(u16),
-    /// The broker reads no publishes, for this reason.
+    /// The broker blocked the connection for this reason.
     Blocked(String),
-    /// The broker reads publishes again.
+    /// The broker unblocked the connection.
     Unblocked,
 }
 
-/// One publish, or all up to it.
+/// A delivery tag with its `multiple` flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tags {
     /// Delivery tag of the last publish.
     pub tag: u64,
-    /// All up to it.
+    /// Whether all earlier tags are included.
     pub multiple: bool,
 }
 
@@ -56,7 +57,7 @@ pub struct Delivery {
     pub tag: u64,
     /// Whether it may have been handed out before.
     pub redelivered: bool,
-    /// What was published.
+    /// The message body.
     pub body: Vec<u8>,
 }
 
@@ -72,7 +73,7 @@ pub enum End {
         /// Reply text.
         text: String,
     },
-    /// Nothing came in time; the session goes on.
+    /// The wait timed out; the session is still usable.
     Late(&'static str),
 }
 
@@ -182,7 +183,7 @@ impl Session {
         self.call(&ConfirmSelect::default(), within).map(drop)
     }
 
-    /// Starts a consumer with a limit of unsettled messages.
+    /// Starts a consumer with the given prefetch limit.
     pub fn consume(&mut self, queue: &str, prefetch: u16, within: Duration) -> Result<String, End> {
         let qos = BasicQos {
             prefetch_count: prefetch,
@@ -196,12 +197,12 @@ impl Session {
         Ok(self.call(&method, within)?.consumer_tag)
     }
 
-    /// Publishes a persistent message to a queue; answers the publish's number on this channel, from 1.
+    /// Publishes a persistent message to a queue. Returns its publish sequence number, starting at 1.
     pub fn publish(&mut self, queue: &str, body: &[u8]) -> Result<u64, End> {
         self.publish_to("", queue, &Properties::persistent(), body)
     }
 
-    /// The same to any exchange and with any properties.
+    /// Like [`Session::publish`], with the given exchange and properties.
     pub fn publish_to(
         &mut self,
         exchange: &str,
@@ -256,7 +257,7 @@ impl Session {
         }
     }
 
-    /// Closes the connection in the ordinary way. All settlements sent before are taken by then.
+    /// Closes the connection gracefully. On success, the broker has processed all earlier settlements.
     pub fn close(mut self, within: Duration) -> Result<(), End> {
         let close = ConnectionClose {
             code: 200,
@@ -324,7 +325,7 @@ impl Session {
                     }
                     ConnectionClose::ID => {
                         let close: ConnectionClose = taken(arguments)?;
-                        // The broker may be gone already; what matters is what it said.
+                        // Ignore a write error: the broker may be gone, and its close reason matters more.
                         let _ = self.send(0, &ConnectionCloseOk::default());
                         return Err(End::Closed {
                             code: close.code,

@@ -1,9 +1,9 @@
 //! A cluster of three real processes with a directory and ports of its own, for tests that kill them.
 //!
-//! Nodes are counted from 0. Dropped, a cluster takes its processes with it, each by its id; its directory stays if the
-//! test failed. The binaries are those in `WARREN_BIN`, else those of the last release build; `WARREN_TEST_LOG` is what
-//! they log (`debug`, `warn,warren_broker=debug`).
-//! One cluster runs at a time in a process: nine nodes on a small machine would only measure each other.
+//! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
+//! The binaries come from `WARREN_BIN`, or else from the last release build. `WARREN_TEST_LOG` sets their log filter
+//! (`debug`, `warn,warren_broker=debug`). A test process runs one cluster at a time, because several would starve each
+//! other on a small machine.
 
 use std::fs;
 use std::io::Write as _;
@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Nodes that a cluster begins with.
+/// Initial number of nodes.
 pub const NODES: usize = 3;
 /// Maximum number of nodes; those beyond [`NODES`] join later.
 pub const SLOTS: usize = 5;
 /// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a call of the operator's tool may take.
+/// Timeout for a `warren ctl` call, in seconds.
 const CALL_S: u64 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
-/// Below the range that outgoing connections take their ports from.
+/// Below the ephemeral port range.
 const FIRST_PORT: u16 = 28_000;
 const PORTS_EACH: u16 = 20;
 const SECRET: &str = "the secret of a cluster under test";
@@ -48,11 +48,11 @@ pub struct Cluster {
     _alone: MutexGuard<'static, ()>,
 }
 
-/// A process that was to fail, and did.
+/// The result of a node start that failed as expected.
 pub struct Failed {
-    /// How it ended.
+    /// The process's exit status.
     pub status: ExitStatus,
-    /// What it wrote in this run.
+    /// The log output of this start attempt.
     pub log: String,
 }
 
@@ -62,7 +62,7 @@ impl Cluster {
         Self::start_with(&[])
     }
 
-    /// The same with options, as the variables that set them.
+    /// Like [`Cluster::start`], with options given as environment variables.
     pub fn start_with(options: &[(&str, &str)]) -> Self {
         let mut cluster = Self::prepare(options);
         for node in 0..NODES {
@@ -72,7 +72,7 @@ impl Cluster {
         cluster
     }
 
-    /// Writes the files, and starts nothing.
+    /// Writes the configuration files without starting any node.
     pub fn prepare(options: &[(&str, &str)]) -> Self {
         let alone = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
         let ports = free_ports();
@@ -99,7 +99,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes room for a new node that knows of the members, and of itself.
+    /// Creates a new node's directory and configuration, with the members and itself as seeds.
     pub fn prepare_new(&mut self, node: usize) {
         fs::create_dir_all(self.path(node)).expect("the directory can be written");
         let seeds: Vec<usize> = self.members.iter().copied().chain([node]).collect();
@@ -145,7 +145,7 @@ impl Cluster {
         )
     }
 
-    /// Adds keys to a section of a node's configuration file; the section is there, or comes last.
+    /// Adds keys to a section of a node's configuration file, appending the section if it is missing.
     pub fn configure(&self, node: usize, section: &str, keys: &str) {
         let text = fs::read_to_string(self.file(node)).expect("the file was written");
         let header = format!("[{section}]\n");
@@ -156,7 +156,7 @@ impl Cluster {
         fs::write(self.file(node), text).expect("the directory can be written");
     }
 
-    /// Where clients connect with TLS, if the node is told so.
+    /// A node's address for AMQP over TLS, if enabled.
     pub fn tls_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + 2 * SLOTS + node)
     }
@@ -212,13 +212,13 @@ impl Cluster {
         command
     }
 
-    /// Starts a node and waits for nothing.
+    /// Starts a node without waiting for it to become ready.
     #[track_caller]
     pub fn spawn(&mut self, node: usize) {
         self.spawn_with(node, &[]);
     }
 
-    /// The same with further options.
+    /// Like [`Cluster::spawn`], with additional environment variables.
     #[track_caller]
     pub fn spawn_with(&mut self, node: usize, variables: &[(&str, &str)]) {
         assert!(self.nodes[node].is_none(), "node {} runs already", name(node));
@@ -247,7 +247,7 @@ impl Cluster {
         Failed { status, log }
     }
 
-    /// Waits for the end of a node that ends by itself.
+    /// Waits for a node to exit on its own.
     #[track_caller]
     pub fn await_exit(&mut self, node: usize) -> ExitStatus {
         let deadline = Instant::now() + PATIENCE;
@@ -266,7 +266,7 @@ impl Cluster {
         }
     }
 
-    /// How a node ended, if it has.
+    /// A node's exit status, if it has exited.
     pub fn exited(&mut self, node: usize) -> Option<ExitStatus> {
         let status = self.nodes[node]
             .as_mut()?
@@ -276,7 +276,7 @@ impl Cluster {
         Some(status)
     }
 
-    /// Whether a node's process is there.
+    /// Whether a node's process is running.
     pub fn runs(&mut self, node: usize) -> bool {
         self.exited(node);
         self.nodes[node].is_some()
@@ -323,7 +323,7 @@ impl Cluster {
         self.await_exit(node)
     }
 
-    /// SIGSTOP: the node stands still, and its connections stay open.
+    /// Suspends a node with SIGSTOP; its connections stay open.
     #[track_caller]
     pub fn freeze(&mut self, node: usize) {
         self.signal(node, "STOP");
@@ -335,7 +335,7 @@ impl Cluster {
         self.signal(node, "CONT");
     }
 
-    /// The process of a node that runs.
+    /// The pid of a running node.
     #[track_caller]
     pub fn pid(&mut self, node: usize) -> u32 {
         assert!(
@@ -354,12 +354,12 @@ impl Cluster {
         assert!(send(pid, signal), "no signal to process {pid}");
     }
 
-    /// Calls the operator's tool; its standard output, or what went wrong.
+    /// Runs `warren ctl` against a node. Returns its standard output or an error message.
     pub fn ctl(&self, node: usize, arguments: &[&str]) -> Result<String, String> {
         self.ctl_within(node, CALL_S, arguments)
     }
 
-    /// The same for a command that takes its time, in seconds.
+    /// Like [`Cluster::ctl`], with a timeout in seconds for slow commands.
     pub fn ctl_within(&self, node: usize, within_s: u64, arguments: &[&str]) -> Result<String, String> {
         let timeout = within_s.to_string();
         let output = own(&self.binaries.join("warren"))
@@ -391,7 +391,7 @@ impl Cluster {
         }
     }
 
-    /// A queue's row with what tests ask for, as a node sees it.
+    /// A queue's `list_queues` row on the given node, with the columns that tests need.
     pub fn queue(&self, node: usize, queue: &str) -> Result<Value, String> {
         let columns = [
             "name",
@@ -467,7 +467,7 @@ impl Cluster {
         await_some("the cluster is whole", PATIENCE, || self.is_whole());
     }
 
-    /// What [`Cluster::await_whole`] waits for, or why it is not so.
+    /// Checks the condition of [`Cluster::await_whole`] once. The error says what is missing.
     pub fn is_whole(&self) -> Result<(), String> {
         for node in &self.members {
             self.ctl(*node, &["await_startup"])?;
@@ -525,7 +525,7 @@ impl Cluster {
         self.finished = true;
     }
 
-    /// Every node that runs stops in good order, and none has panicked.
+    /// Stops all running nodes, and asserts that they exit cleanly and that none has panicked.
     #[track_caller]
     pub fn stop_all(&mut self) {
         for node in 0..SLOTS {
@@ -547,7 +547,7 @@ impl Cluster {
         self.assert_no_panic();
     }
 
-    /// No part of a node has panicked so far, unless the test has asked for it.
+    /// Asserts that no node has logged a panic, except for injected ones.
     #[track_caller]
     pub fn assert_no_panic(&self) {
         let is_asked_for = self.variables.iter().any(|(name, _)| name == "WARREN_TEST_PANICS_ON");
@@ -608,7 +608,7 @@ fn send(pid: u32, signal: &str) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// A program of ours that takes nothing from this process's environment.
+/// Builds a command for a Warren binary that does not inherit this process's Warren settings.
 fn own(program: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {

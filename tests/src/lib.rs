@@ -1,4 +1,4 @@
-//! What the suites share: a raw AMQP client, a client for brokers that die, clusters of real processes.
+//! Shared test support: a raw AMQP client, a client that tolerates broker crashes, and clusters of real processes.
 
 pub mod amqp;
 pub mod client;

@@ -1,8 +1,7 @@
-//! What is confirmed survives: nodes are killed, frozen, cut off from their majority and started badly, while clients
-//! publish and consume.
+//! Confirmed messages must survive while nodes are killed, frozen, left without a quorum or misconfigured under load.
 //!
-//! Each case runs a cluster of its own (`warren_tests::cluster`), of the binaries in `WARREN_BIN`. It prints what it did;
-//! `--nocapture` shows it.
+//! Each test runs its own cluster (`warren_tests::cluster`) from the binaries in `WARREN_BIN`. Use `--nocapture` to see
+//! its progress.
 
 #![expect(clippy::print_stdout, reason = "each case says what it did")]
 

@@ -1,4 +1,4 @@
-//! What fails under a running node: its disk, its clock. What was confirmed is not lost, and the cluster goes on.
+//! Disk and clock faults on running nodes. No confirmed message may be lost, and the cluster must keep working.
 //!
 //! Needs root, strace and a C compiler.
 

@@ -3,10 +3,10 @@
 //!
 //! ```sh
 //! SIMULATION_SEEDS=5000 cargo test --release --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
-//! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, told
-//! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with what the nodes log
-//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a mistake of `mutation.rs`
-//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_known_mistake --nocapture   # only that one
+//! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
+//! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
+//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
+//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_known_mistake --nocapture   # one bug
 //! ```
 
 #![expect(clippy::print_stdout, reason = "it says what it found")]
@@ -59,12 +59,12 @@ const KEPT: &[u64] = &[
 ];
 /// Seeds that find a bug that is not fixed yet. Move a seed to [`KEPT`] once it passes.
 ///
-/// - 9682: a forced recovery chose survivors of a queue that hold nothing of it, because an earlier forced recovery
+/// - 9682: a forced recovery chose survivors that hold none of a queue's data, because an earlier forced recovery
 ///   had left all of it to another node. The queue stays without a leader until it is deleted.
 ///
-/// One more finding has no seed that still reaches it, and is not known to be fixed: the survivor of a forced recovery had
-/// just received a snapshot. Messages that were settled in the lost part of the log were still in its queue, without their
-/// bodies, and their consumer waited.
+/// One more bug may still exist, but no seed reproduces it any more. The survivor of a forced recovery had just
+/// installed a snapshot. Messages settled in the lost part of the log were still in its queue without their bodies, and
+/// their consumer stalled.
 const OPEN: &[u64] = &[9682];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
@@ -250,7 +250,7 @@ fn every_known_mistake_is_caught() {
     assert!(missed.is_empty(), "not caught within {within} seeds: {missed:?}");
 }
 
-/// The first seed that catches a mistake; as many at once as there are processors.
+/// Finds the first seed that catches the mutation, running one seed per processor at a time.
 fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
     let workers = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let mut first = 1;

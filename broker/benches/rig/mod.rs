@@ -1,6 +1,6 @@
 //! One node's cores without threads, sockets and disks: connections, the metadata machine, queue machines.
 //!
-//! Batches reach a queue when [`Rig::run`] is called; what it has to say is handed to the connections as it comes.
+//! Batches reach a queue when [`Rig::run`] is called; its events are passed to the connections immediately.
 
 #![allow(dead_code, reason = "not everything is used by everyone who includes this")]
 
@@ -28,7 +28,7 @@ const RUN: Run = Run {
     incarnation: 1,
 };
 
-/// Batches on their way.
+/// Batches in transit to queues.
 #[derive(Default)]
 struct Wire(Vec<(u64, Bytes)>);
 
@@ -46,7 +46,7 @@ struct Log {
     entries: BTreeMap<u64, Bytes>,
 }
 
-/// See the module.
+/// One node's connection cores and state machines, wired together in memory.
 pub(crate) struct Rig {
     pub(crate) view: View,
     metadata: MetadataMachine,
@@ -92,7 +92,7 @@ impl Rig {
         rig
     }
 
-    /// Applies a change of the metadata and what follows from it.
+    /// Applies a metadata change and its effects.
     pub(crate) fn change(&mut self, change: Change) -> Outcome {
         self.index += 1;
         let request = Request {
@@ -121,7 +121,7 @@ impl Rig {
         answer
     }
 
-    /// A connection with channel 1; its number here.
+    /// Opens a connection with channel 1 and returns its index.
     pub(crate) fn connect(&mut self) -> usize {
         let at = self.connections.len();
         let id = SessionId {
@@ -198,7 +198,7 @@ impl Rig {
         self.call(at, 1, &consume);
     }
 
-    /// Sends a method, and carries on until everything is at rest.
+    /// Sends a method and runs until the rig is idle.
     pub(crate) fn call(&mut self, at: usize, channel: u16, method: &Method) {
         let mut bytes = BytesMut::new();
         put_method(&mut bytes, channel, method);
@@ -211,7 +211,7 @@ impl Rig {
         self.run();
     }
 
-    /// Hands what was read from a socket to its connection; `extend` puts it there.
+    /// Passes the bytes in [`Rig::input`] to a connection as one socket read.
     pub(crate) fn take_in(&mut self, at: usize) {
         let read = self.input.len();
         let connection = &mut self.connections[at];
@@ -226,12 +226,12 @@ impl Rig {
         &mut self.input
     }
 
-    /// Takes the batches that wait for their queues; drops them.
+    /// Drops the batches in transit and returns their total size in bytes.
     pub(crate) fn drop_batches(&mut self) -> usize {
         self.wire.0.drain(..).map(|(_, batch)| batch.len()).sum()
     }
 
-    /// Carries batches and events until nothing moves.
+    /// Delivers batches and events until the rig is idle.
     pub(crate) fn run(&mut self) {
         loop {
             for at in 0..self.connections.len() {
@@ -322,7 +322,7 @@ pub(crate) fn short(text: &str) -> ShortStr {
     ShortStr::new(text).expect("a short text")
 }
 
-/// The frames of so many publishes.
+/// The encoded frames of `count` publishes.
 pub(crate) fn publishes(count: usize, exchange: &str, routing_key: &str, body_len: usize) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     let properties = Properties {

@@ -30,7 +30,7 @@ const ENOUGH_BYTES: u64 = 256 << 20;
 /// The interval for polling the free space.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// A file that reserves disk space and is deleted when the disk is almost full.
 #[derive(Debug)]
 pub(crate) struct Reserve {
     data_dir: PathBuf,

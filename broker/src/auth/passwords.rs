@@ -53,7 +53,7 @@ impl std::fmt::Debug for LoginAttempt {
     }
 }
 
-/// See the module. All logins of a node share one.
+/// Verifies and creates slow password hashes. All logins of a node share one.
 #[derive(Debug)]
 pub struct Passwords {
     /// Random, so that nothing can be learned from the digests alone.

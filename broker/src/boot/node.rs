@@ -43,7 +43,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 
-/// See the module. It may not be a member of its cluster yet.
+/// A node whose links, log writer and replicas are running. It may not be a member of its cluster yet.
 pub(super) struct Node {
     links: transport::Handle,
     writer: Arc<Writer>,

@@ -28,7 +28,7 @@ use crate::stage::{self, Stage};
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// See the module. The metadata list this incarnation as alive.
+/// A node that has joined its cluster. The metadata list this incarnation as alive.
 pub(super) struct Member {
     shared: Shared,
 }

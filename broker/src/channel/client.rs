@@ -47,7 +47,7 @@ struct Unwritten {
     len: u32,
 }
 
-/// See the module's documentation.
+/// The state that all channels of a connection share.
 pub(crate) struct Client {
     pub(crate) session: Session,
     pub(crate) output: Output,

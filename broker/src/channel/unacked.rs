@@ -24,7 +24,7 @@ pub(super) struct UnackedMessage {
     pub(super) kind: Kind,
 }
 
-/// See the module's documentation.
+/// A channel's unsettled deliveries, ordered by delivery tag.
 #[derive(Debug, Default)]
 pub(super) struct Unacked {
     /// Delivery tags and messages; `None`: a hole.

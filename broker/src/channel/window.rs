@@ -50,7 +50,7 @@ impl Share {
     }
 }
 
-/// See the module's documentation.
+/// A channel-wide prefetch limit, divided into an allowance for each consumer.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// The channel-wide limit; 0: none.

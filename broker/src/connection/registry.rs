@@ -19,7 +19,7 @@ use crate::mailbox;
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module's documentation. Clones share the same registry.
+/// This node's client connections. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,

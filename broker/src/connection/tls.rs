@@ -26,7 +26,7 @@ thread_local! {
     static ENCRYPTED: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_LEN]);
 }
 
-/// See the module's documentation.
+/// The TLS state of one client socket.
 pub(super) struct Tls {
     session: ServerConnection,
     /// Number of output bytes that were encrypted but not yet accepted by the operating system.

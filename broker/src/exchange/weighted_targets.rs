@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::Target;
 
-/// See the module's text. Clones share their data.
+/// Binding targets that are selected in proportion to their weights. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WeightedTargets {
     /// Sorted by target. Every change copies the whole list; a lookup is a binary search.

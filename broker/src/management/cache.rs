@@ -21,7 +21,7 @@ pub(super) const UNCACHED_QUEUES_MAX: usize = 500;
 const LIFETIME: Duration = Duration::from_millis(4_750);
 const ENTRIES_MAX: usize = 16;
 
-/// See the module.
+/// A short-lived cache of compressed HTTP responses.
 pub(super) struct Cache<K> {
     /// The oldest first.
     entries: RefCell<VecDeque<Entry<K>>>,

@@ -26,7 +26,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 /// The text of the fault for a nacked publish.
 pub(super) const NACKED: &str = "a queue refused the message";
 
-/// See the module. Dropping it ends the connection.
+/// The HTTP API's AMQP connection to its own node. Dropping it ends the connection.
 pub(super) struct Client {
     stream: TcpStream,
     _permit: OwnedSemaphorePermit,

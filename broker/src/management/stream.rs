@@ -33,7 +33,7 @@ enum At {
     Rest,
 }
 
-/// See the module.
+/// An HTTP socket that repairs unescaped request lines and disconnects clients that do not read.
 pub(super) struct Stream<S> {
     socket: S,
     at: At,

@@ -45,7 +45,7 @@ pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table
     BINDING_BYTES + words * WORD_BYTES + COPIES * encoded + VALUE_BYTES * arguments.count_values()
 }
 
-/// See the module's documentation.
+/// The estimated memory use of queues, exchanges and bindings, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopologyMemory {
     /// Of one virtual host.

@@ -14,7 +14,7 @@ use super::{Catalog, Outcome, Run};
 /// The limit for sessions with a deletion in flight. The others wait for a later sweep.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// See the module.
+/// Finds and deletes exclusive queues whose connections have closed.
 pub(crate) struct Orphans {
     run: Run,
     /// Sessions whose end was submitted and has no outcome yet.

@@ -21,7 +21,7 @@ const MAILBOX: usize = 1_024;
 /// The length of a Raft tick.
 const TICK: Duration = Duration::from_millis(100);
 
-/// See the module's text.
+/// The actor that runs one replica of a durable queue.
 pub struct QueueActor {
     replica: SupervisedReplica,
     ticking: Option<SpawnHandle>,

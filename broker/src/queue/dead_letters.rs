@@ -58,7 +58,7 @@ pub(super) trait MessageSource {
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
 }
 
-/// See the module's text.
+/// Publishes a queue's dead letters to its dead-letter exchange. Runs on the leader.
 pub(super) struct DeadLetterPublisher {
     queue: Arc<Queue>,
     directory: Arc<Directory>,

@@ -39,7 +39,7 @@ pub(super) enum TransferReason {
     Automatic,
 }
 
-/// See the module's text.
+/// The membership changes and leader transfers that a queue still needs to reach its placement.
 #[derive(Debug, Default)]
 pub(super) struct PlacementPlan {
     /// Whether the group's members may differ from the decided placement.

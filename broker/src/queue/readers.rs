@@ -129,7 +129,7 @@ impl DecodedEntry {
 /// A session and its number for the consumer.
 type Key = (SessionId, u32);
 
-/// See the module's text.
+/// A stream's consumers on the leader, with their positions and credit.
 #[derive(Default)]
 pub(super) struct Readers {
     readers: BTreeMap<Key, Reader>,

@@ -57,7 +57,7 @@ const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// is not answered.
 const RESYNCS_MAX: usize = 4_096;
 
-/// See the module's text.
+/// One replica of a durable queue.
 pub struct QueueReplica {
     queue: Arc<Queue>,
     directory: Arc<Directory>,

@@ -57,7 +57,7 @@ enum State {
     Stopped(Option<u64>),
 }
 
-/// See the module's text.
+/// A queue replica that is restarted after a panic.
 pub struct SupervisedReplica {
     queue: Arc<Queue>,
     environment: Environment,

@@ -22,7 +22,7 @@ pub struct Deadline {
     pub at_ms: u64,
 }
 
-/// See the module's text.
+/// The timer for a queue actor's next deadline.
 #[derive(Default)]
 pub(super) struct QueueTimer {
     timer: Option<(SpawnHandle, u64)>,

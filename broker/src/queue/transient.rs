@@ -42,7 +42,7 @@ const MAILBOX: usize = 1_024;
 /// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
 const TERM: u64 = 1;
 
-/// See the module's text.
+/// The actor that runs a transient queue on one node, without a Raft log.
 pub struct TransientActor {
     queue: Arc<Queue>,
     directory: Arc<Directory>,

@@ -15,7 +15,7 @@ struct Unreachable {
     is_reported: bool,
 }
 
-/// See the module's text.
+/// The nodes that are unreachable, and since when.
 #[derive(Debug, Default)]
 pub(super) struct UnreachableNodes {
     nodes: BTreeMap<NodeId, Unreachable>,

@@ -3,7 +3,7 @@
 /// The weight of the past halves in this time.
 const HALF_LIFE_MS: f64 = 1_000.0;
 
-/// See the module.
+/// A moving average of a queue's consumer utilisation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Utilisation {
     /// The average at `since_ms`.

@@ -110,7 +110,7 @@ impl Start for Starter {
     }
 }
 
-/// See the module.
+/// The actor that runs this node's metadata replica and the owner of its queue replicas.
 pub struct ReplicasActor {
     metadata: MetadataReplica,
     queues: Owner<Starter>,

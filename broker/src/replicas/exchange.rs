@@ -18,7 +18,7 @@ use crate::contain::contain;
 use crate::exchange::Matcher;
 use crate::metadata::{Binding, Exchange};
 
-/// See the module.
+/// The actor that updates and publishes one exchange's matcher on this node.
 #[derive(Debug)]
 pub struct ExchangeActor {
     exchange: Arc<Exchange>,

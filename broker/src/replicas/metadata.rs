@@ -183,7 +183,7 @@ struct Waiting {
     age: u32,
 }
 
-/// See the module.
+/// This node's replica of the metadata group.
 pub struct MetadataReplica {
     setup: Setup,
     shell: GroupShell<MetadataMachine>,

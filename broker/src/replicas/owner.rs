@@ -41,7 +41,7 @@ impl Persisted for Retired {
     }
 }
 
-/// See the module.
+/// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed replicas.
 pub struct Owner<S> {
     replicas: Replicas,
     starts: S,

@@ -67,7 +67,7 @@ struct Counted {
     is_behind: bool,
 }
 
-/// See the module's documentation.
+/// The queues that a session uses, with a [`QueueClient`] for each.
 pub(crate) struct Queues {
     session: SessionId,
     pub(crate) publish_counts: Arc<PublishCounts>,

@@ -14,7 +14,7 @@ use crate::name::ExchangeName;
 /// The memory of an entry in addition to its key and its group ids.
 const ENTRY_BYTES: usize = 96;
 
-/// See the module's documentation.
+/// A connection's cache from exchange and routing key to target queues.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     /// The metadata's routing version that the entries are valid for.

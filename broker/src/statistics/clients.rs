@@ -14,7 +14,7 @@ use crate::name::{ExchangeName, UserName, VhostName};
 /// How many login sources are counted separately. All further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
-/// See the module.
+/// Statistics of this node's client connections.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     /// Keyed by session id.

@@ -30,7 +30,7 @@ pub(crate) struct QueueReport {
     pub(crate) raft: Option<Status>,
 }
 
-/// See the module.
+/// Statistics of the queues that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) queues: FxHashMap<GroupId, QueueState>,

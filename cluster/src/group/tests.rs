@@ -156,7 +156,7 @@ fn with_one_far_behind() -> World {
     for node in [1, 2] {
         world.event(node, Event::PeerDown(3));
     }
-    // None of them stays live: the state is small, and stored often.
+    // None of these entries stays live, so the state is small and snapshots are frequent.
     for value in 0..60 {
         assert!(world.propose(2 * value + 1));
         world.settle();
@@ -279,7 +279,7 @@ fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
     world.crash(1);
     for node in [2, 3] {
         world.event(node, Event::PeerDown(1));
-        // Its node is there again, and has no replica of this group yet.
+        // Node 1 is up again, but has no replica of this group yet.
         world.event(node, Event::PeerUp(1));
     }
     world.packets = late;

@@ -10,7 +10,7 @@ pub trait Method: Wire {
     const NAME: &'static str;
 }
 
-/// A method the other side answers with one certain method.
+/// A synchronous method with exactly one reply type.
 pub trait Call: Method {
     /// The answer.
     type Reply: Method;

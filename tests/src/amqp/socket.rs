@@ -1,4 +1,4 @@
-//! A socket to a broker: frames whole and in order, or any bytes at all.
+//! A socket to a broker that reads whole frames and writes arbitrary bytes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -39,7 +39,7 @@ pub struct Frame {
     pub kind: u8,
     /// Channel number.
     pub channel: u16,
-    /// What lies between the size and the end octet.
+    /// The bytes between the size field and the frame-end octet.
     pub payload: Vec<u8>,
 }
 
@@ -72,7 +72,7 @@ impl Frame {
         Self::new(HEADER, channel, out.finish())
     }
 
-    /// The frame as it travels.
+    /// The frame's wire encoding.
     pub fn bytes(&self) -> Vec<u8> {
         let mut out = Writer::default();
         self.kind.put(&mut out);

@@ -1,6 +1,6 @@
 //! AMQP 0-9-1 values as bytes: integers, strings, packed bits, field tables, basic properties.
 //!
-//! Written apart from the broker's own codec on purpose: a mistake in one must not hide in the other.
+//! Deliberately independent of the broker's codec, so that a codec bug cannot cancel itself out in tests.
 
 /// Arguments being written; consecutive bits share an octet, lowest first.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Writer {
     }
 }
 
-/// Arguments being read; every accessor answers `None` when the bytes run out or do not fit.
+/// An argument decoder. Every accessor returns `None` on truncated or malformed input.
 pub struct Reader<'a> {
     bytes: &'a [u8],
     bits: u8,
@@ -361,7 +361,7 @@ properties! {
 }
 
 impl Properties {
-    /// A message that outlives its broker.
+    /// The properties of a persistent message.
     pub fn persistent() -> Self {
         Self {
             delivery_mode: Some(2),
@@ -369,7 +369,7 @@ impl Properties {
         }
     }
 
-    /// Flags and values as they travel in a content header.
+    /// Encodes the flags and values for a content header.
     pub fn bytes(&self) -> Vec<u8> {
         let mut out = Writer::default();
         self.put(&mut out);

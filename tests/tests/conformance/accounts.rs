@@ -1,4 +1,4 @@
-//! Users while they are connected: in whose name they publish, secrets that change, and what ends with them.
+//! Users with open connections: the user-id property, credential changes, and deletion.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
@@ -62,7 +62,7 @@ fn connections_end_with_their_user_and_with_their_vhost() {
         ..account.login(1)
     };
     let theirs = theirs.connect();
-    // Another password or another tag ends nothing.
+    // Changing the password or the tags closes no connection.
     ctl(&format!("change_password {name} another"));
     ctl(&format!("set_user_tags {name} monitoring"));
     let mut one = one;
@@ -132,7 +132,7 @@ fn a_channel_tells_what_its_transaction_holds() {
         let (taken, _) = client.get(channel, &queue, false).expect("it was filled");
         client.send(channel, &crate::case::ack(taken.tag));
     }
-    // Answered after all of these.
+    // A barrier: the reply comes after all earlier methods were handled.
     client.call(channel, &crate::case::prefetch(0));
     let columns = "transactional messages_uncommitted acks_uncommitted";
     let told = |expected: &str| {
@@ -162,7 +162,7 @@ fn a_protected_vhost_stays_until_the_protection_is_lifted() {
         let reason = "Cannot delete this virtual host: it is protected from deletion. To lift the protection, inspect \
                       and update its metadata";
         assert!(text.contains(reason), "{text}");
-        // It goes on, and other metadata changes.
+        // The vhost still works, and stays protected when its other metadata change.
         account.login(1).connect().close();
         ctl(&format!("update_vhost_metadata {name} --description kept"));
         ctl_refused(&format!("delete_vhost {name}"));
@@ -184,7 +184,7 @@ fn a_vhosts_default_type_is_that_of_durable_shared_queues() {
     let mut client = account.login(1).connect();
     let channel = client.channel();
     client.call(channel, &durable("plain"));
-    // The same again, and as it became.
+    // Redeclaring succeeds both without a type and with the type that the queue got by default.
     client.call(channel, &durable("plain"));
     client.call(channel, &crate::case::quorum("plain"));
     client
@@ -198,7 +198,7 @@ fn a_vhosts_default_type_is_that_of_durable_shared_queues() {
         );
     let channel = client.channel();
     client.call(channel, &crate::case::with("named", "classic", Table::default()));
-    // Neither can be a quorum queue.
+    // Exclusive and auto-delete queues cannot be quorum queues.
     client.call(channel, &crate::case::exclusive("exclusive"));
     let auto_delete = QueueDeclare {
         auto_delete: true,

@@ -259,7 +259,7 @@ fn recover_gives_back_everything_of_the_channel() {
     client.send(channel, &BasicRecoverAsync { requeue: true });
     let third = [client.delivery(channel), client.delivery(channel)];
     assert_eq!(texts(&third), [("1".into(), true), ("2".into(), true)]);
-    // The tags of before are settled.
+    // The tags of the earlier deliveries are no longer valid.
     client.send(channel, &ack(5));
     client.send(channel, &ack(1));
     client

@@ -1,4 +1,4 @@
-//! Every argument of a queue with a value of every type, and with those around its bounds, for every type of queue.
+//! Tests every queue argument with values of every type and with boundary values, for every queue type.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::wire::{Table, Value};
@@ -6,7 +6,7 @@ use warren_tests::amqp::wire::{Table, Value};
 use crate::arguments::check;
 use crate::case::{Case, differs};
 
-/// Ten years in milliseconds: the longest time.
+/// The maximum duration: ten years in milliseconds.
 const TIME_MAX: i64 = 315_360_000_000;
 const SEGMENT_MAX: i64 = 3_000_000_000;
 
@@ -15,7 +15,7 @@ const SEGMENT_MAX: i64 = 3_000_000_000;
 enum Rule {
     /// Minimum, maximum, and the error term for a value out of range, in which `N` stands for the value.
     Integer(i64, i64, &'static str),
-    /// One of these words; another one is refused with the term.
+    /// The accepted words, and the error term for any other.
     Word(&'static [&'static str], &'static str),
     /// A free-form longstr: valid examples, invalid examples, and the error term.
     Text(&'static [&'static str], &'static [&'static str], &'static str),
@@ -32,7 +32,7 @@ const LOCATORS: &[&str] = &["client-local", "balanced", "random", "least-leaders
 const AGES: &[&str] = &["1Y", "2M", "3D", "4h", "5m", "6s", "99999999999999999999Y"];
 const NO_AGES: &[&str] = &["1d", "D", "0s", "00s", "-1s", "1.5h", "1 h", " 1h", "1hh", "h1", "1"];
 
-/// The types of queues that know the argument, by their letters.
+/// Each argument, the queue types that support it (c: classic, q: quorum, s: stream), and its rule.
 const RULES: &[(&str, &str, Rule)] = &[
     ("x-message-ttl", "cq", Integer(0, TIME_MAX, "{value_too_large,N}")),
     ("x-expires", "cq", Integer(1, TIME_MAX, "{value_too_large,N}")),
@@ -92,7 +92,7 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("x-initial-cluster-size", "s", POSITIVE),
 ];
 
-/// Values of all types but those of integers, with the types' names.
+/// Values of non-integer types, with their type names.
 fn others() -> Vec<(Value, &'static str)> {
     vec![
         (true.into(), "bool"),
@@ -161,7 +161,7 @@ fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
                 n if n < least || n > most => beyond(n),
                 _ => String::new(),
             };
-            // A queue that is to expire must live until its declaration is answered.
+            // The queue must not expire before its declaration is answered.
             let first = if key == "x-expires" { 60_000 } else { least };
             let around = [-1, 0, first, most].map(|n| (n, true));
             let outside = [(least - 1, least > 0), (most.saturating_add(1), most < NO_BOUND)];

@@ -1,4 +1,4 @@
-//! Every argument that is checked, of every type and outside every bound: the exact refusal, and what is taken.
+//! Argument validation: accepted values, and the exact errors for wrong types and out-of-range values.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -36,7 +36,7 @@ fn declared(case: &Case, client: &mut Client, kind: &str, key: &str, value: Valu
     refused.err().map(|closed| (in_queue(&queue), closed))
 }
 
-/// The value is refused with this term, or taken if the term is empty.
+/// Asserts that the value is refused with this error term, or accepted if the term is empty.
 #[track_caller]
 pub(crate) fn check(case: &Case, client: &mut Client, kind: &str, key: &str, value: Value, term: &str) {
     let what = format!("{kind} {key}={value:?}");
@@ -104,7 +104,7 @@ fn integers_are_bounded_and_of_any_width() {
         ("quorum", "x-max-in-memory-length", vec![negative(-1)]),
         ("quorum", "x-max-in-memory-bytes", vec![negative(-1)]),
     ] {
-        // A queue that is to expire must live until its declaration is answered.
+        // The queue must not expire before its declaration is answered.
         let widths = if key == "x-expires" { &longer } else { &widths };
         for width in widths {
             check(&case, &mut client, kind, key, width.clone(), "");

@@ -11,14 +11,14 @@ use warren_tests::amqp::{Client, End, Login, plain};
 
 use crate::differences;
 
-/// Whether the broker under test is a RabbitMQ that answers otherwise here, as that row of `differences.md` says.
+/// Whether the broker under test is RabbitMQ. `row` names the entry in `differences.md` that describes the deviation.
 #[track_caller]
 pub(crate) fn differs(row: &str) -> bool {
     assert!(differences::rows().contains(&row), "no row {row} in differences.md");
     std::env::var("WARREN_TEST_PEER").is_ok_and(|peer| peer == "rabbitmq")
 }
 
-/// `ours`, or the stock answer from a RabbitMQ, as that row of `differences.md` says.
+/// Returns `ours` for Warren and `stock_answer` for RabbitMQ. `row` names the entry in `differences.md`.
 #[track_caller]
 pub(crate) fn ours_or_stock<T>(row: &str, ours: T, stock_answer: T) -> T {
     if differs(row) { stock_answer } else { ours }
@@ -85,7 +85,7 @@ impl Case {
         name
     }
 
-    /// What all names of this case start with.
+    /// The common prefix of this case's names.
     pub(crate) fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -97,7 +97,7 @@ impl Case {
         name
     }
 
-    /// A durable queue, declared.
+    /// Declares a durable queue and returns its name.
     #[track_caller]
     pub(crate) fn declared(&self, client: &mut Client, channel: u16, label: &str) -> String {
         let name = self.queue(label);
@@ -120,7 +120,7 @@ impl Case {
         name
     }
 
-    /// A durable exchange, declared.
+    /// Declares a durable exchange and returns its name.
     #[track_caller]
     pub(crate) fn declared_exchange(&self, client: &mut Client, channel: u16, label: &str, kind: &str) -> String {
         let name = self.exchange(label);
@@ -313,7 +313,7 @@ pub(crate) fn ack(delivery_tag: u64) -> BasicAck {
     }
 }
 
-/// A connection ended because its virtual host was deleted.
+/// Asserts that a connection was closed because its virtual host was deleted.
 #[track_caller]
 pub(crate) fn vhost_deleted(end: End, vhost: &str) {
     let End::Closed(closed) = end else {

@@ -59,7 +59,7 @@ fn another_limit_holds_at_once_for_the_consumer_that_is_there() {
             multiple: true,
         };
         worker.send(channel, &settle_six);
-        // The question follows what was settled.
+        // Query on the same connection, so that the query is ordered after the ack.
         let asking = worker.channel();
         assert_eq!(counts(&mut worker, asking, &queue), (1, 1));
         assert!(worker.pending(channel).is_empty(), "{kind}: two are held");
@@ -127,7 +127,7 @@ fn nothing_waits_behind_a_worker_that_is_busy_with_another_queue() {
                 ..Default::default()
             },
         );
-        // The busy one is there for both queues again when it is done.
+        // After its ack, the busy worker can receive from both queues again.
         busy.send(held, &ack(long.tag));
         fill(&mut idle, &second, &["next"]);
         assert_eq!(busy.delivery(held).text(), "next");

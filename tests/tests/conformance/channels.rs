@@ -111,7 +111,7 @@ fn after_an_error_a_channel_is_deaf_until_close_ok() {
     let (channel, other) = (client.channel(), client.channel());
     let queue = case.queue("never-made");
     client.send(channel, &passive("no such queue"));
-    // Everything on the way when the error happened is dropped: methods, and messages with their content.
+    // Methods and messages in flight at the time of the error are discarded.
     client.send(channel, &durable(&queue));
     client.publish(channel, "no such exchange", "", &Properties::default(), b"lost");
     let close = client.expect::<ChannelClose>(channel);
@@ -164,7 +164,7 @@ fn a_closed_channel_can_be_opened_again_with_a_clean_slate() {
         client.call(channel, &ChannelOpen::default());
         until_ready(&mut client, channel, &queue, 2);
     }
-    // A tag of the channel's former life is unknown.
+    // A delivery tag from before the channel was reopened is unknown.
     client.send(channel, &ack(1));
     client
         .closed(channel)

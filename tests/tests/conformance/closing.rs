@@ -24,7 +24,7 @@ fn is_close_ok(frame: &Frame) -> bool {
             .starts_with(&[class.to_be_bytes(), method.to_be_bytes()].concat())
 }
 
-/// The broker has not ended the TCP connection, though others came and went meanwhile.
+/// Asserts that the broker keeps the TCP connection open while other clients connect and disconnect.
 #[track_caller]
 fn is_left_open(client: &mut Client) {
     for _ in 0..3 {
@@ -43,7 +43,7 @@ fn the_client_ends_the_tcp_connection() {
     client.channel();
     client.call(0, &close());
     is_left_open(&mut client);
-    // What comes is dropped, and so is the connection when the client ends it.
+    // The broker discards further input until the client closes the socket.
     client.publish(1, "", "nowhere", &Default::default(), b"late");
     is_left_open(&mut client);
     client.socket.abandon();
@@ -66,7 +66,7 @@ fn frames_that_follow_a_close_do_not_take_the_answer_away() {
     let burst = message.repeat(50);
     client.socket.send(&burst);
     client.send(0, &close());
-    // Another thread of the client does not know of the close yet, and goes on until it has the answer.
+    // Simulate a second client thread that keeps sending until close-ok arrives.
     loop {
         client.socket.send(&burst);
         match client.socket.frame(Duration::from_millis(1)) {

@@ -50,7 +50,7 @@ fn command_lines_have_rabbitmqs_exit_statuses() {
     );
 }
 
-/// What RabbitMQ 4 refuses and scripts of its older versions still have.
+/// Command lines that RabbitMQ 4 refuses, but that scripts for older versions still use.
 #[test]
 fn lines_for_older_versions_succeed() {
     let case = Case::new();

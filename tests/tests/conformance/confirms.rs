@@ -14,7 +14,7 @@ fn publishes_are_numbered_from_one_and_select_may_be_repeated() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "numbered");
-    // Not counted: it came before the select.
+    // This publish gets no sequence number, because it precedes confirm.select.
     client.publish(channel, "", &queue, &Properties::persistent(), b"before");
     client.call(channel, &ConfirmSelect::default());
     for (number, routing_key) in [(1, queue.as_str()), (2, "no such queue"), (3, queue.as_str())] {
@@ -198,7 +198,7 @@ fn a_missing_exchange_closes_the_channel_and_earlier_confirms_may_be_lost() {
         .map(|incoming| incoming.get::<BasicAck>().expect("an ack").delivery_tag)
         .collect();
     assert!(answered.is_subset(&BTreeSet::from([1])), "{answered:?}");
-    // The number of publishes starts again with the channel.
+    // Publish sequence numbers restart when the channel is reopened.
     client.call(channel, &ChannelOpen::default());
     client.call(channel, &ConfirmSelect::default());
     client.publish(channel, "", &queue, &Properties::persistent(), b"fine");

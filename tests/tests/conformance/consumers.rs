@@ -127,7 +127,7 @@ fn prefetch_bounds_what_is_unacknowledged() {
     for number in 1..=3 {
         assert_eq!(client.delivery(channel).tag, number);
     }
-    // What is ready has not been sent.
+    // Messages beyond the prefetch limit stay ready in the queue.
     assert_eq!(counts(&mut client, counting, &queue).0, 7);
     assert!(client.pending(channel).is_empty());
     client.send(channel, &ack(2));
@@ -143,7 +143,7 @@ fn prefetch_bounds_what_is_unacknowledged() {
         assert_eq!(client.delivery(channel).tag, number);
     }
     until_ready(&mut client, counting, &queue, 3);
-    // Requeued messages free their place, too.
+    // Requeuing a message also frees its prefetch slot.
     client.send(
         channel,
         &BasicNack {
@@ -155,7 +155,7 @@ fn prefetch_bounds_what_is_unacknowledged() {
     for number in 8..=10 {
         assert_eq!(client.delivery(channel).tag, number);
     }
-    // basic.get is not bounded by it.
+    // The prefetch limit does not apply to basic.get.
     fill(&mut client, &queue, &["more"]);
     assert_eq!(
         client.get(channel, &queue, false).expect("one is ready").0.text(),
@@ -317,7 +317,7 @@ fn deleting_a_queue_cancels_its_consumers() {
             nowait: true
         }
     );
-    // An answer is taken, though none is asked for.
+    // The broker accepts a basic.cancel-ok, although it did not ask for one.
     if !differs("cancel-ok-from-client") {
         client.send(
             channel,
@@ -435,7 +435,7 @@ fn a_lost_connection_hands_its_messages_to_the_others() {
     }
     other.call(second, &consume(&queue, ""));
     lost.send(first, &ack(2));
-    // Wait until the acknowledgement has been taken, then vanish.
+    // Wait until the broker has handled the ack, then drop the socket.
     lost.call(first, &prefetch(1));
     lost.socket.abandon();
     for text in ["1", "3"] {

@@ -78,7 +78,7 @@ fn an_empty_body_needs_no_body_frame_and_may_not_have_a_full_one() {
     );
 }
 
-/// In the order of the keys: a stock broker sorts them.
+/// A table with a value of every type, sorted by key because RabbitMQ sorts tables.
 fn every_type() -> Table {
     Table::from([
         (

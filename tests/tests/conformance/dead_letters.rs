@@ -246,7 +246,7 @@ fn purge_and_delete_are_no_deaths() {
     client.call(channel, &purge);
     fill(&mut client, &queue, &["deleted"]);
     client.call(channel, &crate::case::delete(&queue));
-    // What dies afterwards comes alone.
+    // A message that is dead-lettered afterwards must be the only one to arrive.
     let last = case.queue("last");
     let mut arguments = dead_letters_to("", Some(&dead));
     arguments.0.extend(Table::from([("x-max-length", 0)]).0);
@@ -415,7 +415,7 @@ fn at_least_once_waits_for_a_target() {
         assert_eq!(drain(&mut client, channel, &full), ["in the way"]);
         until_ready(&mut client, channel, &full, 1);
         assert_eq!(drain(&mut client, channel, &full), ["waits"]);
-        // It came once to the one that had room.
+        // The queue that had room received the message only once.
         assert_eq!(drain(&mut client, channel, &roomy), ["waits"]);
     }
     client.close();

@@ -1,4 +1,4 @@
-//! Definitions: written to a file, and read into a cluster that has none of it, or some.
+//! Export of definitions, and their import into a cluster that has none or some of them.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
@@ -6,7 +6,7 @@ use warren_tests::amqp::{Client, Login};
 
 use crate::case::{Case, bind, counts, ctl, ctl_refused, differs, drain, exchange, fill, until_ready, with};
 
-/// Whether the tool may see other files than the test does.
+/// Whether the command line tool may see a different file system than the test.
 fn is_elsewhere() -> bool {
     differs("definitions-files")
 }
@@ -42,7 +42,7 @@ impl Drop for Space {
     }
 }
 
-/// A file that goes with the case.
+/// A temporary file that is deleted when the case ends.
 struct File(std::path::PathBuf);
 
 impl File {
@@ -102,7 +102,7 @@ fn what_one_vhost_holds_comes_to_life_in_another() {
     far.confirmed(other);
     until_ready(&mut far, other, "orders", 5);
     until_ready(&mut far, other, "audit", 1);
-    // Once more: what is there stays.
+    // A second import leaves existing objects unchanged.
     ctl(&format!("import_definitions -p {} {}", to.name, file.path()));
     assert_eq!(counts(&mut far, other, "orders").0, 5);
     let listed = ctl(&format!(

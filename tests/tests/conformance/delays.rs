@@ -25,7 +25,7 @@ fn after(delay: impl Into<Value>) -> Properties {
     }
 }
 
-/// A delayed exchange of that type, and a channel in confirm mode. `None` for a stock broker, which has none.
+/// Declares a delayed exchange of type `kind`, with a channel in confirm mode. `None` for RabbitMQ, which has none.
 #[track_caller]
 fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
     if differs("delayed-exchange") {
@@ -39,7 +39,7 @@ fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
     Some((client, channel, name))
 }
 
-/// What the listing says that an exchange holds back.
+/// The exchange's `messages_delayed` column in `list_exchanges`.
 #[track_caller]
 fn held(name: &str) -> String {
     let rows = ctl("-q list_exchanges name messages_delayed");
@@ -117,7 +117,7 @@ fn the_exchange_tells_how_many_it_holds() {
     client
         .refused(other, &passive(&name))
         .channel_error::<QueueDeclare>(404, &text);
-    // They go with the exchange.
+    // Deleting the exchange deletes its delayed messages.
     client.call(
         channel,
         &ExchangeDelete {
@@ -141,7 +141,7 @@ fn it_routes_by_the_bindings_of_that_moment() {
     let late = case.bound(&mut client, channel, "late", &name, "k");
     until_ready(&mut client, channel, &late, 1);
 
-    // Where nothing is bound when it is due, it is gone.
+    // A message that is unroutable when its delay ends is dropped.
     client.publish(channel, &name, "nobody", &after(1), b"");
     client.confirmed(channel);
     client.until("nothing is held back", |_| (held(&name) == "0").then_some(()));

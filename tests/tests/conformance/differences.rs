@@ -6,13 +6,13 @@ use std::path::Path;
 
 const LIST: &str = include_str!("differences.md");
 
-/// The names in its first column.
+/// The row names in the first column of `differences.md`.
 pub(crate) fn rows() -> Vec<&'static str> {
     let cells = LIST.lines().filter_map(|line| line.strip_prefix("| `"));
     cells.filter_map(|line| Some(line.split_once("` |")?.0)).collect()
 }
 
-/// The rows that this suite's sources name, wherever they stand in them.
+/// The row names that this suite's sources refer to.
 fn named() -> BTreeSet<String> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conformance");
     let mut named = BTreeSet::new();

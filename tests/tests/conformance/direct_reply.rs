@@ -1,4 +1,4 @@
-//! Direct reply-to: `amq.rabbitmq.reply-to` and the names that stand for it.
+//! Direct reply-to: `amq.rabbitmq.reply-to` and the reply-to names generated for it.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -40,7 +40,7 @@ fn mandatory(routing_key: &str) -> BasicPublish {
     }
 }
 
-/// Sends a request through the queue and takes it out there.
+/// Publishes a request to the queue and returns it as the replier receives it.
 #[track_caller]
 fn requested(requester: &mut Client, channel: u16, replier: &mut Client, replying: u16, queue: &str) -> Delivery {
     requester.publish(channel, "", queue, &request(7), b"request");
@@ -66,7 +66,7 @@ struct Asked {
     replier: Client,
     replying: u16,
     queue: String,
-    /// What the request says to reply to.
+    /// The reply-to name in the request.
     name: String,
 }
 
@@ -178,7 +178,7 @@ fn only_one_consumer_without_acknowledgements() {
     client
         .refused(channel, &replies("other"))
         .channel_error::<BasicConsume>(406, "PRECONDITION_FAILED - reply consumer already set");
-    // It ended with the channel, and each channel has its own.
+    // The reply consumer ended with its channel. Each channel can have its own.
     for _ in 0..2 {
         let channel = client.channel();
         client.call(channel, &replies("t"));
@@ -290,7 +290,7 @@ fn a_name_ends_with_its_channel_and_its_connection() {
             replier
                 .refused(asking, &passive(&name))
                 .channel_error::<QueueDeclare>(404, &text);
-            // What is published to it is dropped, and confirmed.
+            // A late reply is dropped, but still confirmed.
             replier.call(replying, &ConfirmSelect::default());
             replier.publish(replying, "", &name, &Properties::default(), b"late");
             assert_eq!(replier.expect::<BasicAck>(replying).delivery_tag, 1);

@@ -1,4 +1,4 @@
-//! Queues that want no duplicates: `x-message-deduplication`, by the header `x-deduplication-header`.
+//! Queues with `x-message-deduplication`, which detect duplicates by the header `x-deduplication-header`.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -42,14 +42,14 @@ fn what_is_in_the_queue_is_not_taken_again() {
         for (key, body) in [(7, "5"), (7, "6")] {
             client.publish(channel, "", &queue, &keyed(key), body.as_bytes());
         }
-        // Without the header there is nothing to tell by.
+        // Messages without the header are never duplicates.
         for body in ["7", "8"] {
             client.publish(channel, "", &queue, &Properties::persistent(), body.as_bytes());
         }
         client.confirmed(channel);
         assert_eq!(counts(&mut client, channel, &queue).0, 5, "{kind}");
 
-        // Another node's clients are told the same.
+        // Duplicates are also detected when they are published through another node.
         let mut other = Client::connect(1);
         let second = other.channel();
         other.confirm(second);

@@ -1,4 +1,4 @@
-//! Declaring, deleting and binding exchanges: what is idempotent, what is refused and in which words.
+//! Declaring, deleting and binding exchanges: idempotence, errors and reply texts.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -194,7 +194,7 @@ fn a_missing_exchange_is_404_except_for_delete() {
             ..delete_exchange(&missing)
         },
     );
-    // A publish has no answer: the error comes when it comes.
+    // A publish has no reply, so the error arrives asynchronously.
     client.publish(channel, &missing, "key", &Properties::default(), b"nowhere");
     client.closed(channel).channel_error::<BasicPublish>(404, &text);
     client.close();
@@ -267,7 +267,7 @@ fn delete_if_unused_spares_an_exchange_with_bindings() {
         &format!("PRECONDITION_FAILED - {} in use", in_exchange(&name)),
     );
     client.call(channel, &unbind(&queue, &name, "key"));
-    // Being the destination of a binding is not being used.
+    // An exchange that is only the destination of a binding counts as unused.
     client.call(channel, &e2e(&name, "amq.direct", &name));
     client.call(channel, &if_unused);
     refused_with(

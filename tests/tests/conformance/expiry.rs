@@ -152,7 +152,7 @@ fn a_queue_ends_some_time_after_its_last_use() {
         let queue = case.queue(kind);
         let declare = with(&queue, kind, Table::from([("x-expires", 250)]));
         client.call(channel, &declare);
-        // As long as somebody consumes it stays, however long that is.
+        // The queue does not expire while it has a consumer.
         client.call(channel, &consume(&queue, "user"));
         let witness = case.queue(&format!("{kind}-witness"));
         client.call(

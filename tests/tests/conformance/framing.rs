@@ -1,4 +1,4 @@
-//! Frames that are wrong in themselves or come in the wrong place: each ends the connection with its own code and text.
+//! Malformed and unexpected frames: each closes the connection with its own reply code and text.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Wire, Writer};
@@ -15,7 +15,7 @@ fn answer(bytes: &[u8]) -> Closed {
     client.closed(0)
 }
 
-/// A method frame with arguments of one's own making.
+/// A method frame with raw argument bytes.
 fn method_bytes(id: (u16, u16), arguments: &[u8]) -> Vec<u8> {
     let mut out = Writer::default();
     id.0.put(&mut out);
@@ -123,7 +123,7 @@ fn a_body_announced_over_512_mib_is_refused() {
 
 #[test]
 fn a_content_header_cut_short_is_refused() {
-    // Flags that announce a content type which is not there; and no room for the flags at all.
+    // One header announces a content type but omits it. The other is truncated before the flags.
     let no_value = Frame::header(1, 60, 0, &[0x80, 0x00]).bytes();
     let no_flags = Frame::new(HEADER, 1, [0, 60, 0, 0, 0, 0]).bytes();
     for header in [no_value, no_flags] {
@@ -155,7 +155,7 @@ fn arguments_that_do_not_add_up_are_refused() {
     answer(&method_bytes(QueueDeclare::ID, declare)).connection_error_like(501, &["FRAME_ERROR - "]);
 }
 
-/// The connection must end, with a word of why.
+/// Asserts that the broker closes the connection with one of these reply codes.
 #[track_caller]
 fn ends_with(mut client: Client, codes: &[u16]) {
     let stock = differs("undecodable-input");

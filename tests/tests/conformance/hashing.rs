@@ -1,4 +1,4 @@
-//! Exchanges that choose one of their targets: by a hash of the routing key, of a header or of a property, or by chance.
+//! Exchanges that choose one target: by a hash of the routing key, a header or a property, or at random.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ fn queues(case: &Case, client: &mut Client, channel: u16, exchange: &str, keys: 
         .collect()
 }
 
-/// Which of the queues have which bodies.
+/// Drains the queues and maps each body to the index of its queue.
 #[track_caller]
 fn taken(client: &mut Client, channel: u16, queues: &[String]) -> BTreeMap<String, usize> {
     let mut all = BTreeMap::new();
@@ -52,7 +52,7 @@ fn a_consistent_hash_follows_the_routing_key_and_the_weights() {
     let name = case.declared_exchange(&mut client, channel, "hash", "x-consistent-hash");
     let queues = queues(&case, &mut client, channel, &name, &["1", "3"]);
     client.confirm(channel);
-    // The same by every node.
+    // Every node routes a key to the same queue.
     let mut other = Client::connect(1);
     let second = other.channel();
     other.confirm(second);

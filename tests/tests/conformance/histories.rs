@@ -1,4 +1,4 @@
-//! Exchanges that give their last messages to whatever is bound to them: `x-recent-history`.
+//! Exchanges that replay their most recent messages to new bindings: `x-recent-history`.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -13,7 +13,7 @@ fn of_len(name: &str, len: impl Into<Value>) -> ExchangeDeclare {
     }
 }
 
-/// An exchange that keeps so many messages, and a channel in confirm mode. `None` for a stock broker, which has none.
+/// Declares an exchange that keeps `len` messages, with a channel in confirm mode. `None` for RabbitMQ, which has none.
 #[track_caller]
 fn begin(case: &Case, len: i32) -> Option<(Client, u16, String)> {
     if differs("exchange-plugins") {
@@ -44,7 +44,7 @@ fn a_new_binding_brings_the_last_messages_in_their_order() {
     publish(&mut client, channel, &name, &["1", "2", "3", "4"]);
     assert_eq!(drain(&mut client, channel, &early), ["1", "2", "3", "4"]);
 
-    // They are there once the binding is answered, through another node as well.
+    // The history is in the queue by the time of bind-ok, also when binding through another node.
     let mut other = Client::connect(1);
     let far = other.channel();
     let late = case.declared(&mut other, far, "late");
@@ -56,7 +56,7 @@ fn a_new_binding_brings_the_last_messages_in_their_order() {
         (&*name, "k", "2")
     );
     assert_eq!(drain(&mut other, far, &late), ["3", "4"]);
-    // A binding that is there brings nothing again, a further one does.
+    // Repeating a binding does not replay the history, but an additional binding does.
     other.call(far, &bind(&late, &name, ""));
     assert_eq!(counts(&mut other, far, &late).0, 0);
     other.call(far, &bind(&late, &name, "further"));

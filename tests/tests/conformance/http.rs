@@ -1,8 +1,8 @@
 //! The management HTTP API, as RabbitMQ's tools use it.
 //!
-//! `http/cases.txt` has requests and the answers to them; the other cases need AMQP as well. `WARREN_TEST_HTTP` names the
-//! APIs of all nodes (`host:port,host:port,host:port`). Each request goes to the next one, so that what is declared by one
-//! node must show at all others at once.
+//! `http/cases.txt` has requests and the answers to them; the other cases need AMQP as well. `WARREN_TEST_HTTP` names
+//! the APIs of all nodes (`host:port,host:port,host:port`). Each request goes to the next one, so that what is declared
+//! by one node must show at all others at once.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -44,7 +44,7 @@ fn addresses() -> Vec<String> {
     all.split(',').map(str::to_owned).collect()
 }
 
-/// The node after the one that was asked last.
+/// Connects to the next node's API, round-robin.
 fn next() -> TcpStream {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let all = addresses();
@@ -98,7 +98,7 @@ fn get(path: &str) -> Value {
     response.json()
 }
 
-/// Waits until what is read there is as it should be: figures of other nodes may be a moment old.
+/// Polls `path` until the response satisfies `is_so`, because statistics from other nodes may lag.
 #[track_caller]
 fn until(path: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     await_some(&format!("{path} is {what}"), PATIENCE, || {
@@ -111,7 +111,7 @@ fn until(path: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     })
 }
 
-/// Whether `found` has all that `expected` has: objects may have more fields, lists must be as long.
+/// Whether `found` matches `expected`. Objects may have extra fields; arrays must have the same length.
 fn has(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (Value::Object(found), Value::Object(expected)) => {
@@ -125,7 +125,7 @@ fn has(found: &Value, expected: &Value) -> bool {
     }
 }
 
-/// What is wrong with the answer to a line of the cases.
+/// Sends the request in one line of `http/cases.txt` and checks the response.
 fn check(line: &str) -> Result<(), String> {
     let (request, expected) = line.split_once(" => ").expect("a line has an answer");
     let mut parts = request.splitn(3, ' ');
@@ -239,11 +239,11 @@ fn credentials_are_asked_for_and_tags_decide() {
     }
     ctl(&format!("set_user_tags {vhost} management"));
     assert_eq!(status(&format!("/queues/{vhost}/q")), 200);
-    // As if it were missing.
+    // A vhost that the user cannot access is reported as not found.
     assert_eq!(status("/queues/%2F"), 404);
     let seen = send("GET", "/api/vhosts?columns=name", &header, "");
     assert_eq!(seen.json(), json!([{"name": vhost}]));
-    // A user without rights is refused as by AMQP.
+    // A user without permissions is refused, as over AMQP.
     ctl(&format!("set_permissions -p {vhost} {vhost} '' '' ''"));
     let put = send("PUT", &format!("/api/queues/{vhost}/other"), &header, "{}");
     assert_eq!(
@@ -307,7 +307,7 @@ fn clients_show_with_their_channels_and_consumers() {
     assert!(has(connection, &expected), "{connections}");
     let name = connection["name"].as_str().expect("a name");
     assert_eq!(consumer["channel_details"]["connection_name"], name);
-    // Some clients do not escape it.
+    // Some clients do not escape the `>` in a connection's name.
     let path = format!("/connections/{}", name.replace(' ', "%20"));
     assert_eq!(get(&path)["name"], name);
     let channels = get(&format!("{path}/channels"));
@@ -343,7 +343,7 @@ fn broken_requests_are_refused_and_harm_nobody() {
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     assert_eq!(put(&deep).status, 400);
     assert_eq!(put(&" ".repeat(2 << 20)).status, 413);
-    // Nobody without a password can send a body at all.
+    // An unauthenticated request is refused before its body is read.
     let stream = next();
     (&stream)
         .write_all(b"POST /api/definitions HTTP/1.1\r\nhost: test\r\ncontent-length: 19000000\r\n\r\n")

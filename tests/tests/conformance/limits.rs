@@ -88,7 +88,7 @@ fn a_full_queue_that_rejects_nacks() {
         client.publish(channel, &fanout, "", &Properties::persistent(), b"fits");
         assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, number);
     }
-    // One refusal is enough, and there is exactly one answer.
+    // If any target queue rejects the message, the publisher gets exactly one nack.
     client.publish(channel, &fanout, "", &Properties::persistent(), b"does not fit");
     assert_eq!(client.expect::<BasicNack>(channel).delivery_tag, 3);
     client.publish(channel, "", &roomy, &Properties::persistent(), b"fits");

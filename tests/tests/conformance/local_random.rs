@@ -51,7 +51,7 @@ fn queues_of_other_nodes_get_nothing() {
     far.confirmed(other);
     let returned = far.pending(other);
     let arrived = counts(&mut client, channel, &queue).0;
-    // Where all addresses are of one node, it is local.
+    // If all test addresses belong to one node, the queue is local to this publisher too.
     let is_one_node = arrived == 1;
     assert_eq!(returned.len(), usize::from(!is_one_node), "it comes back or arrives");
     far.close();

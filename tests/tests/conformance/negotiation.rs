@@ -221,7 +221,7 @@ fn a_wrong_method_in_the_handshake_is_not_a_login() {
         },
     );
     client.send(1, &ChannelOpen::default());
-    // With or without a close, but certainly without any other answer.
+    // The broker may send connection.close, but no other reply.
     let rest = client.socket.rest(PATIENCE);
     assert!(rest.is_empty() || rest[7..11] == [0, 10, 0, 50], "{rest:?}");
 }
@@ -278,7 +278,7 @@ fn who_does_not_finish_the_handshake_is_dropped_after_ten_seconds() {
     whole.close();
 }
 
-/// For a machine without a network: an address of those that are for documentation. Takes root.
+/// Adds an address from a documentation range to the loopback interface, for a host without a network. Needs root.
 fn address_of_its_own() -> IpAddr {
     let address = Ipv4Addr::new(198, 51, 100, 77);
     let prefix = format!("{address}/32");
@@ -292,9 +292,9 @@ fn address_of_its_own() -> IpAddr {
     address.into()
 }
 
-/// A connection to a broker on this machine that seems to come from elsewhere: from another address than loopback.
+/// Connects to a local broker from a non-loopback address, so that the client appears to be remote.
 fn from_elsewhere(endpoint: usize) -> Socket {
-    // Nothing is sent: it only says by which address the machine would go there.
+    // Connecting a UDP socket sends nothing, but reveals the host's source address.
     let probe = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     let known = probe.connect("192.0.2.1:9").and_then(|()| probe.local_addr());
     let address = known.map(|address| address.ip()).ok().filter(|ip| !ip.is_loopback());
@@ -336,7 +336,7 @@ fn guest_comes_from_this_machine_only() {
             );
             assert_eq!((closed.hard, closed.code, closed.text), (true, 403, text));
         }
-        // One that cannot be told is dropped.
+        // A client without `authentication_failure_close` is disconnected without connection.close.
         let old = Login {
             properties: Table::default(),
             ..Login::default()
@@ -534,7 +534,7 @@ fn heartbeats_flow_while_both_sides_are_idle_and_silence_ends_the_connection() {
         client.socket.send(&beat);
         (client.heartbeats >= 3).then_some(())
     });
-    // From here on we say nothing, and are dropped without a close.
+    // The client now stays silent, and the broker disconnects it without connection.close.
     loop {
         match client.socket.frame(PATIENCE) {
             Input::Frame(frame) => assert_eq!(frame.kind, HEARTBEAT, "{frame:?}"),
@@ -667,7 +667,7 @@ fn garbage_on_other_connections_disturbs_nobody() {
                 socket.send(&garbage(100));
             }
             _ => {
-                // A method frame with a sound envelope around noise.
+                // A well-formed method frame with a random payload.
                 socket.send(b"AMQP\x00\x00\x09\x01");
                 socket.send(&Frame::new(1, 0, garbage(64)).bytes());
             }
@@ -677,7 +677,7 @@ fn garbage_on_other_connections_disturbs_nobody() {
         client.confirmed(channel);
         assert_eq!(client.delivery(channel).text(), format!("{round}"));
     }
-    // Past the login, too.
+    // Also send garbage after a successful login.
     for _ in 0..8 {
         let mut noisy = Client::connect(0);
         let channel = noisy.channel();

@@ -1,4 +1,4 @@
-//! What operators' scripts read and set, as RabbitMQ's tool answers.
+//! Commands that operators' scripts use, whose output must match that of RabbitMQ's tool.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -58,7 +58,7 @@ fn a_queue_has_all_of_its_columns() {
         ("type", "classic"),
     ];
     let columns: Vec<&str> = expected.iter().map(|(name, _)| *name).collect();
-    // RabbitMQ looks at its queues' figures now and then.
+    // RabbitMQ updates its queue statistics only periodically.
     client.until("the queue's figures are known", |_| {
         let found = queue_row(vhost, "waits", &columns);
         found
@@ -87,7 +87,7 @@ fn a_queue_has_all_of_its_columns() {
     ] {
         assert!(number("waits", column) >= least, "{column}");
     }
-    // A message waits, and nobody may have it.
+    // A message is ready, but no consumer has capacity for it.
     client.until("the consumer counts as busy", |_| {
         (number("waits", "consumer_utilisation") < 0.9 && number("waits", "consumer_capacity") < 0.9).then_some(())
     });
@@ -137,7 +137,7 @@ fn queues_are_listed_by_where_they_are() {
     ctl(&format!("delete_user {vhost}"));
 }
 
-/// The next copy: its routing key, its body and its headers.
+/// The routing key, body and headers of the next trace message.
 #[track_caller]
 fn copy(client: &mut Client, channel: u16) -> (String, Vec<u8>, Table) {
     let Delivery {
@@ -268,7 +268,7 @@ fn scripts_find_settings_flags_and_reports() {
         "{flags}"
     );
     assert!(!flags.contains("\tdisabled\tstable\t"), "{flags}");
-    // RabbitMQ's ends early when another case deletes its virtual host meanwhile.
+    // RabbitMQ's report fails if another case deletes its virtual host meanwhile.
     let mut reports = std::iter::repeat_with(|| attempt_ctl("report")).take(10);
     let (_, report) = reports.find(|(status, _)| *status == 0).expect("it can be made");
     for heading in [

@@ -1,5 +1,4 @@
-//! Policies on queues and exchanges that are there and on those that come, asked through another node than the one
-//! that leads.
+//! Policies on existing and new queues and exchanges, observed through a node other than the leader.
 
 use std::time::{Duration, Instant};
 
@@ -62,7 +61,7 @@ fn a_lower_limit_drops_the_heads_at_once() {
         until_ready(&mut far, other, queue, 2);
         assert_eq!(drain(&mut far, other, queue), ["4", "5"], "{queue}");
     }
-    // A queue that comes later obeys from its first message on.
+    // The policy applies to a new queue from its first message on.
     for kind in ["classic", "quorum"] {
         let queue = case.queue(&format!("later.{kind}"));
         near.call(channel, &with(&queue, kind, Table::default()));
@@ -133,7 +132,7 @@ fn what_a_lower_limit_drops_goes_to_the_dead_letters() {
             .iter()
             .any(|(name, _)| name == "x-death")
     );
-    // Later deaths go elsewhere once the policy says so, and nowhere once it is gone.
+    // Clearing the policy removes its length limit.
     drop(policy);
     far.until("the limit is gone", |far| {
         drain(far, other, &queue);
@@ -181,7 +180,7 @@ fn an_alternate_exchange_by_policy() {
     far.publish_with(other, &mandatory(&main), &Properties::default(), b"caught");
     far.confirmed(other);
     until_ready(&mut far, other, &caught, 1);
-    // What the exchange was declared with wins.
+    // The exchange's own argument takes precedence over the policy.
     far.publish_with(other, &mandatory(&own), &Properties::default(), b"lost");
     assert_eq!(far.expect_content::<BasicReturn>(other).1.text(), "lost");
     far.confirmed(other);
@@ -221,7 +220,7 @@ fn a_time_to_live_holds_for_messages_that_come() {
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "ttl");
     fill(&mut client, &queue, &["stays"]);
-    // Held, or a stock broker would look no further.
+    // Keep this message unacked, because RabbitMQ only expires messages at the head of the queue.
     let (held, _) = client.get(channel, &queue, false).expect("it is there");
     let policy = Policy::set(&case, "ttl", r#"{"message-ttl":1}"#);
     client.until("later messages expire", |client| {
@@ -258,7 +257,7 @@ fn a_delivery_limit_by_policy() {
         };
         client.send(consuming, &reject);
     }
-    // The next is another message: the first has failed too often.
+    // The first message has exceeded its delivery limit, so the next delivery is the new one.
     fill(&mut client, &queue, &["good"]);
     let delivery = client.delivery(consuming);
     assert_eq!(delivery.text(), "good");
@@ -355,13 +354,13 @@ fn delayed_retry_by_policy_holds_for_what_comes_back_later() {
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let (channel, other) = (near.channel(), far.channel());
     let queue = case.queue("retried");
-    // It is rejected as often as it takes until the policy is there.
+    // No delivery limit, because the message is rejected repeatedly until the policy takes effect.
     near.call(
         channel,
         &with(&queue, "quorum", Table::from([("x-delivery-limit", -1)])),
     );
     fill(&mut far, &queue, &["m"]);
-    // How long the message stays away after a rejection; rejections are applied in their order.
+    // Measures the redelivery delay after a reject. Rejects are applied in order.
     let mut away = |near: &mut Client| {
         let (taken, _) = near.until("the message", |near| near.get(channel, &queue, false));
         let began = Instant::now();

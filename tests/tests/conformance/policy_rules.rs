@@ -1,4 +1,4 @@
-//! Which policy applies, how it goes together with arguments and operators' policies, and which are refused.
+//! Policy selection and validation, and how policies combine with arguments and operator policies.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::wire::Table;
@@ -114,7 +114,7 @@ fn the_highest_priority_applies_and_those_for_other_types_are_passed_over() {
     client.close();
 }
 
-/// The policy is refused with that line.
+/// Asserts that the policy is refused, with `reason` as a line of the output.
 #[track_caller]
 fn refused(command: &str, options: &str, name: &str, definition: &str, reason: &str) {
     let text = ctl_refused(&format!("{command} {options} {name} '^x' '{definition}'"));
@@ -183,7 +183,7 @@ fn every_setting_of_a_policy_is_of_its_type_and_within_its_bounds() {
             refused("set_policy", "", &name, &format!(r#"{{"{key}":{value}}}"#), &reason);
         }
     }
-    // What is too long for an argument is not for a policy.
+    // A policy accepts some values that are out of range for an argument.
     for definition in [
         r#"{"message-ttl":315360000001,"expires":315360000001}"#,
         r#"{"initial-cluster-size":0,"delivery-limit":-1,"max-length":0}"#,
@@ -227,7 +227,7 @@ fn a_bad_policy_is_refused_and_changes_nothing() {
     }
     let text = ctl_refused(&format!("set_policy {name} '^x' '{{'"));
     assert!(text.contains("JSON"), "{text}");
-    // Only these are the operator's to set.
+    // Operator policies may set only these keys.
     for key in [
         "expires",
         "message-ttl",

@@ -41,8 +41,8 @@ fn cut(text: String) -> String {
     }
 }
 
-/// A single replica has nobody who repeats what it misses, such as the answer to its first write. The queues are many
-/// because that answer has to come at a bad moment.
+/// A single replica has no peer whose retries make up for a missed event, such as the completion of its first write.
+/// The test uses many queues to hit that race.
 #[test]
 fn queues_with_a_single_replica_can_be_used_at_once() {
     let case = Case::new();
@@ -232,7 +232,7 @@ fn a_passive_declare_only_asks_whether_the_queue_is_there() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "there");
-    // Nothing but the name is looked at.
+    // A passive declaration checks only the name.
     let other = QueueDeclare {
         passive: true,
         durable: false,
@@ -329,7 +329,7 @@ fn an_exclusive_queue_is_its_connections_alone() {
                 "{answer:?}"
             );
         }
-        // Publishing to it is everybody's right.
+        // Any connection may publish to an exclusive queue.
         let channel = other.channel();
         other.confirm(channel);
         other.publish(channel, "amq.direct", &queue, &Default::default(), b"from elsewhere");
@@ -619,7 +619,7 @@ fn get_takes_one_message_and_tells_how_many_are_left() {
     // A message taken with no_ack is gone, and its tag means nothing.
     let (delivery, left) = client.get(channel, &queue, true).expect("two are ready");
     assert_eq!((delivery.tag, left), (4, 1));
-    // Deliveries and gets share one count.
+    // basic.deliver and basic.get share one sequence of delivery tags.
     client.call(channel, &consume(&queue, ""));
     assert_eq!(client.delivery(channel).tag, 5);
     client.send(channel, &ack(4));
@@ -653,7 +653,7 @@ fn who_looks_at_a_queue_finds_what_reached_it_before() {
         }
         for _ in 0..50 {
             publish(&mut publisher, "counted");
-            // What is answered on the same channel comes after it.
+            // A barrier: a reply on the same channel comes after the publish was handled.
             publisher.call(publishing, &prefetch(1));
             assert_eq!(counts(&mut client, channel, &queue), (1, 0));
             publish(&mut publisher, "purged");

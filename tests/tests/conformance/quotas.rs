@@ -7,7 +7,7 @@ use warren_tests::amqp::{Client, End};
 
 use crate::case::{Account, Case, ctl, ctl_refused, durable};
 
-/// An account that goes with its test, vhost and all.
+/// An account that is deleted with its vhost when the test ends.
 struct Tenant(Account);
 
 impl Deref for Tenant {
@@ -92,7 +92,7 @@ fn a_vhost_has_so_many_queues() {
     };
     one.refused(channel, &durable("third"))
         .channel_error::<QueueDeclare>(406, &text("third"));
-    // Those that are there can be declared again, and make room when they go.
+    // Existing queues can be redeclared, and deleting one frees its quota.
     two.call(other, &durable("first"));
     let delete = QueueDelete {
         queue: "first".into(),
@@ -144,7 +144,7 @@ fn a_user_has_so_many_channels() {
             ..Default::default()
         },
     );
-    // The other's channel went with its connection.
+    // The other client's channel stopped counting when its connection closed.
     let mut two = tenant.connect_again(2);
     two.channel();
     assert!(ctl(&format!("-q list_user_limits --user {name}")).contains(r#"{"max-channels":2}"#));

@@ -8,7 +8,7 @@ use warren_tests::amqp::{Client, Delivery};
 
 use crate::case::{Case, ack, counts, differs, drain, fill, since, until_ready, with};
 
-/// How a message comes back.
+/// How the client requeues a message.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Back {
     Nack,

@@ -1,4 +1,4 @@
-//! What a user may do: topics, rights that change, and passwords that come as hashes.
+//! Permissions, topic permissions, permission changes, and password hashes.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -51,7 +51,7 @@ fn topic_permissions_bound_the_keys_of_topic_exchanges() {
     let topic = case.declared_exchange(&mut client, channel, "topic", "topic");
     let direct = case.declared_exchange(&mut client, channel, "direct", "direct");
     let queue = case.declared(&mut client, channel, "queue");
-    // None defined: everything is allowed.
+    // Without topic permissions, every routing key is allowed.
     client.call(channel, &bind(&queue, &topic, "free"));
     client.call(channel, &unbind(&queue, &topic, "free"));
     let name = &user.name;
@@ -82,14 +82,14 @@ fn topic_permissions_bound_the_keys_of_topic_exchanges() {
     let channel = client.channel();
     client.confirm(channel);
     client.publish(channel, &topic, &format!("{name}.w"), &Properties::default(), b"mine");
-    // Other types of exchanges have no topics.
+    // Topic permissions do not apply to other exchange types.
     client.publish(channel, &direct, "anything", &Properties::default(), b"direct");
     client.confirmed(channel);
     client.publish(channel, &topic, "theirs", &Properties::default(), b"not mine");
     client
         .closed(channel)
         .channel_error::<BasicPublish>(403, &refusal("write", "theirs", &topic, name));
-    // Every key counts, those of CC too.
+    // The routing keys in the CC header are checked too.
     let channel = client.channel();
     let headers = Table::from([("CC", Value::Array(vec!["copied".into()]))]);
     let properties = Properties {
@@ -148,7 +148,7 @@ fn rights_that_change_hold_for_open_connections() {
     client.close();
 }
 
-/// What a method must be refused with, for want of one right.
+/// Permission patterns that withhold one permission, and the expected reply text.
 struct Asked {
     configure: String,
     write: String,
@@ -159,7 +159,8 @@ struct Asked {
 impl Asked {
     /// All rights but `access` to the queue or exchange `name`.
     fn but(access: &str, kind: &str, name: &str, user: &str) -> Self {
-        // There is no negation in these expressions: names that end in what the forbidden one does not.
+        // These regular expressions have no negation, so match names whose last character differs from the forbidden
+        // name's.
         let others = format!("^{}$", if name.ends_with('1') { ".*[^1]" } else { ".*[^2]" });
         let right = |of: &str| if of == access { others.clone() } else { ".*".to_owned() };
         Self {
@@ -171,7 +172,7 @@ impl Asked {
     }
 }
 
-/// The method is refused without that one right, and with it accepted.
+/// Asserts that the method is refused without the permission and accepted with it.
 #[track_caller]
 fn asks<C: Call>(client: &mut Client, user: &User, asked: &Asked, method: &C) {
     let Asked {
@@ -290,7 +291,7 @@ fn every_operation_asks_for_its_rights() {
     client.send(channel, &get);
     client.closed(channel).channel_error::<BasicGet>(403, &of.text);
 
-    // Any right will do to ask whether something is there.
+    // Any one permission is enough for a passive declaration.
     ctl(&format!("set_permissions {name} '^$' '^$' '^$'"));
     let text = format!("ACCESS_REFUSED - configure access to queue '{queue}' in vhost '/' refused for user '{name}'");
     let channel = client.channel();

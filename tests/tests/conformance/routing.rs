@@ -208,7 +208,7 @@ fn headers_are_matched_as_the_binding_asks() {
     let none: Pairs = vec![];
     let present: Pairs = vec![("colour", Value::Void)];
 
-    // Binding, and for every message in turn whether it passes.
+    // Binding arguments, and whether each message matches them.
     let messages = [&both, &colour, &size, &wide, &blue, &dashed, &none];
     let cases: [(Table, [bool; 7]); 10] = [
         (
@@ -385,7 +385,7 @@ fn what_no_queue_takes_goes_to_the_alternate_exchange() {
     assert!(client.pending(channel).is_empty(), "an alternate route is a route");
     assert_eq!(drain(&mut client, channel, &taken), ["taken"]);
     assert_eq!(drain(&mut client, channel, &rest), ["other"]);
-    // An alternate that is not there takes nothing, and that is no error.
+    // If the alternate exchange does not exist, the message is unroutable, which is not an error.
     client.call(
         channel,
         &ExchangeDelete {
@@ -423,10 +423,10 @@ fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
         assert_eq!(content.text(), "unroutable");
         assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, round);
     }
-    // Without the flag it is dropped and confirmed all the same.
+    // Without `mandatory`, an unroutable message is dropped but still confirmed.
     client.publish(channel, &fanout, "", &Properties::persistent(), b"dropped");
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 21);
-    // And with a queue it is not returned.
+    // A mandatory message that reaches a queue is not returned.
     let queue = case.bound(&mut client, channel, "queue", &fanout, "");
     let publish = BasicPublish {
         exchange: fanout,

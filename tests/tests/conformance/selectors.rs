@@ -1,4 +1,4 @@
-//! Exchanges that go by the selectors of JMS clients: `x-jms-topic`.
+//! Exchanges that route by JMS selectors: `x-jms-topic`.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;

@@ -76,7 +76,7 @@ fn a_higher_priority_takes_over_from_an_idle_consumer() {
         ..consume(&queue, "high")
     };
     client.call(high, &consume);
-    // Only once it has settled what it holds.
+    // The higher-priority consumer takes over only after the active one has settled its deliveries.
     client.send(low, &ack(delivery.tag));
     assert_eq!(client.delivery(high).text(), "2");
     client.close();

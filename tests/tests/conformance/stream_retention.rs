@@ -46,7 +46,7 @@ fn what_is_more_than_the_stream_may_hold_goes_by_segments() {
     });
     assert!(first < 400, "the segment that is written stays");
     if !differs("stream-retention") {
-        // Not less than may be held.
+        // The stream retains at least as much as its limit.
         assert!(first <= 300, "{first}");
         client.until("little more than may be held is", |client| {
             (first_offset(client, &queue) >= 150).then_some(())

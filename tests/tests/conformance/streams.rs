@@ -1,4 +1,4 @@
-//! Queues of type stream: what they are, where their readers begin, what an acknowledgement means.
+//! Streams: declaration, start offsets of consumers, and acknowledgements.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +22,8 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
-/// A stream of the messages 0, 1, 2, ..., one by one: RabbitMQ hands out what was published together from its start on.
+/// Declares a stream with the messages 0, 1, 2, ... They are published one by one, because RabbitMQ delivers a chunk
+/// from its start.
 #[track_caller]
 pub(crate) fn filled(case: &Case, client: &mut Client, label: &str, messages: usize) -> String {
     let channel = client.channel();
@@ -45,7 +46,7 @@ pub(crate) fn from(offset: impl Into<Value>) -> Table {
     Table::from([("x-stream-offset", offset.into())])
 }
 
-/// A channel that reads from there on.
+/// Opens a channel and consumes from the stream with this prefetch limit and these arguments.
 #[track_caller]
 pub(crate) fn read(client: &mut Client, queue: &str, credit: u16, arguments: Table) -> u16 {
     let channel = client.channel();
@@ -319,7 +320,7 @@ fn what_a_reader_may_ask_for() {
         ("x-stream-offset", "".into(), position("<<>>")),
     ];
     for (key, value, text) in refused {
-        // Before it is seen that there is no prefetch limit.
+        // The arguments are validated before the check for a missing prefetch limit.
         let channel = client.channel();
         client
             .refused(channel, &reader(&queue, "", Table::from([(key, value)])))
@@ -460,7 +461,7 @@ fn settling_only_gives_credit() {
     pair(&mut client);
     client.call(channel, &BasicRecover { requeue: true });
     pair(&mut client);
-    // In a transaction it is given by the commit.
+    // In a transaction, an ack grants credit only on commit.
     let tx = read(&mut client, &queue, 1, from(3));
     client.call(tx, &TxSelect::default());
     let delivery = client.delivery(tx);
@@ -494,7 +495,7 @@ fn a_cancelled_reader_gets_nothing_more_and_takes_nothing_along() {
         },
     );
     nothing_more(&mut client, channel);
-    // Under the same name, from elsewhere.
+    // Reuse the consumer tag with another offset.
     client.call(channel, &reader(&queue, "reader", from(4)));
     assert_eq!(client.delivery(channel).text(), "4");
     client.close();

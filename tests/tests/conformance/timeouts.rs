@@ -1,4 +1,4 @@
-//! Consumers that keep a message for too long.
+//! Consumer timeouts: deliveries that stay unacknowledged for too long.
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
@@ -24,7 +24,7 @@ fn the_message_goes_back_and_the_consumer_is_cancelled() {
     fill(&mut client, &queue, &["kept", "next"]);
     let kept = client.delivery(slow);
     assert_eq!(client.expect::<BasicCancel>(slow).consumer_tag, "slow");
-    // The channel goes on, and so does the queue.
+    // The channel stays open, and the queue redelivers the message.
     client.call(other, &consume(&queue, "other"));
     let again = client.delivery(other);
     assert_eq!((again.text(), again.redelivered), (kept.text(), true));

@@ -17,11 +17,11 @@ fn queues_are_led_where_the_runner_says() {
             let rows = ctl("-q list_queues name leader");
             let row = rows.lines().find_map(|line| line.strip_prefix(&format!("{queue}\t")));
             let leader = row.unwrap_or_else(|| panic!("no {queue} in {rows}"));
-            // A RabbitMQ's nodes have their hosts in their names.
+            // RabbitMQ's node names end in `@host`.
             leader.split('@').next().unwrap_or_default().to_owned()
         })
         .collect();
-    // Each node leads what was declared on it, or on the one before.
+    // A queue's leader is the node it was declared on, or the next node with `WARREN_TEST_APART=1`.
     let first = usize::from(asked_apart());
     let expected: Vec<String> = (0..leaders.len())
         .map(|node| format!("{}", (node + first) % leaders.len() + 1))

@@ -53,7 +53,7 @@ fn what_is_published_shows_at_commit_and_not_before() {
         // The answer comes after the publish was handled.
         client.call(channel, &prefetch(0));
         assert_eq!(counts(&mut client, looking, &queue).0, 0);
-        // A second select begins nothing anew.
+        // A second tx.select does not restart the transaction.
         client.call(channel, &TxSelect::default());
         client.call(channel, &TxCommit::default());
         assert_eq!(counts(&mut client, looking, &queue).0, 1);
@@ -91,7 +91,7 @@ fn what_is_settled_is_settled_at_commit() {
         },
     );
     client.call(channel, &prefetch(4));
-    // None of them made room for another.
+    // Uncommitted settlements free no prefetch slots.
     assert_eq!(counts(&mut client, looking, &queue).0, 1);
     client.call(channel, &TxCommit::default());
     assert_eq!(client.delivery(channel).text(), "5");
@@ -135,7 +135,7 @@ fn a_rollback_gives_settlements_back_to_the_channel() {
         },
     );
     client.call(channel, &TxRollback::default());
-    // Unsettled, not requeued: their tags hold.
+    // After the rollback the messages are unacked, not requeued, and their tags stay valid.
     assert_eq!(counts(&mut client, looking, &queue).0, 0);
     client.send(channel, &ack(2));
     client.call(channel, &TxCommit::default());
@@ -164,7 +164,7 @@ fn a_message_is_settled_once_in_a_transaction() {
     client
         .closed(channel)
         .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
-    // What was not committed did not happen.
+    // The uncommitted ack had no effect.
     until_ready(&mut client, looking, &queue, 1);
     client.close();
 }

@@ -23,7 +23,7 @@ fn check(limits: (&str, &str), reason: &str) {
     cluster.kill(2);
     cluster.spawn_with(2, &[limits]);
     cluster.await_ready(2);
-    // Publishes are taken until the alarm is heard of here.
+    // Publishes are accepted until the alarm reaches this node.
     loop {
         session.publish(QUEUE, b"message").expect("the session goes on");
         match next(&mut session) {
@@ -35,7 +35,7 @@ fn check(limits: (&str, &str), reason: &str) {
             other => panic!("to a publisher: {other:?}"),
         }
     }
-    // The last one was taken all the same.
+    // The last publish is still confirmed.
     let last = session.published();
     assert_eq!(next(&mut session), confirmed(last));
     session.publish(QUEUE, b"held back").expect("the socket has room");

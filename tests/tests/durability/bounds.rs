@@ -48,7 +48,7 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
         ("WARREN_CLUSTER_EXCHANGES_MAX", "8"),
         ("WARREN_CLUSTER_VHOSTS_MAX", "1"),
     ]);
-    // Over all connections of the node, and for each node.
+    // The channel limit is per node, across all of its connections.
     let one = with_channels(&cluster, 0, 2);
     let mut two = with_channels(&cluster, 0, 1);
     let node = name(0);
@@ -88,7 +88,7 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
     );
     let text = "PRECONDITION_FAILED - cannot declare queue 'third': queue limit in cluster (2) is reached";
     far.refused(3, &queue("third")).channel_error::<QueueDeclare>(406, text);
-    // What is there can be declared again.
+    // An existing queue can still be redeclared.
     far.call(2, &queue("first"));
 
     // Seven exchanges are predeclared.

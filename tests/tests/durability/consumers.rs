@@ -1,4 +1,4 @@
-//! Consumers whose node dies, and consumers whose queue's leader does.
+//! Consumer behaviour when the consumer's node or the queue's leader dies.
 
 use std::time::{Duration, Instant};
 
@@ -148,7 +148,7 @@ fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), ba
     let before = deliveries(&mut consumer, HELD);
     let gone = Instant::now();
     take(&mut cluster, leader);
-    // Confirmed through the change, delivered after it, and what was held before can still be acknowledged.
+    // Publishes are confirmed and delivered across the leader change, and earlier deliveries can still be acked.
     publish_these(&mut publisher, held..2 * held);
     let confirmed = gone.elapsed();
     let after = deliveries(&mut consumer, HELD);
@@ -238,7 +238,7 @@ fn what_a_silent_consumer_held_reaches_another_one_after_the_queues_patience() {
         arguments: Table::from([
             ("x-queue-type", Value::from("quorum")),
             ("x-consumer-disconnected-timeout", 1_000.into()),
-            // A failed delivery would be the last.
+            // A single failed delivery would drop the message.
             ("x-delivery-limit", 0.into()),
         ]),
         ..Default::default()

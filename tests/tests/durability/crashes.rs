@@ -46,7 +46,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
         (0..3).map(|number| format!("{number}").into_bytes()),
     );
 
-    // Whoever sends the message learns why its connection ends.
+    // The publisher of the poison message is told why its connection is closed.
     let mut careless = publisher(&cluster, 1);
     careless.publish("sick", POISON.as_bytes()).expect("it is written");
     let end = loop {
@@ -65,7 +65,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
     let status = ctl(&cluster, 0, &["quorum_status", "sick"]);
     assert!(status.contains("crashed: log entry"), "{status}");
 
-    // Everything else goes on, also for the connection that has used the queue.
+    // Other queues keep working, even on a connection that has used the crashed queue.
     publish(
         &mut bystander,
         "healthy",
@@ -77,7 +77,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
         "no node ended"
     );
 
-    // New connections are told at once, and are not closed for a publish.
+    // A publish on a new connection is nacked immediately, and the connection stays open.
     let mut late = publisher(&cluster, 2);
     late.publish("sick", b"too late").expect("it is written");
     let event = late.next(PATIENCE).expect("the connection stays open");
@@ -88,7 +88,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
         "{refusal}"
     );
 
-    // What a restart cannot change stays as it is.
+    // After a restart, the queue crashes on the same entry.
     cluster.kill(1);
     cluster.start_node(1);
     assert_eq!(await_crash(&cluster, 1, "sick"), entry);
@@ -111,7 +111,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
         (3..6).map(|number| format!("{number}").into_bytes()),
     );
 
-    // Also after a restart of all, and whoever leads.
+    // The entry stays skipped after a full cluster restart, under any leader.
     cluster.kill_all(&[0, 1, 2]);
     for node in 0..NODES {
         cluster.spawn(node);

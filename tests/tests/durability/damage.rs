@@ -22,7 +22,7 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
     session.declare(QUEUE, "quorum", PATIENCE).expect("a majority declares");
     session.confirm(PATIENCE).expect("a majority serves");
     for number in numbers {
-        // One at a time: each is a write of its own on every disk.
+        // Publish one at a time, so that each message is a separate write on every disk.
         session
             .publish(QUEUE, &body(QUEUE, (0, number)))
             .expect("a majority serves");
@@ -34,7 +34,7 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
     session.close(PATIENCE).expect("a majority serves");
 }
 
-/// Takes everything through a node, and checks that it is what was confirmed.
+/// Drains the queue through a node, and checks that it held exactly the confirmed messages.
 #[track_caller]
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a majority serves");
@@ -83,7 +83,7 @@ fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     }
 }
 
-/// The newest non-empty file of the store with this ending.
+/// The store's newest non-empty file with this extension.
 fn newest(cluster: &Cluster, node: usize, ending: &str) -> Option<PathBuf> {
     let files = fs::read_dir(cluster.data(node).join("log")).expect("the store is a directory");
     files
@@ -95,7 +95,7 @@ fn newest(cluster: &Cluster, node: usize, ending: &str) -> Option<PathBuf> {
         .max()
 }
 
-/// Flips some bytes from a place on, counted in thousandths of the file's used part.
+/// Corrupts a few bytes at an offset given in thousandths of the file's used length.
 fn damage(path: &Path, thousandths: usize) {
     let mut bytes = fs::read(path).expect("the store can be read");
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -110,13 +110,13 @@ fn damage(path: &Path, thousandths: usize) {
 /// What became of a node with a damaged store.
 #[derive(Debug, PartialEq)]
 enum Fate {
-    /// It ended and said why, at once or when it learnt from the others what it had forgotten.
+    /// The node exited with a reason, either at startup or when its peers revealed its log loss.
     Refused,
     /// The node serves clients, and its replicas have caught up.
     Recovered,
 }
 
-/// Starts it beside `others`, and waits until it is clear what becomes of it. One that ended must have said why.
+/// Starts the damaged node alongside `others`, and waits until it recovers or exits. If it exits, it must log why.
 #[track_caller]
 fn start(what: &str, cluster: &mut Cluster, node: usize, others: &[usize]) -> Fate {
     let before = cluster.log(node).len();
@@ -172,7 +172,7 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     publish(&cluster, 0, 0..COUNT);
     cluster.kill(2);
     injure(&mut cluster);
-    // What it must learn from the others is more than it had.
+    // The damaged node must also catch up on messages that it never had.
     publish(&cluster, 0, COUNT..COUNT + 50);
     let fate = start(what, &mut cluster, 2, &[0, 1]);
     publish(&cluster, 0, COUNT + 50..COUNT + 60);
@@ -190,7 +190,7 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
 fn in_file(ending: &'static str, thousandths: usize) -> impl Fn(&mut Cluster) {
     move |cluster| {
         if ending == "sst" {
-            // A start writes the log's content into tables.
+            // On startup, RocksDB flushes its WAL to SST files.
             cluster.start_node(2);
             cluster.kill(2);
         }
@@ -214,7 +214,7 @@ fn damage_in_a_table() {
     one_of_three("table", in_file("sst", 400));
 }
 
-/// A node that has lost its disk is filled again by the others, or says that it cannot be.
+/// A node that has lost its disk either catches up from its peers or reports that it cannot.
 #[test]
 fn a_lost_disk() {
     one_of_three("lost disk", |cluster| {

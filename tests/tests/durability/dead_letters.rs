@@ -1,5 +1,5 @@
-//! Dead letters while the leaders of the queue they come from and of the queue they go to are killed: with
-//! at-least-once each arrives, and no leader that takes over brings one twice.
+//! At-least-once dead-lettering while the source and target queues' leaders are killed. Every dead letter must arrive,
+//! and failover must not duplicate any.
 
 use std::time::Instant;
 
@@ -29,7 +29,7 @@ fn publish(session: &mut Session, messages: u64) {
 fn each_arrives_once_whoever_leads() {
     let mut cluster = Cluster::start();
     let began = Instant::now();
-    // Clients keep to the first node; the leaders are on the others.
+    // Clients use only the first node; the leaders are on the others.
     for (node, queue, arguments) in [
         (1, TARGET, Vec::new()),
         (
@@ -62,7 +62,7 @@ fn each_arrives_once_whoever_leads() {
         let before = session.published();
         publish(&mut session, EACH / 2);
         let leader = cluster.leader(0, if round % 2 == 0 { SOURCE } else { TARGET });
-        // One that came to the clients' own node stays.
+        // Never kill the clients' node, even if leadership has moved there.
         let node = if leader == 0 { 1 + round % 2 } else { leader };
         cluster.kill(node);
         publish(&mut session, EACH / 2);

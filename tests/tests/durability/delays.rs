@@ -1,4 +1,4 @@
-//! Delayed messages while the node is killed that holds them: each comes once, and not before its time.
+//! The node that holds delayed messages is killed. Each message must arrive exactly once, and not early.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ const TARGET: &str = "delays.target";
 const ROUNDS: usize = 3;
 /// Messages of each round.
 const EACH: u64 = 600;
-/// They are due from here on, a few in each millisecond: while the leader is away and after it has come back.
+/// The minimum delay. A few messages fall due per millisecond, both while the leader is down and after it restarts.
 const DELAY_MS: u64 = 300;
 
-/// Declares a delayed exchange through a node, which then leads what holds its messages, and binds the target.
+/// Declares a delayed exchange through `node`, which then leads its hidden queue, and binds the target queue.
 fn declare(cluster: &Cluster, node: usize, exchange: &str) {
     let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
     let declare = ExchangeDeclare {
@@ -62,7 +62,7 @@ fn each_comes_once_and_in_time_whoever_leads() {
     session.confirm(PATIENCE).expect("confirms");
     let mut open = Vec::new();
     for round in 0..ROUNDS {
-        // Clients keep to the first node; the others lead in turn, and are killed with what they hold.
+        // Clients use only the first node. The others lead in turn, and are killed while they hold delayed messages.
         let victim = 1 + round % 2;
         let exchange = format!("delays.{round}");
         declare(&cluster, victim, &exchange);
@@ -84,7 +84,7 @@ fn each_comes_once_and_in_time_whoever_leads() {
         cluster.kill(victim);
         println!("round {round}: {} killed with all confirmed", name(victim));
         if round + 1 == ROUNDS {
-            // All of these are due while it is away.
+            // All of these messages fall due while the node is down.
             break;
         }
         cluster.start_node(victim);

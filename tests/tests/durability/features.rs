@@ -14,7 +14,7 @@ const PENDING_MS: i32 = 2_500;
 const HOME: usize = 0;
 const VICTIM: usize = 1;
 
-/// A cluster, and a client of a node that lives on.
+/// A cluster, and a client connected to a surviving node.
 struct World {
     cluster: Cluster,
     client: Client,
@@ -28,7 +28,7 @@ fn connect(cluster: &Cluster, node: usize) -> Client {
     login.connect()
 }
 
-/// Published messages keep their time; brokers count whole milliseconds, of which the first is not whole.
+/// Asserts that the pending action did not happen early. Allows 1 ms, because brokers truncate time to milliseconds.
 fn not_before(began: Instant, what: &str) {
     let pending = Duration::from_millis(PENDING_MS.unsigned_abs().into());
     let passed = began.elapsed() + Duration::from_millis(1);
@@ -84,7 +84,7 @@ impl World {
         self.cluster.kill(VICTIM);
     }
 
-    /// The next message, however long it takes.
+    /// Polls the queue until it returns a message.
     #[track_caller]
     fn next(&mut self, channel: u16, queue: &str) -> warren_tests::amqp::Delivery {
         self.client.until("a message", |client| {
@@ -194,7 +194,7 @@ fn times_that_run_come_to_their_end() {
     for queue in [&expiring, &target, &held, &resting] {
         assert_eq!(world.drain(queue), [""; 0], "{queue}");
     }
-    // It goes some time after its last use, whoever leads; looking at it would be a use.
+    // The queue expires under any leader. Poll with `ctl`, because checking over AMQP would count as a use.
     await_some("the unused queue is gone", PATIENCE, || {
         match world.cluster.queue(HOME, &unused) {
             Ok(row) => Err(row.to_string()),
@@ -300,7 +300,7 @@ fn consumers_take_over_and_replies_arrive() {
     let mut world = World::new();
     let single = world.queue("single", &[("x-single-active-consumer", Value::from(true))]);
     let requests = world.queue("requests", &[]);
-    // The active consumer is at the node that leads, and dies with it.
+    // The active consumer is connected to the leader's node, and dies with it.
     let mut dying = connect(&world.cluster, VICTIM);
     let theirs = dying.channel();
     dying.call(theirs, &consume(&single, "active"));
@@ -311,7 +311,7 @@ fn consumers_take_over_and_replies_arrive() {
     assert_eq!(dying.delivery(theirs).text(), "one");
     assert_eq!(dying.delivery(theirs).text(), "two");
 
-    // A request waits in the queue, its requester and its replier live on.
+    // A request is waiting in the queue; both the requester and the replier survive.
     let asking = world.client.channel();
     let replies = BasicConsume {
         no_ack: true,

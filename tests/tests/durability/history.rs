@@ -1,11 +1,11 @@
 //! Checks the history that publishers and consumers observed against the delivery guarantees.
 //!
-//! Pure: it looks at the records of a run after the run. A *sending* is one publish of a message; a message that was not
-//! confirmed is sent again, as another sending. The rules:
-//! - a confirmed sending is delivered;
-//! - no sending is delivered twice without the redelivered flag, confirmed or not;
-//! - what one publisher's channel sent arrives in that order among first deliveries to one consumer; and so do, across
-//!   channels, its messages that were sent only once;
+//! The checker is a pure function of a finished run's records. A `Sending` is one publish attempt; retrying an
+//! unconfirmed message creates another one. The rules:
+//! - every confirmed attempt is delivered;
+//! - no attempt, confirmed or not, is delivered twice without the redelivered flag;
+//! - first deliveries to a consumer follow the publish order of each channel;
+//! - messages that were sent only once also keep their order across a publisher's channels;
 //! - nothing arrives that was not sent.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +14,18 @@ use std::fmt;
 #[path = "history/tests.rs"]
 mod tests;
 
-/// One publish.
+/// One publish attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sending {
     /// The message's number among those of its publisher.
     pub(crate) message: u64,
-    /// The publisher's channel: another one after each loss of a connection.
+    /// The publisher's channel; changes with every reconnect.
     pub(crate) channel: u32,
-    /// The broker took it.
+    /// Whether the broker acked the publish.
     pub(crate) confirmed: bool,
 }
 
-/// A publisher and the number of a sending of it, from 0.
+/// A publisher's id and the zero-based index of one of its publish attempts.
 pub(crate) type Key = (u32, u64);
 
 /// One delivery.
@@ -35,7 +35,7 @@ pub(crate) struct Receipt {
     pub(crate) redelivered: bool,
 }
 
-/// A run.
+/// All publishes and deliveries of a test run.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
     /// By publisher, in the order they were sent.
@@ -51,7 +51,7 @@ pub(crate) enum Violation {
     Lost(Key),
     /// Delivered more than once without the flag.
     Duplicate(Key),
-    /// Delivered to this consumer for the first time after the other, which was sent later.
+    /// The consumer got the first delivery of `late` after `after`, although `late` was published first.
     Order { consumer: usize, late: Key, after: Key },
     /// Never sent.
     Unknown(Key),
@@ -90,7 +90,7 @@ impl fmt::Display for Summary {
 /// Checks every rule.
 pub(crate) fn check(history: &History) -> Result<Summary, Vec<Violation>> {
     let mut violations = Vec::new();
-    // Deliveries of each sending: all, and those without the flag.
+    // Delivery counts per publish attempt: total, and without the redelivered flag.
     let mut counts: BTreeMap<Key, (usize, usize)> = BTreeMap::new();
     for receipt in history.receipts.iter().flatten() {
         let count = counts.entry(receipt.key).or_default();
@@ -148,7 +148,7 @@ pub(crate) fn check(history: &History) -> Result<Summary, Vec<Violation>> {
 
 fn check_order(history: &History, consumer: usize, receipts: &[Receipt], violations: &mut Vec<Violation>) {
     let mut sent_once = BTreeMap::new();
-    // The last sending seen, by publisher and channel; without a channel, of messages that were sent once.
+    // The last attempt seen per (publisher, channel). Channel `None` tracks the messages that were sent only once.
     let mut last: BTreeMap<(u32, Option<u32>), u64> = BTreeMap::new();
     for receipt in receipts.iter().filter(|receipt| !receipt.redelivered) {
         let (publisher, number) = receipt.key;

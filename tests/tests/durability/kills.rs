@@ -21,7 +21,7 @@ fn each_node_is_killed_in_turn_for_ten_rounds() {
         let node = NODES - 1 - round % NODES;
         let at = Instant::now();
         cluster.kill(node);
-        // What is confirmed now was sent after the kill: the windows are smaller.
+        // `PROGRESS` exceeds the confirm window, so this includes messages published after the kill.
         load.await_confirms(PROGRESS, PATIENCE);
         let without = at.elapsed();
         cluster.start_node(node);
@@ -61,7 +61,7 @@ fn all_nodes_are_killed_together() {
 
 #[test]
 fn a_killed_node_misses_much_and_catches_up() {
-    // What the others have compacted meanwhile reaches it as a snapshot.
+    // The restarted node needs a snapshot, because its peers have compacted their logs meanwhile.
     let mut cluster = cluster_with(&QUEUES);
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);
@@ -70,7 +70,7 @@ fn a_killed_node_misses_much_and_catches_up() {
     load.await_confirms(40 * PROGRESS, PATIENCE);
     cluster.start_node(2);
     cluster.await_whole();
-    // It counts for a majority now, together with one of the others.
+    // The restarted node is now needed for the quorum.
     cluster.kill(1);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(1);
@@ -112,7 +112,7 @@ fn a_frozen_node_is_passed_over_and_comes_back() {
     let mut cluster = cluster_with(&QUEUES);
     let queues = QUEUES.map(|(queue, _)| queue);
     let leader = cluster.leader(0, queues[0]);
-    // Clients keep off it: their connections stay open there, and say nothing.
+    // Clients avoid the node to be frozen: their connections would stay open and hang.
     let others: Vec<usize> = (0..NODES).filter(|node| *node != leader).collect();
     let load = Load::start_at(&cluster, &others, &queues, 2);
     for _ in 0..2 {

@@ -1,8 +1,8 @@
-//! Publishers and consumers that go on whatever happens to the nodes, and write down what they saw.
+//! Publishers and consumers that keep running through node failures and record their history.
 //!
-//! A publisher keeps a window of unconfirmed messages to one queue. When its connection is lost it connects to the next
-//! node and sends again what was not confirmed, in order, before anything new; what is nacked it sends again as well.
-//! A consumer acknowledges in batches, and when its connection is lost goes on at the next node.
+//! A publisher keeps a window of unconfirmed messages to one queue. On connection loss it fails over to the next node
+//! and first resends its unconfirmed messages in order. It also resends nacked messages. A consumer acks in batches,
+//! and fails over in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,10 +21,9 @@ const PREFETCH: u16 = 100;
 const ACK_EVERY: u64 = 20;
 /// How long a handshake or a call may take before the next node is tried.
 const CALL: Duration = Duration::from_secs(10);
-/// How long a publisher waits for a confirm of what it sent before it tries another node: longer than a publish may take
-/// to be nacked.
+/// How long a publisher waits for a confirm before it fails over. Longer than the broker may take to nack a publish.
 const SILENCE: Duration = Duration::from_secs(45);
-/// Between two batches of a publisher, so that a run measures the brokers' memory of messages and not the machine.
+/// Pause between a publisher's batches, so that the test exercises durability without saturating the machine.
 const TICK: Duration = Duration::from_millis(10);
 const BATCH: usize = 8;
 
@@ -44,11 +43,11 @@ struct Shared {
 pub(crate) struct Notes {
     pub(crate) connections: u64,
     pub(crate) nacks: u64,
-    /// Consumers the broker ended.
+    /// Number of consumers cancelled by the broker.
     pub(crate) cancels: u64,
     /// The longest time a publisher that had sent something waited for a confirm.
     pub(crate) longest_wait: Duration,
-    /// Closes by the broker, which are not losses of a connection.
+    /// Counts of explicit closes by the broker, excluding lost connections.
     pub(crate) closes: BTreeMap<String, u64>,
 }
 
@@ -63,7 +62,7 @@ impl Shared {
         }
     }
 
-    /// A session at the next node that takes one, from `at` on; `None` once `wanted` is off.
+    /// Connects to the first available node, starting at `at`. Returns `None` once `wanted` is false.
     fn connect(&self, at: &mut usize, wanted: &AtomicBool) -> Option<Session> {
         while wanted.load(Ordering::Relaxed) {
             match Session::open(&self.addresses[*at % self.addresses.len()], CALL) {
@@ -95,7 +94,7 @@ impl Load {
         Self::start_at(cluster, &[0, 1, 2], queues, each)
     }
 
-    /// The same, with clients at some of the nodes only.
+    /// Like [`Load::start`], but clients connect only to `nodes`.
     pub(crate) fn start_at(cluster: &Cluster, nodes: &[usize], queues: &[&str], each: usize) -> Self {
         let count = queues.len() * each;
         let shared = Arc::new(Shared {
@@ -168,7 +167,7 @@ impl Load {
         self.shared.notes.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Lets publishers finish what they began, consumers take what is there, and answers what all of them saw.
+    /// Waits for outstanding confirms, lets the consumers drain the queues, and returns the recorded history.
     #[track_caller]
     pub(crate) fn finish(self, cluster: &Cluster, queues: &[&str], within: Duration) -> (History, Notes) {
         let deadline = Instant::now() + within;
@@ -227,7 +226,7 @@ impl Load {
     }
 }
 
-/// A whole cluster with these queues and their types.
+/// Starts a cluster and declares the given (name, type) queues.
 #[track_caller]
 pub(crate) fn cluster_with(queues: &[(&str, &str)]) -> Cluster {
     let cluster = Cluster::start();
@@ -246,14 +245,14 @@ pub(crate) fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
     }
 }
 
-/// A client of a node that runs.
+/// Connects to a running node.
 #[track_caller]
 pub(crate) fn open(cluster: &Cluster, node: usize) -> Session {
     Session::open(&cluster.address(node), PATIENCE)
         .unwrap_or_else(|end| panic!("{} takes no client: {end}", name(node)))
 }
 
-/// The same, in confirm mode.
+/// Connects to a running node and enables publisher confirms.
 #[track_caller]
 pub(crate) fn publisher(cluster: &Cluster, node: usize) -> Session {
     let mut session = open(cluster, node);
@@ -261,7 +260,7 @@ pub(crate) fn publisher(cluster: &Cluster, node: usize) -> Session {
     session
 }
 
-/// Publishes these bodies to a queue and has all confirmed, however often its leader moves.
+/// Publishes the bodies to a queue and waits for all confirms, even across leader changes.
 #[track_caller]
 pub(crate) fn publish(session: &mut Session, queue: &str, bodies: impl IntoIterator<Item = Vec<u8>>) {
     let before = session.published();
@@ -271,7 +270,7 @@ pub(crate) fn publish(session: &mut Session, queue: &str, bodies: impl IntoItera
     await_confirms(session, before);
 }
 
-/// Waits until everything published is confirmed, `before` of which was already.
+/// Waits for the confirms of all publishes after the first `before`.
 #[track_caller]
 pub(crate) fn await_confirms(session: &mut Session, before: u64) {
     let mut open: BTreeSet<u64> = (before + 1..=session.published()).collect();
@@ -286,7 +285,8 @@ pub(crate) fn await_confirms(session: &mut Session, before: u64) {
     }
 }
 
-/// Consumes a queue until `total` messages have come, each once and nothing after them; `number` tells which one it is.
+/// Consumes exactly `total` messages, and asserts that there are no duplicates or extras. `number` identifies a
+/// message.
 #[track_caller]
 pub(crate) fn take_each_once(session: &mut Session, queue: &str, total: u64, mut number: impl FnMut(&Delivery) -> u64) {
     session.consume(queue, 500, PATIENCE).expect("the queue is served");
@@ -325,14 +325,14 @@ struct Publisher {
     sendings: Vec<Sending>,
     /// Messages to send again before any new one.
     again: VecDeque<u64>,
-    /// How many have been made.
+    /// Number of distinct messages created so far.
     messages: u64,
 }
 
 impl Publisher {
     fn run(mut self) -> Vec<Sending> {
         let mut at = self.id as usize;
-        // What was sent must be confirmed, also after the last new message.
+        // Keep retrying unconfirmed messages even after publishing has stopped.
         let always = AtomicBool::new(true);
         let shared = self.shared.clone();
         let wanted = |publisher: &Self| shared.publishing.load(Ordering::Relaxed) || !publisher.again.is_empty();
@@ -362,7 +362,7 @@ impl Publisher {
         self.sendings
     }
 
-    /// On one connection, until nothing is left to do or it ends. `open`: its publishes without an answer.
+    /// Publishes on one connection until done or disconnected. `open` tracks the unconfirmed publishes.
     fn publish(&mut self, mut session: Session, channel: u32, open: &mut BTreeMap<u64, usize>) -> Result<(), End> {
         session.confirm(CALL)?;
         let mut heard = Instant::now();
@@ -480,7 +480,7 @@ fn take(shared: &Shared, mut session: Session, queue: &str, receipts: &mut Vec<R
     session.close(CALL)
 }
 
-/// What a publisher sends: who it is from, and bytes that follow from that, some bodies of several frames.
+/// Builds a message body: its identity, followed by deterministic filler. Some bodies span several frames.
 pub(crate) fn body(queue: &str, (publisher, number): Key) -> Vec<u8> {
     let length = match number % 400 {
         399 => 200_000,

@@ -10,10 +10,10 @@ use crate::load::{Load, cluster_with};
 
 const PROGRESS: u64 = 100;
 const QUEUES: [(&str, &str); 2] = [("members.classic", "classic"), ("members.quorum", "quorum")];
-/// Commands that wait for queues to have moved.
+/// Timeout in seconds for commands that wait for queues to move.
 const MOVES_S: u64 = 40;
 
-/// The names of a queue's replicas that vote.
+/// The node names of a queue's voters.
 fn voters(cluster: &Cluster, asked: usize, queue: &str) -> Result<Vec<String>, String> {
     let rows = cluster.rows(asked, &["quorum_status", queue])?;
     let voter = |row: &&Value| row["Membership"] == "voter";
@@ -91,7 +91,7 @@ fn a_replica_takes_the_place_of_another_that_is_gone() {
     await_voters(&cluster, 0, queue, &[0, 1, 2]);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.kill(0);
-    // The new one and the one that is left are a majority, of which the lost one is taken out.
+    // The new replica and the surviving one form a quorum, which can remove the lost replica.
     load.await_confirms(PROGRESS, PATIENCE);
     ctl(&cluster, 1, &["delete_member", queue, &name(0)]);
     await_voters(&cluster, 1, queue, &[1, 2]);
@@ -212,7 +212,7 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
 fn a_node_is_critical_while_another_is_away() {
     let mut cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
-    // Its replicas have just begun.
+    // The queue's replicas have only just started.
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
     ctl(&cluster, 0, &["check_if_node_is_quorum_critical"]);
     cluster.kill(2);
@@ -226,7 +226,7 @@ fn a_node_is_critical_while_another_is_away() {
     cluster.spawn(2);
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
     cluster.await_whole();
-    // Of two replicas each is needed.
+    // With two replicas, both are quorum-critical.
     ctl(&cluster, 0, &["delete_member", queue, &name(2)]);
     assert!(cluster.ctl(0, &["check_if_node_is_quorum_critical"]).is_err());
     ctl(&cluster, 2, &["check_if_node_is_quorum_critical"]);
@@ -252,7 +252,7 @@ fn what_cannot_be_is_refused_with_the_reason() {
     refused(&["shrink", "warren9"], "node warren9 is not a member of the cluster");
     ctl(&cluster, 0, &["add_member", queue, "warren1"]);
     ctl(&cluster, 0, &["delete_member", queue, "warren1"]);
-    // There is nothing left to do.
+    // Removing the member again is a no-op.
     ctl(&cluster, 0, &["delete_member", queue, "warren1"]);
     refused(
         &["transfer_leadership", queue, "warren1"],

@@ -10,20 +10,20 @@ use crate::history::{History, Receipt, Sending, check};
 use crate::load::{body, publisher, receipt};
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Beyond the time-out, for the answer to be made.
+/// Extra time for the reply to arrive after the timeout.
 const SLACK: Duration = Duration::from_secs(4);
 /// Time limit for a node without a quorum to answer a request.
 const ANSWER: Duration = Duration::from_secs(45);
 const QUEUE: &str = "minority";
 const COUNT: u64 = 50;
 
-/// One publisher, on one session, that knows of each sending how it was answered.
+/// Records the outcome of each publish attempt of one publisher on one session.
 struct Book {
     publisher: u32,
     sendings: Vec<Sending>,
 }
 
-/// Answers to what was published on one session.
+/// The acks and nacks for one session's publishes.
 #[derive(Default)]
 struct Answers {
     open: BTreeSet<u64>,
@@ -53,7 +53,7 @@ impl Book {
         Ok(answers)
     }
 
-    /// Takes answers in until each publish has one, or the time is over. `base` is the first publish's number less one.
+    /// Collects acks and nacks until every publish has one or `within` elapses. `base` offsets the delivery tags.
     fn listen(&mut self, session: &mut Session, answers: &mut Answers, within: Duration) -> Result<(), End> {
         let deadline = Instant::now() + within;
         let base = answers.open.first().copied().unwrap_or(1) - (answers.confirmed + answers.nacked) as u64;
@@ -117,7 +117,7 @@ fn take_all(cluster: &Cluster, node: usize) -> Vec<Receipt> {
     }
 }
 
-/// `alone(leader)` says which node stays.
+/// `alone(leader)` selects the surviving node.
 fn case(what: &str, alone: impl Fn(usize) -> usize) {
     let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);
@@ -176,12 +176,12 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         "{what}: not nacked in time"
     );
 
-    // What needs the majority is refused in bounded time, or waits for it; the node lives on.
+    // Operations that need a quorum fail in bounded time or wait for it; the node keeps running.
     let declared = publisher(&cluster, alone).declare("minority.new", "quorum", ANSWER);
     println!("{what}: a declare meanwhile: {declared:?}");
     assert!(declared.is_err(), "{what}: a minority declared a queue");
 
-    // These wait for the others, which come back before the time-out.
+    // These publishes wait for the other nodes, which restart before the timeout.
     let mut waiting = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
     for node in &dead {
         cluster.spawn(*node);

@@ -10,7 +10,7 @@ use crate::members::{await_voters, ctl};
 
 const PROGRESS: u64 = 100;
 const QUEUES: [(&str, &str); 2] = [("nodes.classic", "classic"), ("nodes.quorum", "quorum")];
-/// The first node that is not there from the beginning.
+/// Index of the first node that joins later.
 const NEW: usize = 3;
 
 /// Runs an operator command that must be refused with the given reason.
@@ -20,7 +20,7 @@ pub(crate) fn refused(cluster: &Cluster, node: usize, arguments: &[&str], reason
     assert!(error.contains(reason), "{arguments:?}: {error}");
 }
 
-/// Waits until every member names exactly the members.
+/// Waits until every member reports exactly the expected membership.
 #[track_caller]
 pub(crate) fn await_members(cluster: &Cluster) {
     let mut expected: Vec<String> = cluster.members().iter().map(|node| name(*node)).collect();
@@ -63,7 +63,7 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     cluster.join(NEW);
     await_members(&cluster);
     load.await_confirms(PROGRESS, PATIENCE);
-    // Existing queues come with `grow`, and can be led there.
+    // Existing queues can add a replica on the new node and transfer leadership to it.
     for queue in queues {
         ctl(&cluster, NEW, &["add_member", queue, &name(NEW)]);
         await_voters(&cluster, 0, queue, &[0, 1, 2, NEW]);
@@ -72,7 +72,7 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     }
     load.await_confirms(PROGRESS, PATIENCE);
     load.await_deliveries(PROGRESS, PATIENCE);
-    // New ones go there, and what was declared elsewhere is known there.
+    // New queues are placed on the new node, and it knows the declarations made elsewhere.
     let mut session = Session::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
     session
         .declare("nodes.new", "quorum", PATIENCE)
@@ -108,7 +108,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     await_version(&cluster);
     cluster.kill(2);
     load.await_confirms(PROGRESS, PATIENCE);
-    // The new one first: then what the dead one held goes there.
+    // Join the new node first, so that the dead node's replicas move to it.
     cluster.join(NEW);
     cluster.has_members(&[0, 1, NEW]);
     let shown = ctl(&cluster, 1, &["forget_cluster_node", "warren3"]);
@@ -118,14 +118,14 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     }
     await_members(&cluster);
     load.await_confirms(PROGRESS, PATIENCE);
-    // Any one of the three may go now.
+    // The cluster now tolerates the failure of any one node.
     for node in [0, NEW, 1] {
         cluster.kill(node);
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.start_node(node);
         cluster.await_whole();
     }
-    // The forgotten one is turned away, says why, and does not stay.
+    // The forgotten node is refused, logs the reason and exits.
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78));
     assert!(failed.log.contains("its cluster goes on without it"), "{}", failed.log);
@@ -158,7 +158,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     let mut cluster = Cluster::start();
     cluster.prepare_new(NEW);
     let seed = format!("warren1={}", cluster.cluster_address(0));
-    // Its data directory holds something.
+    // The joining node's data directory is not empty.
     let data = cluster.data(NEW);
     fs::create_dir_all(data.join("log")).expect("the directory can be written");
     refused(
@@ -168,7 +168,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
         "is not that of a new node, it holds log",
     );
     fs::remove_dir_all(&data).expect("it is there");
-    // It does not know the secret; as itself, it says so and ends.
+    // With the wrong cluster secret, the node logs the reason and exits.
     cluster.configure(NEW, "cluster", "join = true");
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SECRET", "the secret of another cluster")]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);

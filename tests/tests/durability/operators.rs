@@ -1,4 +1,5 @@
-//! Operators stop nodes and start them, build clusters by hand and take them apart, and set what a node may use.
+//! Operator commands: stopping and starting nodes, forming and dissolving clusters manually, and setting resource
+//! limits.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use crate::members::ctl;
 use crate::nodes::{await_members, refused};
 
-/// Nodes that know of no other, each with a cluster of its own.
+/// Starts each node as a separate single-node cluster.
 fn apart(nodes: usize) -> Cluster {
     let mut cluster = Cluster::prepare(&[]);
     cluster.has_members(&[]);
@@ -20,7 +21,7 @@ fn apart(nodes: usize) -> Cluster {
     cluster
 }
 
-/// As in every guide to RabbitMQ.
+/// Joins `node` to the cluster of `existing` with the usual RabbitMQ command sequence.
 #[track_caller]
 fn join(cluster: &mut Cluster, node: usize, existing: usize) {
     let pid = cluster.pid(node);
@@ -50,7 +51,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     join(&mut cluster, 2, 1);
     cluster.has_members(&[0, 1, 2]);
     await_members(&cluster);
-    // What they held before is gone.
+    // The joining nodes' previous data is gone.
     for node in 0..3 {
         assert_eq!(vhosts(&cluster, node), "/\nof warren1\n");
     }
@@ -71,13 +72,13 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
         await_members(&cluster);
     }
     assert_eq!(ctl(&cluster, 1, &["-s", "list_queues"]), "kept\t1\n");
-    // Both begin anew, each for itself.
+    // Both restart as empty single-node clusters.
     for node in [0, 2] {
         ctl(&cluster, node, &["start_app"]);
         assert_eq!(vhosts(&cluster, node), "/\n");
         assert_eq!(ctl(&cluster, node, &["-s", "list_queues"]), "");
     }
-    // A node that runs stops for it, and starts again.
+    // A running node stops and restarts automatically for `join_cluster`.
     ctl(&cluster, 2, &["join_cluster", &cluster.cluster_address(1)]);
     cluster.has_members(&[1, 2]);
     await_members(&cluster);
@@ -98,7 +99,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     refused(&cluster, 2, &["check_running"], "");
     refused(&cluster, 2, &["list_queues"], "requires the 'rabbit' app to be running");
     assert!(TcpStream::connect(cluster.address(2)).is_err());
-    // The others know at once, and could go on without it.
+    // The peers notice the stop immediately, and can continue without the node.
     await_some("the others see that it has stopped", Duration::from_secs(10), || {
         let rows = cluster.rows(0, &["cluster_status"])?;
         match rows[0]["running_nodes"].as_array().map(Vec::len) {
@@ -116,7 +117,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     cluster.await_whole();
     assert!(ctl(&cluster, 2, &["-s", "list_queues", "name"]).contains("meanwhile"));
 
-    // It is stopped, and forgotten by the others as one that does not run.
+    // After `stop_app` the node counts as down, so its peers can forget it.
     ctl(&cluster, 2, &["stop_app"]);
     ctl(&cluster, 0, &["forget_cluster_node", &name(2)]);
     cluster.has_members(&[0, 1]);
@@ -127,7 +128,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     cluster.has_members(&[0, 1, 2]);
     await_members(&cluster);
 
-    // Its configuration names the others: it joins them again.
+    // After a reset the node rejoins, because its seed list names the others.
     ctl(&cluster, 2, &["stop_app"]);
     ctl(&cluster, 2, &["reset"]);
     ctl(&cluster, 2, &["start_app"]);

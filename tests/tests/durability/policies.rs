@@ -1,4 +1,4 @@
-//! A policy that is set while the leader of its queue dies holds under the next leader, and after all have restarted.
+//! A policy set while a queue's leader dies still applies under the next leader, and after a full cluster restart.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ fn set(cluster: &Cluster, limit: u64) {
 #[test]
 fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
     let mut cluster = Cluster::start();
-    // Clients and the operator keep to the first node; the leader is on another.
+    // Clients and the operator use only the first node; the leader is on another.
     for (queue, kind) in QUEUES {
         let mut session = Session::open(&cluster.address(1), PATIENCE)?;
         session.declare(queue, kind, PATIENCE)?;
@@ -75,7 +75,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
         limit -= 8;
         let leader = cluster.leader(0, QUEUES[0].0);
         let victim = if leader == 0 { 1 } else { leader };
-        // Now and then just before, now and then just after.
+        // Alternate between setting the policy just before and just after the kill.
         if round % 2 == 0 {
             set(&cluster, limit);
             cluster.kill(victim);

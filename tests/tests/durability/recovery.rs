@@ -16,7 +16,7 @@ fn number(body: &[u8]) -> u64 {
     text.parse().expect("they were published as numbers")
 }
 
-/// Publishes so many messages and waits for their confirms.
+/// Publishes one message per number and waits for the confirms.
 #[track_caller]
 fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::ops::Range<u64>) {
     let mut session = publisher(cluster, node);
@@ -28,7 +28,7 @@ fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::op
     session.close(PATIENCE).expect("it serves");
 }
 
-/// Every message of a queue, once, as a node has them.
+/// Drains a queue through `node`, expecting each message exactly once.
 #[track_caller]
 fn take_all(cluster: &Cluster, node: usize, queue: &str, total: u64) {
     let mut session = Session::open(&cluster.address(node), PATIENCE).expect("it serves");
@@ -36,7 +36,7 @@ fn take_all(cluster: &Cluster, node: usize, queue: &str, total: u64) {
     session.close(PATIENCE).expect("it serves");
 }
 
-/// Leaves a queue with these replicas.
+/// Changes a queue's members to exactly `replicas`.
 #[track_caller]
 fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
     for node in replicas {
@@ -50,7 +50,7 @@ fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
         all.iter().filter(there).copied().collect::<Vec<usize>>()
     });
     for node in all.iter().filter(|node| !replicas.contains(node)) {
-        // Where there is none, there is nothing to take away.
+        // Ignore errors: the node may have no replica to remove.
         let _ = cluster.ctl_within(replicas[0], 40, &["delete_member", queue, &name(*node)]);
     }
     await_voters(cluster, replicas[0], queue, replicas);
@@ -111,7 +111,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
     let row = cluster.queue(0, "gone").expect("it is listed");
     assert_eq!(row["state"], "down", "{row}");
     ctl(&cluster, 0, &["delete_queue", "gone"]);
-    // The lost ones return, one and then both, who were the majority.
+    // The lost nodes come back: first one, then both, which is a majority of the old cluster.
     let failed = cluster.refused(1, &[]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
     for node in [1, 2] {
@@ -159,7 +159,7 @@ fn two_survivors_of_five_go_on_together() {
         publish_numbers(&cluster, 4, queue, 0..MESSAGES);
     }
     cluster.await_whole();
-    // The metadata have a majority still, a queue has not: it goes on with the replica that is left.
+    // One queue loses its quorum while the metadata group does not. The queue is recovered from its surviving replica.
     cluster.kill_all(&[0, 1]);
     cluster.has_members(&[2, 3, 4]);
     await_some("it is without a leader", PATIENCE, || {
@@ -186,7 +186,7 @@ fn two_survivors_of_five_go_on_together() {
     ctl(&cluster, 3, &["force_shrink_member_to_current_member", "one"]);
     await_voters(&cluster, 3, "one", &[3]);
     publish_numbers(&cluster, 4, "one", MESSAGES..2 * MESSAGES);
-    // Then the majority of the metadata goes, too.
+    // Then the metadata group loses its quorum too.
     cluster.kill_all(&[2, 3, 4]);
     for node in [3, 4] {
         ctl(

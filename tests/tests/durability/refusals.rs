@@ -1,4 +1,4 @@
-//! Publishes that a full queue refuses while its leader is killed: what was nacked is not in it, and what was acked is.
+//! A full queue rejects publishes while its leader is killed. It must contain every acked message and no nacked one.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -21,7 +21,7 @@ fn publish(session: &mut Session, messages: u64) {
     }
 }
 
-/// Waits until everything published is answered; what was taken.
+/// Waits for an ack or nack for every publish starting at `from`. Returns the acked tags.
 fn answered(session: &mut Session, from: u64) -> BTreeSet<u64> {
     let mut open: BTreeSet<u64> = (from..=session.published()).collect();
     let mut taken = BTreeSet::new();
@@ -65,7 +65,7 @@ fn a_nack_stays_a_nack_whoever_leads() {
     };
     elsewhere.call(&declare, PATIENCE).expect("a whole cluster declares");
     elsewhere.close(PATIENCE).expect("a whole cluster closes");
-    // The client keeps to the first node, which is not killed.
+    // The client uses only the first node, which is not killed.
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     session.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {

@@ -1,4 +1,4 @@
-//! Nodes that are started with what they cannot use: each is refused by name, and the others go on.
+//! A misconfigured node is refused with an error that names the cause, and the other nodes keep running.
 
 use std::fs;
 use std::net::TcpListener;
@@ -8,7 +8,7 @@ use warren_tests::client::{Event, Session};
 use warren_tests::cluster::{Cluster, Failed, PATIENCE, await_some, name};
 
 const QUEUE: &str = "starts";
-/// The node that is started badly.
+/// The misconfigured node.
 const BAD: usize = 2;
 
 /// The other nodes take a message and confirm it.
@@ -29,7 +29,7 @@ fn others_serve(cluster: &Cluster) {
     }
 }
 
-/// It ended by itself, with a status of its own, and its log names all of `parts`.
+/// Asserts that the node exited on its own with an error status, and that its log contains all of `parts`.
 #[track_caller]
 fn names(what: &str, failed: &Failed, parts: &[&str]) {
     let last = failed.log.lines().last().unwrap_or_default();
@@ -133,11 +133,12 @@ fn a_node_with_another_secret_is_refused_and_both_sides_say_so() {
     cluster.finish();
 }
 
-/// Restarts the bad node so that the others must not take it: all say why, it serves nobody, the others go on.
+/// Restarts the bad node with settings that its peers must refuse. All nodes log the reason, and only the peers serve
+/// clients.
 fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
     assert!(cluster.stop(BAD).success());
     let before: Vec<usize> = (0..=BAD).map(|node| cluster.log(node).len()).collect();
-    // A directory of its own: the one it has knows its cluster.
+    // Use a new data directory, because the existing one is tied to its cluster.
     let fresh = cluster.path(BAD).join(reason.replace(' ', "-")).display().to_string();
     let mut all = vec![("WARREN_NODE_DATA_DIR", fresh.as_str())];
     all.extend(variables);
@@ -205,7 +206,7 @@ fn definitions_are_there_when_clients_are_let_in() {
             other => Err(format!("{other:?} messages")),
         }
     });
-    // What is there stays over further starts, and what does not do is named.
+    // Imported definitions survive restarts, and an invalid definition is named in the error.
     assert!(cluster.stop(BAD).success());
     cluster.start_node(BAD);
     assert!(cluster.stop(BAD).success());

@@ -1,4 +1,4 @@
-//! Streams whose leader dies under a reader, whose nodes all die, and whose replicas missed most of it.
+//! Streams under leader failure during a read, a crash of all nodes, and replicas that lag far behind.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ fn reader(cluster: &Cluster, node: usize, prefetch: u16, offset: Value) -> Sessi
     session
 }
 
-/// The next messages are these, each once and in order; all but the last few are acknowledged.
+/// Expects these messages next, each once and in order. Acks all but the last few.
 #[track_caller]
 fn read(session: &mut Session, numbers: Range<u64>) {
     let deadline = Instant::now() + PATIENCE;

@@ -1,5 +1,5 @@
-//! Certificates of clients, of nodes and between nodes: who gets in, what a bad file is called, and what a renewal does to
-//! connections that are open.
+//! TLS for clients and between nodes: authentication, errors for invalid files, and certificate renewal with open
+//! connections.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -19,7 +19,7 @@ use warren_tests::amqp::{Frame, PROTOCOL_HEADER};
 use warren_tests::client::{End, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
-/// An authority that writes what it issues into a directory.
+/// A certificate authority that writes its certificates to a directory.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     directory: PathBuf,
@@ -45,7 +45,7 @@ impl Authority {
         self.directory.join(name)
     }
 
-    /// Writes `label.pem` and `label.key`, for somebody of that name at this machine's address.
+    /// Issues `label.pem` and `label.key` for `common_name` and 127.0.0.1.
     fn issue(&self, label: &str, common_name: &str) {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("an address");
         params.distinguished_name = DistinguishedName::new();
@@ -54,7 +54,7 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        // The key first: a pair that does not fit together is not taken.
+        // Write the key first; a node does not load a mismatched key and certificate.
         fs::write(self.file(&format!("{label}.key")), key.serialize_pem()).expect("the directory can be written");
         fs::write(self.file(&format!("{label}.pem")), certificate.pem()).expect("the directory can be written");
     }
@@ -78,7 +78,7 @@ impl Authority {
     }
 }
 
-/// The keys of a configuration file.
+/// The configuration lines for the certificate, key and CA files.
 fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     format!(
         "{prefix}cert_file = {:?}\n{prefix}key_file = {:?}\n{prefix}ca_file = {:?}",
@@ -88,7 +88,7 @@ fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     )
 }
 
-/// A client with no more than a handshake.
+/// A minimal TLS client that only performs the AMQP handshake.
 struct Client {
     stream: StreamOwned<ClientConnection, TcpStream>,
 }
@@ -128,7 +128,7 @@ impl Client {
         let _open: ConnectionOpenOk = self.expect().expect("the user may");
     }
 
-    /// The same up to connection.open, which waits for its answer.
+    /// Performs the handshake up to connection.open, without waiting for open-ok.
     fn offer(&mut self) {
         let start: ConnectionStart = self.expect().expect("a start");
         let mechanisms = String::from_utf8_lossy(&start.mechanisms).into_owned();
@@ -183,7 +183,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
     }
     cluster.await_whole();
 
-    // The plain port goes on beside the other.
+    // The plaintext port still works alongside the TLS port.
     let session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     session.close(PATIENCE).expect("a whole cluster closes");
     let mut client = Client::connect(&cluster.tls_address(1), authority.client(Some("client"))).expect("a connection");
@@ -203,7 +203,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
         (&true.into(), &"CN=guest,O=warren".into(), &"EXTERNAL".into())
     );
 
-    // Without a certificate there is no EXTERNAL; with one of another authority nothing at all.
+    // EXTERNAL is not offered without a client certificate. A certificate from an unknown CA is rejected.
     let mut nameless = Client::connect(&cluster.tls_address(1), authority.client(None)).expect("a connection");
     let start: ConnectionStart = nameless.expect().expect("a start");
     assert_eq!(start.mechanisms, b"PLAIN AMQPLAIN ANONYMOUS");
@@ -214,7 +214,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
         .and_then(|mut client| client.expect::<ConnectionStart>());
     assert!(refused.is_err(), "a certificate of another authority was believed");
 
-    // A renewal: at once on SIGHUP, and nobody who is connected notices.
+    // SIGHUP loads renewed certificates immediately, without affecting open connections.
     let before = client.certificate();
     for label in ["node", "links"] {
         authority.issue(label, label);
@@ -254,7 +254,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
     assert_eq!(again.certificate(), shown);
     again.close();
 
-    // At the start it is fatal, and named.
+    // At startup an invalid file is fatal, and the error names it.
     cluster.kill(2);
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
@@ -273,7 +273,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
         failed.log
     );
 
-    // A node without TLS is not talked to, and the others say so.
+    // The peers refuse a node without TLS, and log it.
     let mark = cluster.log(0).len();
     let plain = [
         ("WARREN_CLUSTER_TLS_CERT_FILE", ""),
@@ -303,7 +303,7 @@ fn all_listeners_share_the_limit_and_an_alternative_name_logs_in() {
     let mut cluster = Cluster::prepare(&[("WARREN_AMQP_CONNECTIONS_MAX", "2")]);
     let authority = Authority::new(cluster.path(0).join("tls"));
     authority.issue("node", "node");
-    // Its alternative name is the address.
+    // The certificate's subject alternative name is the IP address.
     authority.issue("client", "nobody");
     for node in 0..NODES {
         let mut keys = files(&authority, "", "node");

@@ -1,4 +1,4 @@
-//! Transactions while their queue's leader is killed: what was committed is there once, what was rolled back is not.
+//! Transactions while the queue's leader is killed: committed messages arrive exactly once, rolled-back ones never.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ const ROLLED_BACK: u64 = 5;
 const PROGRESS: u64 = 10;
 const ROUNDS: usize = 4;
 
-/// Commits one transaction after the other; answers how many were begun.
+/// Runs transactions until `wanted` is false. Returns how many were started.
 fn publish(mut session: Session, wanted: &AtomicBool, commits: &AtomicU64) -> u64 {
     let mut begun = 0;
     while wanted.load(Ordering::Relaxed) {
@@ -56,7 +56,7 @@ fn a_commit_is_whole_and_happens_once_whoever_leads() {
         .declare(QUEUE, "quorum", PATIENCE)
         .expect("a whole cluster declares");
     session.close(PATIENCE).expect("a whole cluster closes");
-    // Clients keep to one node, which is not killed, and which does not lead at first.
+    // Clients use a single node, which is never killed and is not the initial leader.
     let home = (cluster.leader(0, QUEUE) + 1) % NODES;
     let session = transactional(&cluster, home);
     let wanted = Arc::new(AtomicBool::new(true));

@@ -12,7 +12,7 @@ const BEFORE: [(&str, &str); 1] = [("WARREN_CLUSTER_VERSION_MAX", "1")];
 /// The exit status of a node that is too old for its cluster.
 const LEFT_BEHIND: i32 = 76;
 
-/// Whether a node has heard that the cluster went over to the later version.
+/// Whether a node reports that the cluster has switched to the newer entry version.
 fn went_over(cluster: &Cluster, node: usize) -> Result<bool, String> {
     let flags = cluster.rows(node, &["list_feature_flags"])?;
     let is_later = |flag: &&Value| flag["name"] == "entries_v2";
@@ -55,7 +55,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         enabled.unwrap_or_else(|text| panic!("{flag}: {text}"));
     }
 
-    // From now on an older one is not let in, or ends by itself if it has heard before that it is left behind.
+    // From now on an older build is refused, or exits on its own if it already knows of the upgrade.
     assert!(cluster.stop(0).success());
     let before = cluster.log(0).len();
     cluster.spawn_with(0, &BEFORE);
@@ -91,7 +91,7 @@ fn one_node_that_holds_back_holds_all_back() {
     cluster.await_whole();
     declare(&cluster, &[(QUEUE, "quorum")]);
     let load = Load::start(&cluster, &[QUEUE], 2);
-    // Leaders of all nodes have proposed, also what the metadata's leader looks after.
+    // Let every node propose entries as leader; the metadata leader's own proposals are covered too.
     for node in 0..NODES {
         cluster
             .ctl(0, &["transfer_leadership", QUEUE, &name(node)])
@@ -108,7 +108,7 @@ fn one_node_that_holds_back_holds_all_back() {
         let refusal = refusal.expect_err("one holds it back");
         assert!(refusal.contains(&part), "{flag}: {refusal}");
     }
-    // The build before an upgrade can return.
+    // A node can still be rolled back to the previous build.
     assert!(cluster.stop(1).success());
     cluster.spawn_with(1, &BEFORE);
     cluster.await_whole();

@@ -1,4 +1,4 @@
-// The wall clock of the process it is loaded into, shifted by the seconds (an int64) at the beginning of the file that
+// A preloaded library that shifts the wall clock by the number of seconds (an int64) at the start of the file that
 // CLOCK_SHIFT names. Other clocks are left alone. It allocates nothing: an allocator may ask for the time.
 #include <fcntl.h>
 #include <stdint.h>

@@ -1,7 +1,7 @@
 //! Clocks that jump under running nodes, and nodes that start with wrong ones.
 //!
-//! A library of our own stands between a node and the wall clock (`clock.c`): libfaketime and a node's allocator wait for
-//! each other for ever. What measures durations is left alone, as where somebody sets the clock.
+//! A preloaded shim (`clock.c`) shifts the wall clock, because libfaketime deadlocks with the node's allocator. The
+//! monotonic clock is unaffected, just as when an administrator sets the time.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -22,7 +22,7 @@ const HOUR: i64 = 3_600;
 const DAYS: i64 = 2 * 24 * HOUR;
 const YEAR: i64 = 365 * 24 * HOUR;
 
-/// The nodes' clocks, each told by a file how far it is off.
+/// The nodes' wall clocks. Each reads its offset from a file.
 struct Clocks {
     files: [PathBuf; NODES],
     shim: PathBuf,
@@ -46,7 +46,7 @@ impl Clocks {
         clocks
     }
 
-    /// From now on that node's clock is off by so many seconds.
+    /// Sets a node's clock offset, in seconds.
     fn set(&self, node: usize, offset_s: i64) {
         let file = File::options()
             .create(true)
@@ -64,7 +64,7 @@ impl Clocks {
     }
 }
 
-/// The day of a line that a node has logged: what it took for the time.
+/// The date of a log line, which shows the node's wall-clock time.
 fn day(line: Option<&str>) -> String {
     line.unwrap_or_default().chars().take("2000-01-01".len()).collect()
 }
@@ -171,7 +171,7 @@ fn a_node_that_starts_with_a_wrong_clock_expires_nothing_early() {
     cluster
         .ctl(0, &["transfer_leadership", queue, &name(2)])
         .unwrap_or_else(|error| panic!("{error}"));
-    // The new leader's time is in this message's entry.
+    // This message's entry carries the new leader's timestamp.
     publish(&mut session);
     let row = cluster.queue(0, queue).expect("a whole cluster serves");
     assert_eq!(row["messages"], 2, "{row}");
@@ -179,7 +179,7 @@ fn a_node_that_starts_with_a_wrong_clock_expires_nothing_early() {
     cluster.finish();
 }
 
-/// A message expires in a queue that this node leads, though the leader before stamped it by another clock.
+/// Checks that a message expires under this leader, although the previous leader timestamped it with a different clock.
 #[track_caller]
 fn expires(cluster: &Cluster, node: usize) {
     let (queue, letters) = (format!("clocks.short.{node}"), format!("clocks.letters.{node}"));

@@ -1,8 +1,8 @@
 //! Disks that fail under a running node: full, broken, or without power.
 //!
-//! A node's data lies on a file system of its own, which is a file that is mounted: this needs root. A disk breaks by the
-//! file system's own emergency stop, after which everything fails and nothing more is written: what was not synced by then
-//! is gone, as after a power cut. A sync fails alone where strace has the kernel answer so.
+//! A node's data is on its own loop-mounted file system, which needs root. Disk failure is simulated with ext4's
+//! shutdown ioctl: all further I/O fails and unsynced data is lost, as in a power cut. Failures of only the sync calls
+//! are injected with strace.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::load::Load;
 
 const QUEUE: &str = "disks";
 const SIZE_MIB: u64 = 400;
-/// Enough for what a node still writes after publishers at full speed were told to stop.
+/// Large enough for the writes still in flight when an alarm blocks publishers running at full speed.
 const LARGE_MIB: u64 = 2_048;
 /// The exit status of a node whose store failed.
 const STORE_FAILED: i32 = 74;
@@ -35,7 +35,7 @@ fn run(command: &mut Command) {
 }
 
 impl Disk {
-    /// A new one for a node that has not started yet.
+    /// Creates a disk for a node that has not started yet.
     fn new(cluster: &Cluster, node: usize, size_mib: u64) -> Self {
         let disk = Self {
             image: cluster.path(node).join("disk"),
@@ -66,7 +66,7 @@ impl Disk {
         self.mounted.join("filler")
     }
 
-    /// Takes all space but some MiB.
+    /// Fills the disk until only `left_mib` MiB are free.
     fn fill(&self, left_mib: u64) {
         let output = Command::new("df")
             .args(["--output=avail", "-B1M"])
@@ -90,7 +90,7 @@ impl Disk {
         fs::remove_file(self.filler()).expect("the filler is there");
     }
 
-    /// From now on everything fails, and what was not synced is gone.
+    /// Shuts the file system down: all further I/O fails, and unsynced data is lost.
     fn shut_down(&self) {
         // EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
         let call = "import fcntl, os, struct, sys\n\
@@ -98,7 +98,7 @@ impl Disk {
         run(Command::new("python3").args(["-c", call]).arg(&self.mounted));
     }
 
-    /// Working again, with what it held when it stopped.
+    /// Remounts the file system with the data that survived the shutdown.
     fn replug(&self) {
         run(Command::new("umount").arg(&self.mounted));
         self.mount();
@@ -138,7 +138,7 @@ fn finish(what: &str, cluster: Cluster, load: Load, disks: Vec<Disk>) {
     end(cluster, disks);
 }
 
-/// Nodes need their disks until they have stopped, and the cluster's directory can go once nothing is mounted in it.
+/// Tears down in dependency order: stops the nodes, unmounts their disks, then removes the cluster's directory.
 #[track_caller]
 fn end(mut cluster: Cluster, disks: Vec<Disk>) {
     cluster.stop_all();
@@ -146,7 +146,7 @@ fn end(mut cluster: Cluster, disks: Vec<Disk>) {
     cluster.finish();
 }
 
-/// More than the store has set space aside for on each node.
+/// Writes more data than each node's store has preallocated.
 fn write_much(cluster: &Cluster) {
     let mut session = Session::open(&cluster.address(1), PATIENCE).expect("a majority serves");
     session
@@ -162,7 +162,7 @@ fn write_much(cluster: &Cluster) {
     session.close(PATIENCE).expect("a majority serves");
 }
 
-/// A node's disk fails under load; the rest goes on, and the node is whole again once its disk is.
+/// Fails one node's disk under load. The other nodes keep serving, and the node recovers once its disk is repaired.
 #[track_caller]
 fn one_fails<T>(
     what: &str,
@@ -171,7 +171,7 @@ fn one_fails<T>(
     fail: impl Fn(&mut Cluster, &Disk) -> T,
     mend: impl Fn(T, &Disk),
 ) {
-    // Where the queue's leader is: clients are there too.
+    // Fail the disk of the queue's leader, which also has clients connected.
     let (mut cluster, disks) = cluster(&[0], options);
     cluster.lead(1, QUEUE, 0);
     let load = Load::start(&cluster, &[QUEUE], 3);
@@ -225,7 +225,7 @@ fn a_disk_that_breaks_stops_its_node() {
     );
 }
 
-/// From now on every sync of that process fails, and everything else goes well.
+/// Makes every further sync of the process fail, without affecting other system calls.
 fn fail_syncs(pid: u32) -> Child {
     Command::new("strace")
         .args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"])
@@ -334,8 +334,8 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
         alarms: 0,
     };
     let body = vec![0; 256 << 10];
-    // A node that writes fast has its alarm early. The alarm ends when everything is written, until the disk is as full as
-    // the limit allows.
+    // A high write rate raises the alarm early. It clears once the pending writes finish, and this repeats until the
+    // disk reaches its limit.
     while flood.alarms < 2 {
         if !flood.is_blocked && flood.session.published() < flood.confirmed + WINDOW {
             flood.session.publish(QUEUE, &body).expect("the session goes on");
@@ -345,7 +345,7 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     }
     assert!(cluster.runs(2), "{}", cluster.tail(2));
     assert!(!cluster.log(2).contains("its disk is full"), "{}", cluster.tail(2));
-    // An alarm only stops publishers. When there is space again, they go on where they were stopped.
+    // An alarm only blocks publishers. They resume once space is freed.
     cluster.ctl(0, &["purge_queue", QUEUE]).expect("a whole cluster serves");
     flood.session.publish(QUEUE, b"message").expect("the session goes on");
     while flood.confirmed < flood.session.published() {
@@ -365,7 +365,7 @@ fn the_whole_cluster_loses_its_power() {
             disk.shut_down();
         }
         for node in 0..NODES {
-            // Some have seen it.
+            // Some nodes have already noticed the failure and exited.
             if cluster.runs(node) {
                 cluster.kill(node);
             }

@@ -17,7 +17,7 @@ use warren_cluster::GroupId;
 pub(crate) enum Target {
     Metadata,
     Queue(GroupId),
-    /// By the simulation's own number for the connection.
+    /// A session, identified by the simulation's connection key.
     Session(u64),
 }
 
@@ -28,14 +28,14 @@ pub(crate) enum Letter {
     News(News),
     Notice(Notice),
     Session(SessionEvent),
-    /// The queue's actor is to begin.
+    /// Starts the queue's actor.
     Begin(Arc<Queue>),
 }
 
 #[derive(Default)]
 struct State {
     boxes: BTreeMap<Target, VecDeque<Letter>>,
-    /// Boxes that were empty and are not any more.
+    /// Mailboxes that have become non-empty.
     filled: Vec<Target>,
     closed: Vec<Target>,
 }
@@ -61,7 +61,7 @@ impl Boxes {
         }
     }
 
-    /// Takes the oldest letter, and says whether others wait behind it.
+    /// Takes the oldest item, and returns whether more are waiting.
     pub(crate) fn take(&self, target: Target) -> (Option<Letter>, bool) {
         let mut state = self.state.lock().expect("one thread");
         let Some(letters) = state.boxes.get_mut(&target) else {
@@ -74,7 +74,7 @@ impl Boxes {
     /// Starts a queue's actor, ahead of anything else in its mailbox.
     pub(crate) fn begin(&self, queue: Arc<Queue>) {
         let target = Target::Queue(queue.group);
-        // It may have been here before, and have gone elsewhere in between.
+        // Reopen the mailbox: the queue may have moved away from this node and back.
         self.state
             .lock()
             .expect("one thread")
@@ -134,7 +134,7 @@ macro_rules! takes {
             }
 
             fn always(&self, message: $message) {
-                // Gone with an owner that has ended.
+                // The message is dropped if the actor has stopped.
                 let _ = self.boxes.put(self.target, $letter(message), false);
             }
         }

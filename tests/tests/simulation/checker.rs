@@ -15,10 +15,10 @@ use super::options::Options;
 /// Names one message of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MessageId {
-    /// By its place in the options.
+    /// The queue's index in the options.
     pub(crate) queue: usize,
     pub(crate) publisher: u64,
-    /// Counts the publisher's messages.
+    /// The sequence number among the publisher's messages.
     pub(crate) number: u64,
 }
 
@@ -31,7 +31,7 @@ struct Message {
     /// A client acknowledged or discarded it.
     settled: bool,
     len: usize,
-    /// The publisher's connection, of those that it had: order holds within one.
+    /// The publisher's connection number; order is only guaranteed within a connection.
     connection: u64,
     /// Published before a forced recovery.
     pardoned: bool,
@@ -56,18 +56,18 @@ pub(crate) struct Checker {
     leaders: BTreeMap<(GroupId, u64, u64), u64>,
     /// Digests of machine states by (group, recovery epoch, applied index).
     states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
-    /// Messages dropped at a delivery limit, by queue name.
+    /// Messages dropped at a delivery limit, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
     pub(crate) delivered: u64,
-    /// Of these, dead letters.
+    /// Number of deliveries that were dead letters.
     pub(crate) letters: u64,
     pub(crate) violation: Option<Violation>,
-    /// Says what clients are told.
+    /// Whether to print what clients receive.
     verbose: bool,
 }
 
-/// The body of a message: its name, then bytes that follow from it.
+/// Builds a message body: its id, followed by deterministic filler.
 pub(crate) fn body(id: MessageId, len: usize) -> Vec<u8> {
     let mut body = Vec::with_capacity(24 + len);
     for part in [id.queue as u64, id.publisher, id.number] {
@@ -161,7 +161,7 @@ impl Checker {
         }
     }
 
-    /// A message as a client got it, and its publisher's connection; none if it is no message that was published.
+    /// Checks a delivery. Returns the message's id and its publisher's connection, or `None` if it was never published.
     pub(crate) fn delivered(
         &mut self,
         client: u64,
@@ -200,8 +200,8 @@ impl Checker {
         Some((id, connection))
     }
 
-    /// A message of the stream as a reader got it: at an offset there is one message, whoever reads and whoever leads, and
-    /// none is there twice.
+    /// Checks a stream delivery: all readers see the same message at an offset under any leader, and no message appears
+    /// at two offsets.
     pub(crate) fn read(&mut self, client: u64, offset: u64, bytes: &[u8]) -> Option<MessageId> {
         self.say(|| format!("client {client} reads {:?} at {offset}", name(bytes)));
         let found = name(bytes).and_then(|id| Some((id, self.messages.get(&id)?)));
@@ -268,7 +268,7 @@ impl Checker {
         self.state(node, group, core.recovery_epoch(), status.applied, core.machine());
     }
 
-    /// A machine's state, where it can be compared with the others' at the same index.
+    /// Compares a machine's state with that of other replicas at the same applied index.
     fn state<M: Machine>(&mut self, node: u64, group: GroupId, recovery_epoch: u64, applied: u64, machine: &M) {
         // Comparing is expensive, so sample the indexes, the same ones on every replica.
         if (applied.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) > 2 {
@@ -308,7 +308,7 @@ impl Checker {
         }
     }
 
-    /// After everything has been drained.
+    /// Checks for lost messages once all queues have been drained.
     pub(crate) fn end(&mut self, options: &Options) {
         if options.stream {
             let messages = self.messages.iter();
@@ -321,7 +321,7 @@ impl Checker {
         let mut lost: BTreeMap<usize, Vec<MessageId>> = BTreeMap::new();
         for (id, message) in &self.messages {
             let queue = &options.queues[id.queue];
-            // What expires goes nowhere for certain, unless that was asked for.
+            // Expired messages may be lost unless dead-lettering is at-least-once.
             let may_vanish = queue
                 .letters
                 .is_some_and(|letters| letters.ttl_ms > 0 && !letters.at_least_once);

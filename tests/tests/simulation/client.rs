@@ -10,7 +10,7 @@ use super::checker::{Checker, MessageId, body};
 use super::options::Options;
 use super::random::Random;
 
-/// What a client is there for.
+/// A client's role in the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Publishes to all queues.
@@ -19,11 +19,11 @@ pub(crate) enum Purpose {
     Consume(usize),
     /// Consumes the dead letters of one queue.
     Letters(usize),
-    /// Takes messages from one queue one by one.
+    /// Polls one queue with basic.get.
     Get(usize),
     /// Deletes one queue and declares it anew.
     Delete(usize),
-    /// Reads the stream from its first message on, each once, over all its connections.
+    /// Reads each message of the stream once from the start, resuming after reconnects.
     Read,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Client {
     since_ms: u64,
     read: BytesMut,
     assembling: Option<(Method, Option<Header>, BytesMut)>,
-    /// To the server.
+    /// Bytes waiting to be sent to the server.
     pub(crate) out: BytesMut,
     next_tag: u64,
     unconfirmed: BTreeMap<u64, MessageId>,
@@ -55,16 +55,16 @@ pub(crate) struct Client {
     pub(crate) published: u64,
     /// Held messages by delivery tag.
     held: BTreeMap<u64, MessageId>,
-    /// The last message of each publisher's connection that came unflagged on this one.
+    /// The last first-delivery message number on this connection, per (queue, publisher, publisher's connection).
     last: BTreeMap<(usize, u64, u64), u64>,
-    /// The offset of the stream that it reads next.
+    /// The next stream offset to read.
     pub(crate) position: u64,
-    /// With its next connection it reads the stream from the beginning.
+    /// Whether the next connection rereads the stream from the start.
     pub(crate) starts_over: bool,
     getting: bool,
     prefetch: u16,
     no_ack: bool,
-    /// Everything that comes is acknowledged, and nothing is published.
+    /// In the drain phase the client acks every delivery and stops publishing.
     pub(crate) draining: bool,
 }
 
@@ -78,7 +78,7 @@ fn queue_name(queue: usize) -> String {
 
 const STREAM: &str = "stream";
 
-/// Where the dead letters of a queue go.
+/// The name of a queue's dead-letter queue.
 fn letters_name(queue: usize) -> String {
     format!("letters-{queue}")
 }
@@ -87,7 +87,7 @@ fn text(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-/// The offset that a message from a stream says it has.
+/// Reads a delivery's `x-stream-offset` header.
 fn offset(header: &Header) -> Option<u64> {
     let headers = Properties::decode(&header.properties).ok()?.headers?;
     u64::try_from(headers.get("x-stream-offset")?.as_i64()?).ok()
@@ -122,7 +122,7 @@ impl Client {
         self.phase == Phase::Offline
     }
 
-    /// Nothing is expected any more.
+    /// Whether the client has no outstanding confirms or unsettled deliveries.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {
             Purpose::Publish => self.phase == Phase::Offline || self.unconfirmed.is_empty(),
@@ -143,7 +143,7 @@ impl Client {
         )
     }
 
-    /// A socket was opened.
+    /// Handles a newly opened socket.
     pub(crate) fn connected(&mut self, now_ms: u64) {
         self.enter(Phase::Opening, now_ms);
         self.connections += 1;
@@ -153,7 +153,7 @@ impl Client {
         self.out.extend_from_slice(&frame::PROTOCOL_HEADER);
     }
 
-    /// The socket is gone.
+    /// Handles the loss of the socket.
     pub(crate) fn disconnected(&mut self, now_ms: u64) {
         self.enter(Phase::Offline, now_ms);
         self.read.clear();
@@ -184,7 +184,7 @@ impl Client {
         put_method(&mut self.out, channel, method);
     }
 
-    /// Bytes from the server.
+    /// Handles bytes from the server.
     pub(crate) fn hear(
         &mut self,
         bytes: &[u8],
@@ -255,7 +255,7 @@ impl Client {
                 let Some((id, connection)) = checker.delivered(self.id, &body, redelivered, letter) else {
                     return;
                 };
-                // Messages die in any order.
+                // Dead letters have no ordering guarantee.
                 if !redelivered && !letter {
                     let last = self.last.insert((id.queue, id.publisher, connection), id.number);
                     if last.is_some_and(|last| last >= id.number) && !checker.is_pardoned(id) {
@@ -285,7 +285,7 @@ impl Client {
     fn method(&mut self, method: &Method, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
         match method {
             Method::ConnectionStart { .. } => {
-                // It wants to hear when its queue is deleted.
+                // Ask for basic.cancel when the queue is deleted.
                 let mut capabilities = Table::new();
                 capabilities.insert("consumer_cancel_notify", Value::Bool(true));
                 let mut client_properties = Table::new();
@@ -363,7 +363,7 @@ impl Client {
         }
     }
 
-    /// Takes the publishes that a confirm names off the list.
+    /// Removes and returns the unconfirmed publishes covered by an ack or nack.
     fn answered(&mut self, tag: u64, multiple: bool, checker: &mut Checker) -> Vec<MessageId> {
         if tag == 0 || tag >= self.next_tag {
             checker.fail(format!(
@@ -387,7 +387,7 @@ impl Client {
         let mut arguments = Table::new();
         if options.queues[queue].quorum {
             arguments.insert("x-queue-type", text("quorum"));
-            // Some wait for silent nodes for as long as freezes and partitions last, the others longer.
+            // Give half of the queues a timeout short enough to fire during freezes and partitions.
             if queue.is_multiple_of(2) {
                 arguments.insert("x-consumer-disconnected-timeout", Value::I64(1_000));
             }
@@ -562,7 +562,7 @@ impl Client {
             return;
         }
         if self.draining || random.below(4) == 0 {
-            // All that came so far, up to some message.
+            // Ack all deliveries up to a chosen tag.
             let tags: Vec<u64> = self.held.keys().copied().collect();
             let upto = if self.draining {
                 tags[tags.len() - 1]

@@ -1,4 +1,5 @@
-//! A node's disk: the store in memory, and in place of the writer's thread a queue that the simulation works off.
+//! A simulated disk: an in-memory store, and a request queue that the simulation processes in place of the writer
+//! thread.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,13 +15,13 @@ use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use super::mutation::Mutation;
 use super::random::Random;
 
-/// The store as the node sees it, with the mistakes that a mutation makes in it.
+/// A node's store, including any bugs injected by a mutation.
 pub(crate) struct Store {
     memory: MemoryStore,
     mutation: Option<Mutation>,
     /// The node has read a record that is corrupt.
     has_met_rot: AtomicBool,
-    /// A write failed on purpose, and the node is to stop.
+    /// A write failure was injected, so the node is expected to stop.
     pub(crate) broken: AtomicBool,
 }
 
@@ -38,7 +39,7 @@ impl Store {
         &self.memory
     }
 
-    /// The next write fails, and the node with it.
+    /// Makes the next write fail, which stops the node.
     pub(crate) fn fail_next_write(&self) {
         self.broken.store(true, Ordering::Relaxed);
         self.memory.fail_next_write(Error::Io("made to fail".into()));
@@ -74,7 +75,7 @@ impl Store {
         self.has_met_rot.load(Ordering::Relaxed)
     }
 
-    /// Notes that something corrupt was read, unless the node goes on, by mistake, as if it had never been written.
+    /// Records that a read found corruption. The `SkipsCorrupt` mutation treats the record as absent instead.
     fn note_rot<T: Default>(&self, read: Result<T, Error>) -> Result<T, Error> {
         if !matches!(read, Err(Error::Corrupt { .. } | Error::CorruptRecord { .. })) {
             return read;
@@ -86,7 +87,7 @@ impl Store {
         read
     }
 
-    /// What a node finds after it was down; `kept` unsynced lists of writes had reached the disk.
+    /// Reopens the store after a crash that `kept` unsynced write batches survived.
     pub(crate) fn reopen(&self, kept: usize) {
         self.memory.crash_keeping(kept);
         self.broken.store(false, Ordering::Relaxed);
@@ -200,10 +201,10 @@ struct Queue {
     writing: usize,
 }
 
-/// In place of the log writer's thread.
+/// Replaces the log writer thread.
 pub(crate) struct Disk {
     store: Arc<Store>,
-    /// Requests are carried out at once: a thread of the node waits for the disk.
+    /// Whether requests run synchronously, because a thread of the node blocks on the disk.
     inline: AtomicBool,
     /// A write failed: the node stops.
     failed: AtomicBool,
@@ -230,7 +231,7 @@ impl Disk {
         true
     }
 
-    /// The write that is under way is done: reports its requests.
+    /// Completes the write in progress and notifies its requesters.
     pub(crate) fn finish(&self) {
         if self.carry_out().is_err() {
             self.failed.store(true, Ordering::Relaxed);
@@ -269,14 +270,14 @@ impl Disk {
         self.inline.store(inline, Ordering::Relaxed);
     }
 
-    /// The node is gone: what was being written may have reached the disk unsynced.
+    /// Drops pending requests on a crash. If `written`, the write in progress reaches the store unsynced.
     pub(crate) fn abandon(&self, written: bool) {
         let mut queue = self.queue.lock().expect("one thread");
         let count = std::mem::take(&mut queue.writing);
         let batch: Vec<Request> = queue.waiting.drain(..).take(count).collect();
         if written {
             let writes: Vec<Write> = batch.into_iter().flat_map(|request| request.writes).collect();
-            // A store that failed takes nothing more.
+            // Ignore errors: a failed store rejects all writes.
             let _ = self.store.write(&writes, false);
         }
     }
@@ -286,7 +287,7 @@ impl Submit for Disk {
     fn submit(&self, request: Request) -> Result<(), Stopped> {
         self.queue.lock().expect("one thread").waiting.push_back(request);
         if self.inline.load(Ordering::Relaxed) {
-            // Everything before it goes first, also what is being written.
+            // Complete all earlier requests first, including the write in progress.
             {
                 let mut queue = self.queue.lock().expect("one thread");
                 queue.writing = queue.waiting.len();

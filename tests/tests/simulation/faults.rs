@@ -183,7 +183,7 @@ impl World {
         self.founders == [id] && !self.nodes[&id].is_late
     }
 
-    /// A record of a node's store is corrupt from now on; mostly the node is to read it soon.
+    /// Corrupts a record in a node's store. Usually also crashes the node, so that it reads the record on restart.
     fn rot(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
         let Some(rot) = node.store.clone().rot(&mut self.faults) else {
@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// A node loses its power and its disk, and gets a new one.
+    /// Cuts a node's power and replaces its disk with an empty one.
     pub(crate) fn lose_disk(&mut self, id: NodeId) {
         self.crash(id, false);
         let mutation = self.mutation;
@@ -210,7 +210,7 @@ impl World {
             self.say(|| format!("the disk of node {id} is lost"));
         }
         if self.is_only_founder(id) {
-            // Nobody else is named in its configuration: the others must reach it before it begins anew.
+            // The only founder has no other seeds, so its peers must reach it before it bootstraps a new cluster.
             self.calm();
         }
     }
@@ -231,7 +231,7 @@ impl World {
     /// Moves a queue, as an operator on node `id` would.
     fn move_queue(&mut self, id: NodeId) {
         let members = self.members.clone();
-        // Enough for the loss of one node or disk, where there is one.
+        // Keep enough replicas to survive the loss of a node or disk, if this run injects such faults.
         let loses = self.options.loses_node || self.options.faults.lost_disks + self.options.faults.rots > 0;
         let least = if loses { 3.min(members.len() as u64) } else { 1 };
         let count = self.faults.from(least, members.len() as u64) as usize;
@@ -313,7 +313,7 @@ impl World {
                 let Some(run) = self.nodes[&peer].run.as_ref().map(|run| run.number) else {
                     continue;
                 };
-                // A killed process's system says so at once; a dead machine says nothing.
+                // The OS closes a killed process's sockets immediately; a dead machine is only detected by timeout.
                 let delay = if killed && !self.links[&(id, peer)].blocked {
                     self.faults.from(200, 10_000)
                 } else {
@@ -345,7 +345,7 @@ impl World {
         self.after(1_000 * down_ms, Event::Start(id));
     }
 
-    /// A client's socket is gone, without a word to the broker.
+    /// Drops a client's socket without connection.close.
     fn disconnect(&mut self, at: usize) {
         if let Some((node, run, key)) = self.seats[at].server {
             self.say(|| format!("the connection of client {at} dies"));
@@ -355,7 +355,7 @@ impl World {
         }
     }
 
-    /// Bytes for a client, or the end of its socket.
+    /// Delivers bytes to a client, or closes its socket on `None`.
     pub(crate) fn for_client(&mut self, at: usize, connection: u64, bytes: Option<bytes::Bytes>) {
         let now_ms = self.now_ms();
         let seat = &mut self.seats[at];
@@ -389,7 +389,7 @@ impl World {
         self.after(40, Event::FromClient(node, run, key, Some(bytes)));
     }
 
-    /// A client's turn.
+    /// Runs a client's next action and schedules the following one.
     pub(crate) fn act(&mut self, at: usize) {
         let pause = self.work.from(1_000, 40_000);
         self.after(pause, Event::Act(at));
@@ -433,7 +433,7 @@ impl World {
         self.say_out(at);
     }
 
-    /// Mistakes that a mutation makes in what a node sends.
+    /// Applies the active mutation to an outgoing envelope.
     pub(crate) fn mutated(
         &mut self,
         from: NodeId,
@@ -471,7 +471,7 @@ impl World {
                         ..envelope.clone()
                     };
                     self.after(10, Event::Stray(from, number, from, doubled));
-                    // Wherever the leader is.
+                    // Send the duplicate to every member, since any of them may be the leader.
                     for peer in self.members.clone() {
                         if let Some(run) = self.nodes[&peer].run.as_ref().map(|run| run.number) {
                             let doubled = Envelope {
@@ -495,7 +495,7 @@ impl World {
                     match (mutation, message.get_msg_type()) {
                         (Mutation::GrantsVotes, MessageType::MsgRequestVoteResponse) => message.reject = false,
                         (Mutation::AcksEarly, MessageType::MsgAppendResponse) if !message.reject => message.index += 1,
-                        // What is decoded and encoded anew is without the fence.
+                        // Decoding and re-encoding the message strips its fence.
                         (Mutation::DoesNotFence, _) => {}
                         _ => return envelope,
                     }

@@ -16,7 +16,7 @@ const GIVEN_UP_US: u64 = 3_000_000;
 const CLOSED_MAX: usize = 1_024;
 
 impl World {
-    /// A run hands an envelope to its link.
+    /// Queues an envelope on the link from `from` to `to`.
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
         let envelope = self.mutated(from, envelope);
         let (low, high) = self.options.latency_us;
@@ -30,7 +30,7 @@ impl World {
             }
             return;
         }
-        // In order: nothing overtakes on one stream.
+        // Envelopes on one stream arrive in order.
         let at_us = link.flying.back().map_or(at_us, |(last, ..)| at_us.max(*last));
         link.flying.push_back((at_us, link.sender, envelope));
         self.at(at_us, Event::Arrive(from, to));
@@ -69,7 +69,7 @@ impl World {
         if !current {
             return;
         }
-        // What a full mailbox may drop, and what may come again after a stream was opened anew.
+        // Simulate drops at a full mailbox and duplicates after a reconnect. Only a mutation drops session events.
         if self.mutation == Some(Mutation::LosesEvents) && envelope.port == Port::SESSION && self.network.chance(100) {
             return;
         }
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// Mistakes that a mutation makes in the state that a snapshot brings.
+    /// Applies the active mutation to a snapshot's machine state.
     fn spoil_snapshot(&self, from: NodeId, group: u64, parts: &mut Vec<Part>) {
         let Some(mutation) = self.mutation else { return };
         let replica = self.nodes[&from].run.as_ref().and_then(|run| run.replica(group));
@@ -158,7 +158,7 @@ impl World {
         parts.extend(entries);
     }
 
-    /// A run tries to open its stream to a peer.
+    /// Tries to open a node's stream to a peer.
     pub(crate) fn open(&mut self, id: NodeId, peer: NodeId) {
         let number = self.nodes[&id].run.as_ref().map_or(0, |run| run.number);
         let is_peer = self.nodes[&id].run.as_ref().is_some_and(|run| run.net.is_peer(peer));
@@ -192,7 +192,7 @@ impl World {
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         }
-        // The callee first, then the caller, as the handshake goes.
+        // Notify the callee first and then the caller, as in the real handshake.
         let opened = liveness::Event::Opened {
             node: id,
             incarnation: own,
@@ -211,7 +211,7 @@ impl World {
             run.inbox.link_reset(id);
         }
         if before != 0 {
-            // A stream that this end still took for open: superseded.
+            // The new stream supersedes one that this end still considered open.
             self.live(
                 peer,
                 liveness::Event::Closed {
@@ -313,7 +313,8 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// Breaks the stream between two nodes: part of what is on its way is lost, and each end notices in its time.
+    /// Breaks the stream between two nodes. Some in-flight envelopes are lost, and each end notices after its own
+    /// delay.
     pub(crate) fn break_link(&mut self, from: NodeId, to: NodeId, by_peer: bool, notice_us: u64) {
         let kept = {
             let len = self.links[&(from, to)].flying.len() as u64;
@@ -345,7 +346,7 @@ impl World {
         }
     }
 
-    /// An end of a stream notices that it has ended.
+    /// Handles one end noticing that a stream has closed.
     pub(crate) fn ended(&mut self, ended: &Ended) {
         let Ended {
             node,
@@ -470,7 +471,7 @@ impl World {
         }
     }
 
-    /// A snapshot goes from one node to another.
+    /// Transfers a snapshot between two nodes.
     pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, snapshot: OutgoingSnapshot) {
         let OutgoingSnapshot {
             group,

@@ -21,25 +21,25 @@ pub(crate) enum Mutation {
     RemovesTooMuch,
     /// A snapshot arrives without one of its live entries.
     DropsLiveEntry,
-    /// The state that a snapshot brings has forgotten what sessions had sent.
+    /// A transferred snapshot lacks the sessions' de-duplication state.
     ForgetsSessions,
-    /// The state that a snapshot brings lacks messages that sessions hold.
+    /// A transferred snapshot lacks the sessions' unsettled messages.
     DropsHeld,
-    /// A node's sessions are told that a batch was applied when it is sent.
+    /// A batch is reported to its session as applied as soon as it is sent.
     ConfirmsEarly,
-    /// Every vote that is refused is granted on the way.
+    /// Vote rejections are turned into grants in transit.
     GrantsVotes,
     /// A follower's acknowledgement counts one entry that it does not hold.
     AcksEarly,
-    /// A restarted node takes the incarnation that it had.
+    /// A restarted node reuses its previous incarnation.
     ReusesIncarnation,
-    /// A batch that is sent again comes as another session's.
+    /// A batch is sent again under another session's id.
     RenamesSessions,
     /// A link sometimes silently drops a queue's events for a session.
     LosesEvents,
     /// A node that lost its disk claims to still have the old one.
     HidesLoss,
-    /// A body changes on its way to the disk of one node.
+    /// A message body is corrupted before one node writes it to disk.
     FlipsBits,
     /// Replicas from an earlier recovery epoch are not fenced off.
     DoesNotFence,
@@ -71,7 +71,7 @@ pub(crate) const ALL: [Mutation; 18] = [
 ];
 
 impl Mutation {
-    /// Mistakes in what a node writes.
+    /// Applies this mutation to a node's writes.
     pub(crate) fn spoil_writes(self, writes: &mut [Write]) {
         for write in writes {
             match (self, write) {
@@ -104,7 +104,7 @@ impl Mutation {
         Some((batch, events))
     }
 
-    /// The batch as another session's.
+    /// Copies a batch with a different session id.
     pub(crate) fn renamed(batch: &Bytes) -> Bytes {
         let mut renamed = BytesMut::with_capacity(batch.len());
         renamed.extend_from_slice(&batch[..BATCH_HEADER_LEN]);
@@ -114,7 +114,7 @@ impl Mutation {
         renamed.freeze()
     }
 
-    /// The state of a queue with a mistake in it.
+    /// Applies this mutation to a queue's snapshot state.
     pub(crate) fn spoil_state(self, config: Config, chunks: &[Bytes]) -> Option<Vec<Bytes>> {
         let mut machine = QueueMachine::restore(config, chunks).ok()?;
         let sessions: Vec<_> = machine.sessions().collect();

@@ -2,9 +2,9 @@
 //! a queue after quorum loss, and restart expelled nodes.
 //!
 //! ```text
-//! forgets    stop a node ─▶ move its queues ─▶ forget it ─▶ start it as it is: it is turned away
-//! recovers   stop all ─▶ write the decision on the survivors ─▶ start them, then the others as they are
-//! shrinks    cut most of a queue's nodes off ─▶ the one that is left goes on ─▶ they are heard again
+//! forgets    stop a node ─▶ move its queues ─▶ forget it ─▶ restart it with its old data: it is refused
+//! recovers   stop all ─▶ write the decision on the survivors ─▶ start them, then the others with their old data
+//! shrinks    partition most of a queue's nodes ─▶ force-shrink to the survivor ─▶ heal the partition
 //! ```
 //!
 //! An expelled node gets an empty disk and rejoins. The checker tolerates losing data that only the lost nodes held.
@@ -30,12 +30,12 @@ const LOOK_US: u64 = 150_000;
 /// Number of polls after which the operator abandons a task.
 const PATIENCE: u32 = 80;
 
-/// What an operator is about to do.
+/// The operator's current task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Task {
     #[default]
     Idle,
-    /// A node that does not run is to be forgotten.
+    /// Forget this stopped node.
     Forget(NodeId),
     /// Delete queues with no surviving replica, and add replicas to force-recovered ones.
     Mend,
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// An operator takes the next step.
+    /// Performs the operator's next step.
     pub(crate) fn operate(&mut self) {
         if self.task == Task::Idle && self.healed {
             return;
@@ -85,7 +85,7 @@ impl World {
         }
     }
 
-    /// Any node that runs and has been taken in.
+    /// Picks a random node that is running and has joined the cluster.
     fn some_run(&mut self) -> Option<NodeId> {
         let ready: Vec<NodeId> = self.ready_nodes();
         (!ready.is_empty()).then(|| *self.operations.pick(&ready))
@@ -188,7 +188,7 @@ impl World {
         self.nodes[&id].run.as_ref().expect("it runs").catalog()
     }
 
-    /// The majority is lost for good, all at once.
+    /// Simulates the sudden, permanent loss of a majority, followed by a forced recovery.
     fn recover(&mut self) -> bool {
         let members = self.members.clone();
         if members.len() < 3 || self.ready_nodes().len() < members.len() || !self.is_whole() {
@@ -309,7 +309,7 @@ impl World {
         }
     }
 
-    /// Most of a queue's nodes are cut off from all others, or stopped.
+    /// Partitions or stops a majority of a queue's nodes.
     fn begin_shrink(&mut self) -> bool {
         let Some(asked) = self.some_run() else { return false };
         if self.members.len() < 5 || !self.is_whole() {
@@ -345,7 +345,7 @@ impl World {
         true
     }
 
-    /// As `warrenctl force_shrink_member_to_current_member` does.
+    /// Force-shrinks a queue to the replica on `own`, like `warrenctl force_shrink_member_to_current_member`.
     fn shrink(&mut self, group: GroupId, own: NodeId) {
         if self.looks > PATIENCE / 2 || self.healed {
             self.task = Task::Idle;
@@ -379,7 +379,7 @@ impl World {
             return;
         }
         if !self.looks.is_multiple_of(8) {
-            // What was asked for may be on its way.
+            // Retry only on every eighth poll: the previous request may still be in flight.
             return;
         }
         let at = queue
@@ -430,12 +430,12 @@ impl World {
     }
 
     fn end_shrink(&mut self) {
-        // It is to have more replicas again, also on those that were given up.
+        // Grow the queue again, including onto the nodes whose replicas were abandoned.
         self.task = Task::Mend;
         self.looks = 0;
     }
 
-    /// A node was turned away for good. Its operator gives it an empty disk, and has it join.
+    /// Handles a permanently refused node: the operator gives it an empty disk and makes it rejoin.
     pub(crate) fn expel(&mut self, id: NodeId, why: &str) {
         self.say(|| format!("node {id} {why}"));
         let node = &self.nodes[&id];
@@ -452,7 +452,7 @@ impl World {
         node.joined = None;
         node.recovery = None;
         node.is_late = true;
-        // Whoever asked for it to be forgotten may have asked more than once.
+        // A duplicate forget request may expel the node again.
         node.may_be_expelled = self.options.forgets;
     }
 
@@ -461,7 +461,8 @@ impl World {
         let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
         let leads = runs().find(|run| run.metadata.core().role() == Role::Leader);
         let Some(leads) = leads else { return false };
-        // While a third one is about to join, each of two is needed. One that is forgotten counts until it votes no more.
+        // With two voters and a learner, both voters are needed. A forgotten node counts until it is removed as a
+        // voter.
         let is_safe = |members: &[NodeId], learners: &[NodeId]| {
             let is_there = |node: &NodeId| self.members.contains(node);
             members.iter().all(is_there) && members.len() >= least && (members.len() > 2 || learners.is_empty())
@@ -473,7 +474,7 @@ impl World {
                 .map(|replica| replica.core());
             let mut leaders = replicas.filter(|core| core.role() == Role::Leader).peekable();
             let is_settled = queue.moves().is_none() && queue.replicas().len() >= least;
-            // Those that were given up may not know it yet.
+            // Abandoned replicas may not know of the forced recovery yet.
             leaders.peek().is_some()
                 && is_settled
                 && leaders.all(|core| {
@@ -484,7 +485,7 @@ impl World {
         is_safe(core.members(), core.learners()) && queues.into_iter().all(is_led)
     }
 
-    /// Whether all nodes have come that the cluster is to have; clients and faults wait for it.
+    /// Whether all initial nodes have joined. Clients and faults do not start before that.
     pub(crate) fn is_assembled(&mut self) -> bool {
         let is_one = |id: &NodeId| self.nodes[id].run.as_ref().is_some_and(NodeRun::is_ready);
         self.assembled |= !self.options.founds_alone

@@ -8,12 +8,12 @@ use super::random::Random;
 pub(crate) struct QueueOptions {
     /// `x-queue-type`.
     pub(crate) quorum: bool,
-    /// It is deleted and declared anew now and then: what it held is not missed.
+    /// The queue is occasionally deleted and redeclared, so its messages are exempt from the loss check.
     pub(crate) deleted: bool,
     pub(crate) letters: Option<Letters>,
 }
 
-/// A queue whose dead letters go to a queue of their own.
+/// Dead-letter settings for a queue with its own dead-letter queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Letters {
     /// `x-message-ttl`; 0: none.
@@ -34,18 +34,18 @@ impl Letters {
     }
 }
 
-/// How a consumer settles, in parts of 100; the rest is acknowledged.
+/// Percentages of each kind of settlement; the remaining deliveries are acked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mix {
     /// basic.nack with requeue.
     pub(crate) requeue: u64,
     /// basic.reject with requeue.
     pub(crate) reject: u64,
-    /// basic.reject without.
+    /// basic.reject without requeue.
     pub(crate) discard: u64,
 }
 
-/// Faults by kind: about how many a simulated minute, or how likely for each message (in 10,000).
+/// Fault rates by kind: approximate count per simulated minute, or probability per envelope (in 10,000).
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
     pub(crate) kills: u64,
@@ -58,10 +58,10 @@ pub(crate) struct Faults {
     pub(crate) failed_writes: u64,
     pub(crate) clock_jumps: u64,
     pub(crate) connection_deaths: u64,
-    /// A queue is to have other replicas, or another leader.
+    /// Changes of a queue's replicas or leader.
     pub(crate) moves: u64,
     pub(crate) lost_disks: u64,
-    /// A stored record is corrupt from then on.
+    /// Corruptions of a stored record.
     pub(crate) rots: u64,
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Options {
     /// Messages that one publisher publishes in all.
     pub(crate) messages: u64,
     pub(crate) body_max: u64,
-    /// Unconfirmed messages of one publisher.
+    /// Maximum number of unconfirmed messages per publisher.
     pub(crate) window: u64,
     /// Messages published at once.
     pub(crate) burst: u64,
@@ -91,34 +91,34 @@ pub(crate) struct Options {
     /// Simulated time with faults, in milliseconds.
     pub(crate) faulty_ms: u64,
     pub(crate) faults: Faults,
-    /// Messages that a mailbox takes.
+    /// Mailbox capacity.
     pub(crate) mailbox: usize,
-    /// Envelopes that a link takes.
+    /// Link capacity, in envelopes.
     pub(crate) link: usize,
-    /// Bytes of log after which a queue's state is stored.
+    /// Log growth in bytes that triggers a queue snapshot.
     pub(crate) snapshot_log_bytes: u64,
     pub(crate) cache_bytes: usize,
     /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
-    /// A synced write, in microseconds: shortest and longest.
+    /// Minimum and maximum latency of a synced write, in microseconds.
     pub(crate) disk_us: (u64, u64),
     /// Maximum clock skew of the nodes.
     pub(crate) skew_ms: u64,
-    /// Ticks after which a node that cannot be reached counts as ended.
+    /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
-    /// One more node joins while things break.
+    /// An additional node joins during the fault phase.
     pub(crate) joins: bool,
-    /// One node begins the cluster, and all others join it.
+    /// One node bootstraps the cluster, and all others join it.
     pub(crate) founds_alone: bool,
-    /// Nodes are forgotten while things break, and come back.
+    /// Nodes are forgotten during the fault phase, and rejoin.
     pub(crate) forgets: bool,
-    /// The majority is lost for good once, and the cluster goes on with one or two survivors.
+    /// The cluster permanently loses its quorum once, and is force-recovered from one or two survivors.
     pub(crate) recovers: bool,
-    /// Now and then a queue loses the majority of its replicas, and goes on with one.
+    /// Queues occasionally lose their quorum and are force-shrunk to one replica.
     pub(crate) shrinks: bool,
-    /// Replicas that panic, about how many a simulated minute.
+    /// Approximate number of replica panics per simulated minute.
     pub(crate) panics: u64,
-    /// One node is gone for good when the faults end, and some of those that are left begin anew then.
+    /// When the faults end, one node goes down permanently and some of the others restart.
     pub(crate) loses_node: bool,
 }
 
@@ -169,7 +169,7 @@ impl Options {
         let mut options = Self {
             nodes: if random.below(4) == 0 { 5 } else { 3 },
             queues,
-            // Drawn apart, so that older seeds without a stream keep their meaning.
+            // Use a separate generator, so that older seeds without a stream queue keep their meaning.
             stream: Random::new(seed, 9).below(3) == 0,
             publishers: random.from(1, 3),
             consumers: random.from(1, 4),
@@ -212,7 +212,7 @@ impl Options {
         options.recovers = Random::new(seed, 12).below(6) == 0;
         options.shrinks = Random::new(seed, 13).below(6) == 0;
         match mutation {
-            // In a run without these it would have nothing to do.
+            // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
             _ => {}

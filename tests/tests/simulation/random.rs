@@ -1,12 +1,11 @@
-//! Random numbers of the simulation's own: a seed must mean the same run on every machine and with every library.
+//! The simulation's own PRNG, so that a seed gives the same run regardless of machine and library versions.
 
 /// A stream of numbers (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// The stream `salt` of a seed: streams do not disturb each other, so that another fault does not change the
-    /// workload.
+    /// Derives the stream `salt` from a seed. Streams are independent, so adding a fault does not change the workload.
     pub(crate) fn new(seed: u64, salt: u64) -> Self {
         let mut random = Self(seed ^ salt.wrapping_mul(0xa076_1d64_78bd_642f));
         random.next();
@@ -31,7 +30,7 @@ impl Random {
         low + self.below(high - low + 1)
     }
 
-    /// True `per_10_000` times of 10,000.
+    /// Returns true with a probability of `per_10_000` in 10,000.
     pub(crate) fn chance(&mut self, per_10_000: u64) -> bool {
         self.below(10_000) < per_10_000
     }

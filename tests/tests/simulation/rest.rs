@@ -11,7 +11,7 @@ use super::operator::Task;
 use super::world::World;
 
 impl World {
-    /// Whether a node runs, and holds every replica that it should hold as if its disk had never been lost.
+    /// Whether a node is running and has all its assigned replicas, with any log loss repaired.
     pub(super) fn has_all(&self, id: NodeId) -> bool {
         let node = &self.nodes[&id];
         let Some(run) = &node.run else { return false };
@@ -28,12 +28,12 @@ impl World {
             && run.groups().into_iter().all(holds)
     }
 
-    /// Whether every node's disk holds what it ever held, or has got it back.
+    /// Whether every node's data is intact or has been fully restored.
     pub(crate) fn is_whole(&self) -> bool {
         if self.nodes.values().any(|node| node.store.memory().is_corrupt()) {
             return false;
         }
-        // A node may not know of a queue yet of which it is to have a replica.
+        // A node may not know yet that it has been assigned a replica.
         let catalogs = self
             .nodes
             .values()
@@ -152,7 +152,7 @@ impl World {
                     unrest += "; ";
                 }
                 let core = replica.core();
-                // Its own queue: what the metadata say by now.
+                // The replica must have reached the recovery epoch in its own node's catalog.
                 let recovery_epoch = run
                     .catalog()
                     .queue_by_group(group)

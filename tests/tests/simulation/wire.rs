@@ -15,9 +15,9 @@ struct State {
     peers: BTreeMap<NodeId, PeerState>,
     /// Number of queued and in-flight envelopes, per peer.
     lens: BTreeMap<NodeId, usize>,
-    /// Links that refused something since they last had room.
+    /// Links that have refused an envelope since they last had room.
     refusing: BTreeSet<NodeId>,
-    /// The peers, as the node has told its transport.
+    /// The peers that the node has registered with its transport.
     told: BTreeSet<NodeId>,
     /// Added and removed peers.
     changes: (Vec<NodeId>, Vec<NodeId>),
@@ -30,7 +30,7 @@ pub(crate) struct Net {
     len_max: usize,
     own: NodeId,
     directory: u64,
-    /// What the node tells others of its cluster.
+    /// The cluster membership that the node advertises to its peers.
     pub(crate) membership: Membership,
     state: Mutex<State>,
 }
@@ -103,7 +103,7 @@ impl Net {
         self.state.lock().expect("one thread").peers.insert(node, state);
     }
 
-    /// One envelope has left the link. True if the link has room again for those it refused.
+    /// Records that an envelope has left the link. Returns true if refused senders can now retry.
     pub(crate) fn left(&self, to: NodeId) -> bool {
         let mut state = self.state.lock().expect("one thread");
         let len = state.lens.entry(to).or_default();
@@ -166,7 +166,7 @@ impl Transport for Net {
 pub(crate) struct Link {
     /// The stream that the sender holds open; 0: none.
     pub(crate) sender: u64,
-    /// The stream that the receiver takes from; 0: none.
+    /// The stream that the receiver reads from; 0: none.
     pub(crate) receiver: u64,
     /// The newest stream.
     pub(crate) newest: u64,
@@ -180,8 +180,8 @@ pub(crate) struct Link {
     pub(crate) flying: VecDeque<(u64, u64, Envelope)>,
     /// The link is partitioned: nothing gets through, and neither end is notified.
     pub(crate) blocked: bool,
-    /// When the receiver last heard of the sender.
+    /// When the receiver last heard from the sender.
     pub(crate) heard_us: u64,
-    /// When the sender last heard that the other end lives.
+    /// When the sender last got a response from the receiver.
     pub(crate) answered_us: u64,
 }

@@ -1,4 +1,4 @@
-//! The whole of a run: nodes, links and clients on one simulated clock, one event after the other.
+//! The discrete-event loop that runs nodes, links and clients on one simulated clock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +34,7 @@ const EVENTS_MAX: u64 = 3_000_000;
 
 /// A scheduled event. Events for a node name its incarnation, and are dropped if that has ended.
 pub(crate) enum Event {
-    /// A mailbox holds something.
+    /// A mailbox has an item to process.
     Wake(NodeId, u64, Target),
     /// 100 ms have passed.
     Tick(NodeId, u64, Target),
@@ -44,7 +44,7 @@ pub(crate) enum Event {
     Ring(NodeId, u64, GroupId),
     /// A node checks its links.
     Beat(NodeId, u64),
-    /// The write that was under way is done.
+    /// The disk write in progress completes.
     Written(NodeId, u64),
     /// The link's first envelope is due.
     Arrive(NodeId, NodeId),
@@ -56,21 +56,21 @@ pub(crate) enum Event {
     Ended(Ended),
     /// A snapshot is sent.
     Snapshot(NodeId, u64, NodeId, Box<OutgoingSnapshot>),
-    /// A node's process begins.
+    /// A node's process starts.
     Start(NodeId),
     /// Bytes from a client; none: its socket is closed.
     FromClient(NodeId, u64, u64, Option<Bytes>),
     /// Bytes for a client, on the connection with this number; none: the socket is closed.
     ToClient(usize, u64, Option<Bytes>),
-    /// A client does something of its own accord.
+    /// A client performs its next action.
     Act(usize),
-    /// Something breaks.
+    /// A fault is injected.
     Fault,
     /// A replica panics.
     Panic,
-    /// What was blocked between two nodes is not blocked any more.
+    /// The partition of these links heals.
     Unblock(Vec<(NodeId, NodeId)>),
-    /// An operator looks whether there is anything to do.
+    /// The operator polls for work.
     Operate,
     /// The faults end.
     Heal,
@@ -86,12 +86,12 @@ pub(crate) struct Ended {
     pub(crate) by_peer: bool,
 }
 
-/// A client and the connection that it has.
+/// A client and its current connection.
 pub(crate) struct Seat {
     pub(crate) client: Client,
-    /// Counts its connections.
+    /// The number of the client's current connection.
     pub(crate) connection: u64,
-    /// Node, run and key of the session at the other end.
+    /// Node, incarnation and key of the server-side session.
     pub(crate) server: Option<(NodeId, u64, u64)>,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct Summary {
     pub(crate) simulated_ms: u64,
     pub(crate) confirmed: u64,
     pub(crate) delivered: u64,
-    /// Of these, dead letters.
+    /// Number of deliveries that were dead letters.
     pub(crate) letters: u64,
     /// The number of process crashes.
     pub(crate) crashes: u64,
@@ -122,7 +122,7 @@ pub(crate) struct Summary {
     pub(crate) recoveries: u64,
     /// The number of queues that were forcibly shrunk to one replica.
     pub(crate) shrunk: u64,
-    /// Nodes that were turned away, and joined again.
+    /// Nodes that were expelled and rejoined.
     pub(crate) expelled: u64,
     /// A digest of the order of events.
     pub(crate) trace: u64,
@@ -380,7 +380,7 @@ impl World {
                     .run
                     .as_ref()
                     .and_then(|run| run.sessions.get(&key)?.timer_us);
-                // The timer may have been set anew meanwhile.
+                // The timer may have been re-armed meanwhile.
                 if due.is_some_and(|due| due <= self.now_us) {
                     self.turn(node, key, Turn::Tick);
                 }
@@ -510,7 +510,8 @@ impl World {
             return false;
         };
         if run.catalog().is_forgotten(id, directory) {
-            // Its clock is behind that of one that was there before: its operator sees to both.
+            // The node's clock is behind, so its new directory id counts as forgotten. The operator advances the clock
+            // and resets the directory.
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.directory = 0;
                 node.skew_ms += 5_000;
@@ -590,7 +591,7 @@ impl World {
         self.after_step(id, result);
     }
 
-    /// A queue's timer has run out.
+    /// Fires a queue's timer.
     fn ring(&mut self, id: NodeId, group: GroupId) {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -630,7 +631,7 @@ impl World {
         }
     }
 
-    /// A turn of a connection.
+    /// Runs one turn of a session and forwards its output to the client.
     fn turn(&mut self, id: NodeId, key: u64, turn: Turn) {
         let now_us = self.now_us;
         let Some(run) = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut()) else {
@@ -763,7 +764,7 @@ impl World {
         }
     }
 
-    /// The faults end: everything works from here on, and all must be consumed.
+    /// Ends the fault phase and starts the drain phase, in which all messages must be consumed.
     fn heal(&mut self) {
         self.healed = true;
         self.say(|| "everything works from here on".into());
@@ -821,7 +822,7 @@ impl World {
         }
     }
 
-    /// A node is gone for good, and some of the others will never have seen it.
+    /// Takes one node down permanently and restarts some others, whose new incarnations never see it.
     fn lose_node(&mut self) {
         let members = self.members.clone();
         let mut id = *self.faults.pick(&members);
@@ -832,11 +833,11 @@ impl World {
             .collect();
         match broken[..] {
             [] => {}
-            // What its disk had held is on the others.
+            // Pick the node with the damaged disk: the others hold all of its data.
             [only] => id = only,
             _ => return,
         }
-        // Until the nodes have agreed on a version, which takes all of them, nobody can declare a stream.
+        // Declaring a stream needs an agreed entry version, and agreeing on one needs every node.
         let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == warren_cluster::version::LATEST;
         if !self.ready_nodes().iter().any(have_agreed) {
             return;

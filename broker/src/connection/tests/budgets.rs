@@ -1,4 +1,4 @@
-//! What a client can make a node hold.
+//! Limits on the memory that a client can make a node use.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,8 +1,8 @@
-//! Whole connections with made-up method sequences: whatever clients send, in any order, the broker does not panic, sends
-//! only well-formed frames, and forgets a client that has gone.
+//! Whole connections with made-up method sequences: whatever clients send, in any order, the broker does not panic,
+//! sends only well-formed frames, and forgets a client that has gone.
 //!
-//! Most sequences contain errors. After an error, the client reopens the channel or reconnects, so that the remaining steps
-//! are tested too.
+//! Most sequences contain errors. After an error, the client reopens the channel or reconnects, so that the remaining
+//! steps are tested too.
 //!
 //! `FUZZ_CASES` sequences are tried (300 by default), new ones in each run.
 
@@ -81,7 +81,7 @@ const KEYS: [&str; 12] = [
     "amq.rabbitmq.reply-to",
 ];
 const TAGS: [&str; 3] = ["", "s", "t"];
-/// Arguments with a meaning.
+/// Arguments that the broker recognises.
 const ARGUMENTS: [&str; 22] = [
     "x-queue-type",
     "x-message-ttl",
@@ -182,7 +182,7 @@ fn method() -> BoxedStrategy<Method> {
         || select(&KEYS[..]).prop_map(short),
         || select(&TAGS[..]).prop_map(short),
     );
-    // Small ones are counted back from the last delivery.
+    // Small tags are relative to the last delivery.
     let delivery_tag = || prop_oneof![20 => 0..RELATIVE_TAGS, 1 => any::<u64>()];
     let declare = (queue(), (flag(), flag(), flag(), flag(), flag()), table()).prop_map(
         |(queue, (passive, durable, exclusive, auto_delete, no_wait), arguments)| Method::QueueDeclare {
@@ -509,13 +509,13 @@ impl Fuzzed {
         }
     }
 
-    /// All clients go. Nothing of them may be left.
+    /// Disconnects all clients and checks that none of their state is left.
     fn finish(mut self) {
         self.broker.wire.is_full = false;
         for client in 0..CLIENTS {
             self.broker.lose(self.connections[client]);
         }
-        // Batches that were lost are repeated, and what still waits is given up.
+        // Allow time for lost batches to be resent and for pending requests to time out.
         for _ in 0..40 {
             self.broker.tick(1_000);
         }

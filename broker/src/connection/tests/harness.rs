@@ -385,8 +385,8 @@ impl Broker {
         self.run();
     }
 
-    /// Like [`Broker::bytes`], for a client that may send anything: what the connection leaves is passed to it again as
-    /// long as it handles any of it.
+    /// Like [`Broker::bytes`], but for arbitrary input: passes unconsumed bytes again while the connection makes
+    /// progress.
     pub(super) fn feed(&mut self, at: usize, bytes: &[u8]) {
         let mut input = std::mem::take(&mut self.clients[at].input);
         input.extend_from_slice(bytes);

@@ -214,7 +214,7 @@ impl Snapshot {
     }
 }
 
-/// See the module.
+/// The cached queue list that all console requests share.
 #[derive(Default)]
 pub(in crate::management) struct Table {
     lines: RefCell<Option<Rc<Snapshot>>>,

@@ -61,7 +61,7 @@ fn a_leader_continues_from_the_last_timestamp() {
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
     assert_eq!(alone.core.last_time_ms, 10 * HOUR);
-    // Set back by an hour: ten minutes later, ten minutes have passed.
+    // The clock is set back by an hour. The group's time still advances by almost ten minutes in the next ten.
     alone.propose_at(4, 9 * HOUR);
     alone.propose_at(4, 9 * HOUR + HOUR / 6);
     assert_eq!(alone.core.last_time_ms, 10 * HOUR + HOUR / 6 - HOUR / 600);

@@ -15,7 +15,7 @@ fn stored(alone: &Single) -> Vec<u64> {
         .collect()
 }
 
-/// Entries that no snapshot, no live message and no log after the last snapshot but one needs.
+/// Indexes of stored entries that are compacted and no longer live, and so could be deleted.
 fn useless(alone: &Single) -> Vec<u64> {
     let state = alone.store.state(GROUP).expect("a healthy store").expect("it is there");
     let live = alone.core.machine().live();
@@ -53,7 +53,7 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
             // Add a live entry, and free an old one in the compacted part of the log.
             for value in [2 * number, 2 * (number / gap) + 1] {
                 if alone.propose_until_stored(value) {
-                    // The process ends at once.
+                    // Crash right after the snapshot is stored.
                     ends += 1;
                     left += useless(&alone).len();
                     alone = Single::open(&store, &Versions::default());

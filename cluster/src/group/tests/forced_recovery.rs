@@ -5,7 +5,7 @@ use crate::group::forced_recovery;
 
 const ERA: u64 = 1 << 40;
 
-/// Whether what was applied on this node holds all of these values.
+/// Whether this node has applied all of these values.
 fn holds(world: &World, node: NodeId, values: &[u64]) -> bool {
     let core = world.replicas[&node].core.as_ref().expect("it is open");
     values.iter().all(|value| core.machine().payloads.contains(value))
@@ -22,7 +22,7 @@ fn led_with(values: &[u64]) -> World {
     world
 }
 
-/// Those nodes are gone for good, and the others know it.
+/// Crashes these nodes permanently and reports them as down to the others.
 fn lose_for_good(world: &mut World, nodes: &[NodeId]) {
     for node in nodes {
         world.crash(*node);
@@ -97,7 +97,7 @@ fn of_two_survivors_the_one_that_holds_more_leads() {
 #[test]
 fn new_members_skip_membership_changes_from_before_the_recovery() {
     let mut world = led_with(&[2, 4]);
-    // Members come and go; all of it stays in the log.
+    // All these membership changes stay in the log.
     world.become_of(&[1, 2, 4]);
     assert!(world.propose(6));
     world.settle();
@@ -110,7 +110,7 @@ fn new_members_skip_membership_changes_from_before_the_recovery() {
         world.settle();
     }
     assert_eq!((world.members_of(4), holds(&world, 4, &[2, 4, 6])), (&[4][..], true));
-    // A new one and one that was a member once: both read the log from its beginning.
+    // A new member and a former member both replay the log from the start.
     for node in [1, 5] {
         let replica = world
             .replicas
@@ -304,7 +304,7 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     let mut world = led_with(&[2, 4]);
     lose_for_good(&mut world, &[2]);
     world.event(1, Event::PeerDown(3));
-    // Node 1 goes on alone, and has node 4 join.
+    // Node 1 is recovered alone, and then adds node 4.
     world.nodes = vec![1];
     world.crash(3);
     force_recovery_on(&mut world, &[1]);

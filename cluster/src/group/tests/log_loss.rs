@@ -32,7 +32,7 @@ impl World {
         })
     }
 
-    /// Time passes for everybody, and nothing is lost.
+    /// Ticks every node `ticks` times, without message loss.
     fn pass(&mut self, ticks: u32) {
         for _ in 0..ticks {
             for node in NODES {
@@ -227,7 +227,7 @@ fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
     }
 }
 
-/// A new group that has agreed on 4 and 8.
+/// A new group that has committed the values 4 and 8.
 fn begun_group() -> World {
     let mut world = new_group(9);
     world.event(1, Event::Campaign);
@@ -380,7 +380,7 @@ fn a_replica_with_stored_state_does_not_await_its_group() {
 fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     let mut world = new_group(2);
     world.heal();
-    // Node 2 falls behind: what is confirmed now is on 1 and 3 only.
+    // One follower lags, so the next commits are only on the other two nodes.
     let leader = world
         .cores()
         .find(|core| core.role() == Role::Leader)
@@ -406,7 +406,7 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     world.event(2, Event::Campaign);
     world.pass(100);
     assert_eq!(world.leaders(), 0, "a majority of those that are left lost its memory");
-    // With the third, everything is there again.
+    // The group recovers all its entries once node 1 is back.
     world.open(1);
     world.heal();
     world.pass(20);
@@ -527,7 +527,7 @@ fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
 }
 
 impl World {
-    /// Makes a node lead.
+    /// Transfers leadership to `node`.
     fn lead(&mut self, node: NodeId) {
         self.heal();
         for _ in 0..20 {
@@ -555,7 +555,7 @@ impl World {
         self.poll(node);
     }
 
-    /// Like [`World::settle`], but only these two hear of each other, and what others send is lost.
+    /// Like [`World::settle`], but delivers only messages between these two nodes and drops all others.
     pub(super) fn settle_between(&mut self, one: NodeId, other: NodeId) {
         loop {
             for node in [one, other] {

@@ -4,7 +4,7 @@ use super::*;
 use crate::group::members::retire;
 use crate::group::{Reconfiguration, TargetMembers};
 
-/// A placement decision, as far as the nodes have learnt of it.
+/// The current placement decision, and the latest one that each node has learnt of.
 struct Told {
     placement_epoch: u64,
     wanted: Vec<NodeId>,
@@ -28,7 +28,7 @@ impl World {
         }
     }
 
-    /// A node is told that its replica was removed, whether it runs or not.
+    /// Retires a node's replica, whether it is running or not.
     fn remove(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let writes = match replica.core.take() {
@@ -310,7 +310,7 @@ fn a_replica_removed_and_placed_again_before_its_group_knew_catches_up() {
 #[test]
 fn a_voter_that_does_not_know_its_leader_follows_it() {
     let mut world = led_by_the_first();
-    // The third hears nothing of the fourth until that leads.
+    // Node 3 does not learn of node 4 until node 4 is the leader.
     world.join(4);
     for _ in 0..30 {
         world.reconfigure(1, &[1, 2, 3, 4]);

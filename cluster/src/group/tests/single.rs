@@ -43,7 +43,7 @@ impl Single {
         }
     }
 
-    /// Whether there was something to do.
+    /// Polls the core once and performs its writes. Returns whether there were any effects.
     pub(super) fn round(&mut self) -> Result<bool, Error> {
         let mut effects = Vec::new();
         self.core.poll(&mut effects)?;
@@ -52,7 +52,7 @@ impl Single {
         Ok(is_busy)
     }
 
-    /// Until nothing is left to do.
+    /// Runs until the core is idle.
     pub(super) fn settle(&mut self) -> Result<(), Error> {
         while self.round()? {}
         Ok(())
@@ -69,7 +69,7 @@ impl Single {
         self.propose_at(value, 5)
     }
 
-    /// The same, where the node's clock shows `now_ms`.
+    /// Like [`Single::propose`], with the node's clock at `now_ms`.
     pub(super) fn propose_at(&mut self, value: u64, now_ms: u64) -> u16 {
         let payload = Bytes::copy_from_slice(&value.to_le_bytes());
         self.core.propose(&[payload], now_ms).expect("it leads");

@@ -91,7 +91,7 @@ pub(super) struct Replica {
     pub(super) once_stored: Vec<(NodeId, Bytes)>,
 }
 
-/// Waits for the writer.
+/// A write request that is queued for the log writer.
 pub(super) struct Waiting {
     pub(super) writes: Vec<Write>,
     pub(super) sync: bool,
@@ -119,7 +119,7 @@ pub(super) enum Packet {
     },
 }
 
-/// The cluster around the replicas.
+/// The simulated cluster: replicas, stores and network.
 pub(super) struct World {
     /// The nodes that have a replica, or are about to get one.
     pub(super) nodes: Vec<NodeId>,
@@ -129,7 +129,7 @@ pub(super) struct World {
     pub(super) packets: Vec<(NodeId, NodeId, Packet)>,
     /// Values whose effect a leader performed: a majority has them.
     pub(super) confirmed: Vec<u64>,
-    /// Snapshots that were sent.
+    /// The number of snapshots sent.
     pub(super) snapshots: usize,
     pub(super) generation: u32,
     pub(super) random: u64,
@@ -414,7 +414,7 @@ impl World {
         }
     }
 
-    /// Writes and delivers until nothing is on its way.
+    /// Completes writes and delivers packets until none are in flight.
     pub(super) fn settle(&mut self) {
         loop {
             for node in self.nodes.clone() {

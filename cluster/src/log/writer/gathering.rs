@@ -32,7 +32,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of waits that are skipped after an unsuccessful one.
 const SKIPPED_WAITS_MAX: u32 = 32;
 
-/// See the module's documentation.
+/// The log writer's group commit policy.
 #[derive(Debug)]
 pub(super) struct Gathering {
     /// How many bytes the last two syncs carried.

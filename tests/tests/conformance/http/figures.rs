@@ -1,4 +1,4 @@
-//! What is counted in one place shows in the answers of every node: sums, rates and samples of the past.
+//! Every node reports the statistics collected on any node: totals, rates and historical samples.
 
 use serde_json::{Value, json};
 use warren_tests::amqp::wire::Properties;
@@ -83,8 +83,7 @@ fn rates_follow_what_happens_and_samples_tell_what_happened() {
     let mut client = account.login(0).connect();
     let channel = client.channel();
     client.confirm(channel);
-    // An exclusive queue stays on its node. The samples of others begin anew when their leader moves, which other cases
-    // cause.
+    // An exclusive queue stays on its node. Other queues lose their samples when concurrent cases move their leaders.
     client.call(channel, &exclusive("q"));
     let unused = get(&format!("/queues/{}/q", account.name));
     assert_eq!(unused.get("message_stats"), None, "{unused}");
@@ -118,7 +117,7 @@ fn rates_follow_what_happens_and_samples_tell_what_happened() {
             "{found}"
         );
     }
-    // With further messages there is a rate, and then none.
+    // The rate rises while messages are published, and then falls to zero.
     let path = format!(
         "/queues/{}?columns=name,message_stats.publish_details.rate",
         account.name

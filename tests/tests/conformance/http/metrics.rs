@@ -17,7 +17,7 @@ fn nodes() -> Vec<String> {
     all.split(',').map(str::to_owned).collect()
 }
 
-/// The status and the text, both as a reader without keep-alive gets them.
+/// Fetches `path` without keep-alive and returns the status and body.
 fn scrape(node: &str, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(node).expect("metrics are served");
     stream.set_read_timeout(Some(PATIENCE)).expect("a time is given");
@@ -30,7 +30,7 @@ fn scrape(node: &str, path: &str) -> (u16, String) {
     (status.expect("a status"), body.to_owned())
 }
 
-/// The value of each series, under its name with its labels; each may be there only once, after its type.
+/// Maps each series (name and labels) to its value. A series must appear only once, after its `# TYPE` line.
 #[track_caller]
 fn series(text: &str) -> BTreeMap<String, f64> {
     let mut all = BTreeMap::new();
@@ -139,7 +139,7 @@ fn each_queue_and_message_counts_on_one_node() {
         &format!("rabbitmq_detailed_queue_consumers{labels}"),
         |consumers| consumers == 1.0,
     );
-    // Nothing of other virtual hosts, and nothing that was not asked for.
+    // The response contains only the requested vhost and metric families.
     let (_, text) = scrape(&nodes()[0], &detailed);
     assert!(!text.contains("vhost=\"/\"") && !text.contains("channel"), "{text}");
     let none = format!("{detailed}&queue=nope");

@@ -18,7 +18,7 @@ fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
     BTreeMap::from([(0, sendings.collect())])
 }
 
-/// `"0 1r | 2"`: sendings 0 and 1 to a first consumer, 1 flagged, and 2 to a second one.
+/// `"0 1r | 2"`: one consumer gets publish attempts 0 and 1 (redelivered), and another gets attempt 2.
 fn received(text: &str) -> Vec<Vec<Receipt>> {
     let receipt = |word: &str| {
         let number = word.strip_suffix('r');
@@ -70,11 +70,11 @@ fn an_undisturbed_run_is_good() {
 fn a_loss_is_seen() {
     bad("1 2 3", "0 2", &[Lost((0, 1))]);
     bad("1", "", &[Lost((0, 0))]);
-    // The second sending of a message does not stand for the first one.
+    // Delivering the retry does not make up for losing a confirmed first attempt.
     bad("1 /1", "1", &[Lost((0, 0))]);
     good("1? 2? 3", "2");
     good("1? /1", "1");
-    // One delivery with the flag is a delivery: the one before went to a consumer that died.
+    // A redelivery alone is enough: the first delivery went to a consumer that died.
     good("1 2", "0r 1r");
 }
 
@@ -86,7 +86,7 @@ fn a_duplicate_without_the_flag_is_seen() {
     bad("1?", "0 | 0", &[Duplicate((0, 0))]);
     let summary = good("1 2", "0 1 | 0r 1r 1r");
     assert_eq!((summary.deliveries, summary.redelivered, summary.consumers), (5, 3, 2));
-    // Sent twice is not delivered twice.
+    // Delivering both attempts of a retried message is not a duplicate.
     assert_eq!(good("1? /1", "0 1").unconfirmed_delivered, 1);
 }
 
@@ -103,7 +103,7 @@ fn order_violations_are_seen() {
     bad("1 2 /3 4", "0 2 1 3", &[late(0, 1, 2)]);
     // Consumers share a queue: neither sees all of it.
     good("1 2 3 4", "0 2 | 1 3");
-    // A returned message comes late, with the flag.
+    // A requeued message arrives late, marked as redelivered.
     good("1 2 3", "0 2 1r");
     // An earlier channel's publishes may be taken after the next channel's.
     good("1 2? 3? /2 3", "0 3 1 4 2");

@@ -21,7 +21,7 @@ const TOMBSTONE: LogRef = LogRef {
     len: 0,
 };
 
-/// See the module's text.
+/// A queue of consecutively numbered messages, stored in chunks.
 #[derive(Clone, Debug)]
 pub(in crate::queue::machine) struct DenseQueue {
     /// All chunks but the last are full. Only the last can be empty.

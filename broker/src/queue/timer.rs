@@ -11,7 +11,7 @@ use crate::clock::now_ms;
 /// A running timer that fires at most this much too late is kept.
 const SLACK_MS: u64 = 1;
 
-/// See the module's text.
+/// The timer for a queue actor's next deadline.
 #[derive(Default)]
 pub(super) struct QueueTimer {
     timer: Option<(SpawnHandle, u64)>,

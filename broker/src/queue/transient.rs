@@ -40,7 +40,7 @@ mod paging;
 /// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
 const TERM: u64 = 1;
 
-/// See the module's text.
+/// A queue on one node, without a Raft log.
 pub struct TransientQueue {
     queue: Arc<Queue>,
     directory: Arc<Directory>,

@@ -68,7 +68,7 @@ impl Cluster {
         for node in 0..NODES {
             cluster.spawn(node);
         }
-        cluster.await_whole();
+        cluster.await_healthy();
         cluster
     }
 
@@ -460,14 +460,14 @@ impl Cluster {
     /// Waits until every node serves clients and sees every other, and every queue has a leader and all its replicas,
     /// which have caught up.
     #[track_caller]
-    pub fn await_whole(&mut self) {
+    pub fn await_healthy(&mut self) {
         for node in self.members.clone() {
             self.await_ready(node);
         }
         await_some("the cluster is whole", PATIENCE, || self.is_whole());
     }
 
-    /// Checks the condition of [`Cluster::await_whole`] once. The error says what is missing.
+    /// Checks the condition of [`Cluster::await_healthy`] once. The error says what is missing.
     pub fn is_whole(&self) -> Result<(), String> {
         for node in &self.members {
             self.ctl(*node, &["await_startup"])?;

@@ -121,7 +121,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.panics += summary.panics;
                             found.1.lost_disks += summary.lost_disks;
                             found.1.rots += summary.rots;
-                            found.1.found_rotten += summary.found_rotten;
+                            found.1.found_corrupt += summary.found_corrupt;
                             found.1.snapshots += summary.snapshots;
                             found.1.forgotten += summary.forgotten;
                             found.1.recoveries += summary.recoveries;
@@ -170,7 +170,7 @@ fn seeds_find_nothing() {
         sum.letters,
         sum.panics,
         sum.lost_disks,
-        sum.found_rotten,
+        sum.found_corrupt,
         sum.forgotten,
         sum.recoveries,
         sum.shrunk,

@@ -114,7 +114,7 @@ fn consumer_dies(what: &str, kind: &str, at: impl Fn(usize) -> usize) {
     );
     drop((publisher, living));
     cluster.start_node(node);
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }
 
@@ -167,7 +167,7 @@ fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), ba
     consumer.ack(tags).expect("the consumer's node lives");
     await_empty(&cluster, at);
     back(&mut cluster, leader);
-    cluster.await_whole();
+    cluster.await_healthy();
     publish_these(&mut publisher, 2 * held..3 * held);
     let last = deliveries(&mut consumer, HELD);
     let tags = Tags {

@@ -73,7 +73,7 @@ fn each_arrives_once_whoever_leads() {
             session.published()
         );
         cluster.start_node(node);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     let total = session.published();
     take_each_once(&mut session, TARGET, total, |delivery| {

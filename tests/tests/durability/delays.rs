@@ -88,7 +88,7 @@ fn each_comes_once_and_in_time_whoever_leads() {
             break;
         }
         cluster.start_node(victim);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     let total = session.published();
     take_each_once(&mut session, TARGET, total, |delivery| {

@@ -106,7 +106,7 @@ impl World {
     fn finish(mut self) {
         self.client.close();
         self.cluster.start_node(VICTIM);
-        self.cluster.await_whole();
+        self.cluster.await_healthy();
         self.cluster.finish();
     }
 }

@@ -27,7 +27,7 @@ fn each_node_is_killed_in_turn_for_ten_rounds() {
         cluster.start_node(node);
         load.await_confirms(PROGRESS, PATIENCE);
         load.await_deliveries(PROGRESS, PATIENCE);
-        cluster.await_whole();
+        cluster.await_healthy();
         println!(
             "round {round}: {} killed, all publishers went on after {:.2} s, whole again after {:.2} s",
             name(node),
@@ -51,7 +51,7 @@ fn all_nodes_are_killed_together() {
         for node in 0..NODES {
             cluster.spawn(node);
         }
-        cluster.await_whole();
+        cluster.await_healthy();
         println!("all killed, whole again after {:.2} s", at.elapsed().as_secs_f32());
     }
     load.await_confirms(PROGRESS, PATIENCE);
@@ -69,12 +69,12 @@ fn a_killed_node_misses_much_and_catches_up() {
     cluster.kill(2);
     load.await_confirms(40 * PROGRESS, PATIENCE);
     cluster.start_node(2);
-    cluster.await_whole();
+    cluster.await_healthy();
     // The restarted node is now needed for the quorum.
     cluster.kill(1);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(1);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("late node", &cluster, &queues);
     cluster.finish();
 }
@@ -101,7 +101,7 @@ fn a_node_stops_in_good_order_under_load() {
         );
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.start_node(node);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     load.conclude("orderly", &cluster, &queues);
     cluster.finish();
@@ -127,7 +127,7 @@ fn a_frozen_node_is_passed_over_and_comes_back() {
         );
         cluster.thaw(leader);
         load.await_confirms(PROGRESS, PATIENCE);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     let connections = load.notes().connections;
     assert_eq!(connections, 8, "clients of the other nodes were thrown off");

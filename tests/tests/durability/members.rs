@@ -74,7 +74,7 @@ fn queues_leave_each_node_and_return_under_load() {
             at.elapsed().as_secs_f32()
         );
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("shrink and grow", &cluster, &queues);
     cluster.finish();
 }
@@ -103,7 +103,7 @@ fn a_replica_takes_the_place_of_another_that_is_gone() {
     cluster.kill(1);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(1);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("replaced", &cluster, &[queue]);
     cluster.finish();
 }
@@ -128,7 +128,7 @@ fn leaders_go_where_they_are_sent_and_return_after_a_restart() {
         other => Err(format!("{} leads", name(other))),
     });
     load.await_confirms(PROGRESS, PATIENCE);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("led elsewhere", &cluster, &[queue]);
     cluster.finish();
 }
@@ -203,7 +203,7 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
         other => Err(format!("{} leads", name(other))),
     });
     load.await_confirms(PROGRESS, PATIENCE);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("drained", &cluster, &queues);
     cluster.finish();
 }
@@ -225,7 +225,7 @@ fn a_node_is_critical_while_another_is_away() {
     assert!(why.contains("warren1 is critical"), "{why}");
     cluster.spawn(2);
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
-    cluster.await_whole();
+    cluster.await_healthy();
     // With two replicas, both are quorum-critical.
     ctl(&cluster, 0, &["delete_member", queue, &name(2)]);
     assert!(cluster.ctl(0, &["check_if_node_is_quorum_critical"]).is_err());

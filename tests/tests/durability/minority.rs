@@ -186,7 +186,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     for node in &dead {
         cluster.spawn(*node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     book.listen(&mut session, &mut waiting, PATIENCE)
         .expect("the session stays");
     assert_eq!(waiting.open.len(), 0, "{what}: without an answer");

@@ -87,7 +87,7 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     cluster.kill(0);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(0);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("joined", &cluster, &queues);
     cluster.finish();
 }
@@ -123,7 +123,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
         cluster.kill(node);
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.start_node(node);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     // The forgotten node is refused, logs the reason and exits.
     let failed = cluster.refused(2, &[]);
@@ -148,7 +148,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
         await_voters(&cluster, 0, queue, &[0, 1, 2, NEW]);
     }
     load.await_confirms(PROGRESS, PATIENCE);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("replaced", &cluster, &queues);
     cluster.finish();
 }

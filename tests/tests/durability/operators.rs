@@ -114,7 +114,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     session.close(PATIENCE).expect("the others serve");
     ctl(&cluster, 2, &["start_app"]);
     assert_eq!(cluster.pid(2), pid, "the process went on");
-    cluster.await_whole();
+    cluster.await_healthy();
     assert!(ctl(&cluster, 2, &["-s", "list_queues", "name"]).contains("meanwhile"));
 
     // After `stop_app` the node counts as down, so its peers can forget it.
@@ -144,7 +144,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     assert!(ctl(&cluster, 1, &["stop", "--idempotent"]).contains("is no longer running"));
     cluster.start_node(1);
     cluster.start_node(2);
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }
 

@@ -90,14 +90,14 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
             await_ready(&cluster, queue, limit);
         }
         cluster.start_node(victim);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     session.close(PATIENCE)?;
     cluster.kill_all(&[0, 1, 2]);
     for node in 0..3 {
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     let mut session = Session::open(&cluster.address(2), PATIENCE)?;
     session.confirm(PATIENCE)?;
     for (queue, _) in QUEUES {
@@ -111,7 +111,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
         .ctl(0, &["clear_policy", "limit"])
         .expect("two nodes of three are a majority");
     cluster.start_node(1);
-    cluster.await_whole();
+    cluster.await_healthy();
     for (queue, _) in QUEUES {
         await_some(&format!("{queue} grows again"), 2 * PATIENCE, || {
             let before = ready(&cluster, queue)?;

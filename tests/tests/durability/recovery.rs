@@ -63,7 +63,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
     for queue in ["left", "left.classic", "gone"] {
         publish_numbers(&cluster, 0, queue, 0..MESSAGES);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     let alone = ["recover_lost_majority", "--survivors", "warren1"];
     let accepted = ["recover_lost_majority", "--survivors", "warren1", "--accept-loss"];
     refused(&cluster, 0, &accepted, "in use by another process");
@@ -141,7 +141,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
     });
     take_all(&cluster, 2, "left", MESSAGES);
     cluster.start_node(0);
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }
 
@@ -158,7 +158,7 @@ fn two_survivors_of_five_go_on_together() {
     for queue in ["one", "two", "most"] {
         publish_numbers(&cluster, 4, queue, 0..MESSAGES);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     // One queue loses its quorum while the metadata group does not. The queue is recovered from its surviving replica.
     cluster.kill_all(&[0, 1]);
     cluster.has_members(&[2, 3, 4]);
@@ -218,6 +218,6 @@ fn two_survivors_of_five_go_on_together() {
     }
     cluster.spawn(2);
     assert_eq!(cluster.await_exit(2).code(), Some(78), "{}", cluster.tail(2));
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }

@@ -103,7 +103,7 @@ fn a_nack_stays_a_nack_whoever_leads() {
         assert_eq!(there, taken);
         consumer.close(PATIENCE).expect("its node is not killed");
         cluster.start_node(node);
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     session.close(PATIENCE).expect("a whole cluster closes");
     cluster.finish();

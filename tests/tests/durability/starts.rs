@@ -110,7 +110,7 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
 
     others_serve(&cluster);
     cluster.start_node(BAD);
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }
 
@@ -125,7 +125,7 @@ fn a_node_with_another_secret_is_refused_and_both_sides_say_so() {
         "another cluster secret",
     );
     stranger(&mut cluster, &[("WARREN_CLUSTER_NAME", "hares")], "belongs to");
-    cluster.await_whole();
+    cluster.await_healthy();
     for node in 0..=BAD {
         let log = cluster.log(node);
         assert!(!log.contains(bad), "{} shows a secret", name(node));
@@ -174,7 +174,7 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
     );
     assert!(cluster.stop(BAD).success());
     cluster.start_node(BAD);
-    cluster.await_whole();
+    cluster.await_healthy();
 }
 
 #[test]

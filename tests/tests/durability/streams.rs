@@ -116,7 +116,7 @@ fn a_reader_goes_on_where_it_was_when_the_leader_dies() {
         );
         at += 600;
         cluster.start_node(leader);
-        cluster.await_whole();
+        cluster.await_healthy();
         let members = cluster.ctl_within(others[0], 30, &["transfer_leadership", QUEUE, &name(leader)]);
         members.expect("the leader may be chosen");
         await_some("it leads again", PATIENCE, || {
@@ -145,7 +145,7 @@ fn what_is_confirmed_is_read_after_all_nodes_died() {
     for node in 0..NODES {
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     let mut after = publisher(&cluster, 1);
     publish_these(&mut after, MANY..MANY + 100);
     for (node, start) in [(0, 0), (1, MANY / 2 + 3), (2, MANY + 50)] {
@@ -168,7 +168,7 @@ fn a_node_that_missed_most_of_a_stream_serves_all_of_it() {
     cluster.kill(late);
     publish_these(&mut publisher, 1_000..MANY);
     cluster.start_node(late);
-    cluster.await_whole();
+    cluster.await_healthy();
     let moved = cluster.ctl_within(other, 30, &["transfer_leadership", QUEUE, &name(late)]);
     moved.expect("the leader may be chosen");
     await_some("it leads", PATIENCE, || {
@@ -205,7 +205,7 @@ fn what_retention_drops_is_given_back_and_stays_gone() {
     for node in 0..NODES {
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     await_some("it is led", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
         if row["messages"] == messages {

@@ -181,7 +181,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
         cluster.configure(node, "tls", &keys);
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
 
     // The plaintext port still works alongside the TLS port.
     let session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
@@ -236,7 +236,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
     // A restarted node and its peers trust each other.
     cluster.kill(2);
     cluster.start_node(2);
-    cluster.await_whole();
+    cluster.await_healthy();
 
     // Invalid certificate files are not loaded.
     let good = fs::read(authority.file("node.pem")).expect("it was written");
@@ -293,7 +293,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
     });
     cluster.kill(2);
     cluster.start_node(2);
-    cluster.await_whole();
+    cluster.await_healthy();
     after.close();
     cluster.finish();
 }
@@ -312,7 +312,7 @@ fn all_listeners_share_the_limit_and_an_alternative_name_logs_in() {
         cluster.configure(node, "tls", &keys);
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     let ctl = |arguments: &[&str]| cluster.ctl(0, arguments).expect("a whole cluster obeys");
     ctl(&["add_user", "127.0.0.1", "no matter"]);
     ctl(&["set_permissions", "127.0.0.1", ".*", ".*", ".*"]);

@@ -85,7 +85,7 @@ fn a_commit_is_whole_and_happens_once_whoever_leads() {
         cluster.kill(node);
         progress();
         cluster.start_node(node);
-        cluster.await_whole();
+        cluster.await_healthy();
         println!("round {round}: {} killed, the leader was {}", name(node), name(leader));
     }
     wanted.store(false, Ordering::Relaxed);
@@ -125,6 +125,6 @@ fn a_commit_is_whole_and_happens_once_whoever_leads() {
     let row = cluster.queue(home, QUEUE).expect("a majority answers");
     assert_eq!(row["messages"], 0, "commit-ok came before what was settled was gone");
     cluster.start_node(node);
-    cluster.await_whole();
+    cluster.await_healthy();
     cluster.finish();
 }

@@ -26,7 +26,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
     for node in 0..NODES {
         cluster.spawn_with(node, &BEFORE);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     declare(&cluster, &[(QUEUE, "quorum")]);
     let load = Load::start(&cluster, &[QUEUE], 2);
     for node in 0..NODES {
@@ -77,7 +77,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
     }
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.start_node(0);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("upgraded", &cluster, &[QUEUE]);
     cluster.finish();
 }
@@ -88,7 +88,7 @@ fn one_node_that_holds_back_holds_all_back() {
     cluster.spawn_with(0, &BEFORE);
     cluster.spawn(1);
     cluster.spawn(2);
-    cluster.await_whole();
+    cluster.await_healthy();
     declare(&cluster, &[(QUEUE, "quorum")]);
     let load = Load::start(&cluster, &[QUEUE], 2);
     // Let every node propose entries as leader; the metadata leader's own proposals are covered too.
@@ -111,7 +111,7 @@ fn one_node_that_holds_back_holds_all_back() {
     // A node can still be rolled back to the previous build.
     assert!(cluster.stop(1).success());
     cluster.spawn_with(1, &BEFORE);
-    cluster.await_whole();
+    cluster.await_healthy();
     load.await_confirms(PROGRESS, PATIENCE);
     load.conclude("held back", &cluster, &[QUEUE]);
     cluster.finish();

@@ -75,7 +75,7 @@ fn cluster() -> (Cluster, Clocks) {
     for node in 0..NODES {
         clocks.spawn(&mut cluster, node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     declare(&cluster, &QUEUES);
     (cluster, clocks)
 }
@@ -102,7 +102,7 @@ fn clocks_jump_forth_and_back_under_load() {
             cluster.tail(node)
         );
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     load.conclude("jumping clocks", &cluster, &queues);
     cluster.finish();
 }
@@ -119,7 +119,7 @@ fn a_node_returns_with_its_clock_set_back_or_forth() {
         clocks.set(node, offset_s);
         load.await_confirms(PROGRESS, PATIENCE);
         clocks.spawn(&mut cluster, node);
-        cluster.await_whole();
+        cluster.await_healthy();
         let after = cluster.log(node).split_off(before.len());
         let is_other = day(before.lines().last()) != day(after.lines().next());
         assert!(
@@ -165,7 +165,7 @@ fn a_node_that_starts_with_a_wrong_clock_expires_nothing_early() {
     cluster.kill(2);
     clocks.set(2, DAYS);
     clocks.spawn(&mut cluster, 2);
-    cluster.await_whole();
+    cluster.await_healthy();
     let log = cluster.log(2);
     assert!(log.contains("this node's clock differs"), "{log}");
     cluster

@@ -123,7 +123,7 @@ fn cluster_with_disks(nodes: &[usize], size_mib: u64, options: &[(&str, &str)]) 
     for node in 0..NODES {
         cluster.spawn(node);
     }
-    cluster.await_whole();
+    cluster.await_healthy();
     let mut session = Session::open(&cluster.address(nodes[0]), PATIENCE).expect("a whole cluster serves");
     session
         .declare(QUEUE, "quorum", PATIENCE)
@@ -186,7 +186,7 @@ fn one_fails<T>(
     mend(failure, &disks[0]);
     cluster.start_node(0);
     load.await_confirms(PROGRESS, PATIENCE);
-    cluster.await_whole();
+    cluster.await_healthy();
     finish(what, cluster, load, disks);
 }
 
@@ -208,7 +208,7 @@ fn a_node_whose_disk_is_full_starts_again_when_there_is_space() {
     });
     load.await_confirms(PROGRESS, PATIENCE);
     disks[0].give_back();
-    cluster.await_whole();
+    cluster.await_healthy();
     assert_eq!(cluster.pid(0), pid, "supervisors see the same process");
     load.await_confirms(PROGRESS, PATIENCE);
     finish("no space", cluster, load, disks);
@@ -263,7 +263,7 @@ fn a_disk_that_cannot_be_written_is_refused_by_name() {
     assert!(!failed.log.contains("panicked at"), "{}", failed.log);
     disks[0].remount("rw");
     cluster.start_node(2);
-    cluster.await_whole();
+    cluster.await_healthy();
     end(cluster, disks);
 }
 
@@ -376,7 +376,7 @@ fn the_whole_cluster_loses_its_power() {
         for node in 0..NODES {
             cluster.spawn(node);
         }
-        cluster.await_whole();
+        cluster.await_healthy();
     }
     load.await_confirms(PROGRESS, PATIENCE);
     finish("power cut", cluster, load, disks);

@@ -20,7 +20,7 @@ pub(crate) struct Store {
     memory: MemoryStore,
     mutation: Option<Mutation>,
     /// The node has read a record that is corrupt.
-    has_met_rot: AtomicBool,
+    has_read_corruption: AtomicBool,
     /// A write failure was injected, so the node is expected to stop.
     pub(crate) broken: AtomicBool,
 }
@@ -30,7 +30,7 @@ impl Store {
         Arc::new(Self {
             memory: MemoryStore::new(),
             mutation,
-            has_met_rot: AtomicBool::new(false),
+            has_read_corruption: AtomicBool::new(false),
             broken: AtomicBool::new(false),
         })
     }
@@ -71,8 +71,8 @@ impl Store {
         self.memory.is_corrupt().then_some(record)
     }
 
-    pub(crate) fn has_met_rot(&self) -> bool {
-        self.has_met_rot.load(Ordering::Relaxed)
+    pub(crate) fn has_read_corruption(&self) -> bool {
+        self.has_read_corruption.load(Ordering::Relaxed)
     }
 
     /// Records that a read found corruption. The `SkipsCorrupt` mutation treats the record as absent instead.
@@ -83,7 +83,7 @@ impl Store {
         if self.mutation == Some(Mutation::SkipsCorrupt) {
             return Ok(T::default());
         }
-        self.has_met_rot.store(true, Ordering::Relaxed);
+        self.has_read_corruption.store(true, Ordering::Relaxed);
         read
     }
 

@@ -113,7 +113,7 @@ pub(crate) struct Summary {
     /// The number of stored records that were corrupted.
     pub(crate) rots: u64,
     /// The number of nodes that stopped because they read a corrupt record.
-    pub(crate) found_rotten: u64,
+    pub(crate) found_corrupt: u64,
     /// The number of snapshot installs.
     pub(crate) snapshots: u64,
     /// Nodes that were forgotten.
@@ -668,9 +668,9 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
         let failed = node.run.as_ref().is_some_and(|run| run.disk.has_failed());
-        if (result.is_err() || failed) && node.store.has_met_rot() {
+        if (result.is_err() || failed) && node.store.has_read_corruption() {
             // The node stops on a corrupt record, and its operator gives it an empty disk.
-            self.summary.found_rotten += 1;
+            self.summary.found_corrupt += 1;
             return self.lose_disk(id);
         }
         if let Err(error) = result {

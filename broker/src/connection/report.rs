@@ -17,8 +17,9 @@ impl Connection {
             recv_cnt: self.counters.frames_in,
             send_cnt: self.counters.writes,
         };
+        let send_pend = self.client.output.len() as u64;
         let channels = || self.channels.values().map(Channel::report).collect();
         let who = (&session.user, &session.vhost);
-        session.tally.report(who, traffic, channels)
+        session.tally.report(who, traffic, send_pend, channels)
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::access::{is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};
-use super::objects::{fields, or_null, plain};
+use super::objects::{fields, or_null, plain, utc};
 use super::request::Call;
 use super::{Api, figures, list, queues};
 use crate::admin::definitions::arguments::to_json;
@@ -196,7 +196,7 @@ fn channel_row(row: &ChannelRow, clients: &Clients<'_>, figures: &Figures) -> Ma
         .iter()
         .find(|counted| counted.number == row.number);
     let client = clients.get(row.connection.as_str());
-    fields(json!({
+    let mut object = fields(json!({
         "name": row.name,
         "number": row.number,
         "node": client.map(|client| client.node.as_str()),
@@ -215,7 +215,11 @@ fn channel_row(row: &ChannelRow, clients: &Clients<'_>, figures: &Figures) -> Ma
         "acks_uncommitted": row.acks_uncommitted,
         "connection_details": details(client),
         "message_stats": counted.map(|counted| counted.messages.clone()).unwrap_or_default().to_json(),
-    }))
+    }));
+    if let Some(idle) = counted.filter(|counted| counted.idle_since_ms > 0) {
+        object.insert("idle_since".to_owned(), utc(idle.idle_since_ms).into());
+    }
+    object
 }
 
 pub(super) async fn channels(api: Rc<Api>, call: Call) -> Answered {

@@ -339,6 +339,7 @@ impl Scrape {
         let sum = Some(&totals.queues);
         let each = queues.iter().map(|queue| (queue.labels.as_str(), &queue.report));
         self.put(QUEUES, each, sum).await;
+        self.head_timestamps(&queues).await;
         let each = queues.iter().map(|queue| (queue.published.as_str(), &queue.report));
         self.put(PUBLISHED, each, sum).await;
         let metadata = self.metadata.take();
@@ -347,6 +348,21 @@ impl Scrape {
             .iter()
             .filter_map(|queue| Some((queue.labels.as_str(), queue.raft.as_ref()?)));
         self.put(RAFT, metadata.chain(each), None).await
+    }
+
+    /// Writes a series for each queue whose head message has a timestamp. A 0 for the others would fire alerts on age.
+    async fn head_timestamps(&mut self, queues: &[Queue]) {
+        if !self.wanted.per_object || !self.wanted.has("queue_metrics") {
+            return;
+        }
+        let help = "Timestamp property of the oldest message";
+        self.text.metric("queue_head_message_timestamp", Type::Gauge, help);
+        for queue in queues {
+            if let Some(timestamp) = queue.report.head_timestamp {
+                self.text.series(&queue.labels, Number::Integer(timestamp));
+                self.text.pass_on().await;
+            }
+        }
     }
 
     async fn exchanges(&mut self, totals: &Totals) {
@@ -381,14 +397,17 @@ impl Scrape {
             for connection in self.statistics.connection_states() {
                 let pid = session_pid(node, connection.session);
                 let count = connection.channels.len() as u64;
-                connections.push((labels([("channel", &pid)]), (connection.traffic, count)));
+                connections.push((
+                    labels([("channel", &pid)]),
+                    (connection.traffic, count, connection.send_pend),
+                ));
                 channels.extend(connection.channels.into_iter().map(|(number, messages, gauges)| {
                     let pid = format!("<{node}.{}.{number}>", connection.session);
                     (labels([("channel", &pid)]), (messages, gauges))
                 }));
             }
         }
-        let sum = (totals.traffic, totals.channels);
+        let sum = (totals.traffic, totals.channels, totals.send_pend);
         let each = connections
             .iter()
             .map(|(labels, connection)| (labels.as_str(), connection));

@@ -49,7 +49,7 @@ impl QueueActor {
                 options,
             };
             Self {
-                replica: SupervisedReplica::new(queue, environment),
+                replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
                 ticking: None,
                 timer: QueueTimer::default(),
             }

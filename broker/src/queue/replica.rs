@@ -24,6 +24,7 @@ use super::outbox::Outbox;
 use super::pending::{Demand, PendingBatches};
 use super::placement::{PlacementPlan, TransferReason, Voter};
 use super::readers::{Readers, StreamLog};
+use super::report::HeadTimestamp;
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
@@ -91,6 +92,8 @@ pub struct QueueReplica {
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
+    /// `None` if reports leave out the head message's timestamp.
+    head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
 }
 
@@ -162,6 +165,7 @@ impl QueueReplica {
             unreachable_nodes: UnreachableNodes::default(),
             utilisation: Utilisation::default(),
             reporter,
+            head_timestamp: None,
             tail: Tail::default(),
         })
     }

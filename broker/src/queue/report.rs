@@ -1,8 +1,10 @@
 //! The statistics that a queue's leader reports to its node.
 
+use bytes::Bytes;
 use warren_cluster::group::Status;
 
-use super::machine::QueueMachine;
+use super::machine::{LogRef, QueueMachine};
+use crate::message::timestamp;
 use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
 
 /// The values that the state machine does not know.
@@ -15,8 +17,29 @@ pub(crate) struct ReplicaStats {
     pub(crate) utilisation: f64,
     /// Messages read from disk since this replica started.
     pub(crate) disk_reads: u64,
+    pub(crate) head_timestamp: Option<u64>,
     /// `None` for a transient queue.
     pub(crate) raft: Option<Status>,
+}
+
+/// Caches the `timestamp` property of a queue's head message between reports.
+#[derive(Debug, Default)]
+pub(super) struct HeadTimestamp {
+    /// The message that `timestamp` was read from.
+    head: Option<LogRef>,
+    timestamp: Option<u64>,
+}
+
+impl HeadTimestamp {
+    /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the last read failed.
+    pub(super) fn refresh(&mut self, head: Option<LogRef>, read: impl FnOnce(LogRef) -> Option<Bytes>) -> Option<u64> {
+        if head != self.head {
+            let payload = head.and_then(read);
+            self.head = payload.as_ref().and(head);
+            self.timestamp = payload.as_ref().and_then(timestamp);
+        }
+        self.timestamp
+    }
 }
 
 pub(crate) fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
@@ -72,6 +95,29 @@ pub(crate) fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueRepo
             writes: if is_transient { 0 } else { publish },
         },
         utilisation: replica.utilisation,
+        head_timestamp: replica.head_timestamp,
         raft: replica.raft,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_head_is_read_only_after_a_change_or_a_failed_read() {
+        let mut cache = HeadTimestamp::default();
+        let mut reads = Vec::new();
+        for (index, succeeds) in [(1, true), (1, true), (2, false), (2, true), (2, true)] {
+            let head = LogRef {
+                index,
+                ..LogRef::default()
+            };
+            cache.refresh(Some(head), |at| {
+                reads.push(at.index);
+                succeeds.then(Bytes::new)
+            });
+        }
+        assert_eq!(reads, [1, 2, 2]);
     }
 }

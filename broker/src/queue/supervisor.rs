@@ -68,6 +68,8 @@ pub struct SupervisedReplica {
     restarts: u64,
     /// Whether the other nodes were told that the replica stays down.
     is_announced: bool,
+    /// See [`SupervisedReplica::with_head_timestamp`].
+    reports_head_timestamp: bool,
 }
 
 /// Asks the replica to restart, once everything that it had submitted to the log is written.
@@ -90,7 +92,15 @@ impl SupervisedReplica {
             crashes: Vec::new(),
             restarts: 0,
             is_announced: false,
+            reports_head_timestamp: false,
         }
+    }
+
+    /// Makes the leader report its head message's timestamp. Off by default, because the log reads for it would change
+    /// which reads a simulation's disk faults hit.
+    pub(super) fn with_head_timestamp(mut self) -> Self {
+        self.reports_head_timestamp = true;
+        self
     }
 
     /// Opens the replica and starts it.
@@ -106,7 +116,11 @@ impl SupervisedReplica {
         let queue = self.queue.clone();
         match contain(|| QueueReplica::open(queue, directory, metadata, dead_letter_events, io, options)) {
             Ok(replica) => {
-                self.state = State::Running(Box::new(replica?));
+                let mut replica = Box::new(replica?);
+                if self.reports_head_timestamp {
+                    replica.enable_head_timestamp();
+                }
+                self.state = State::Running(replica);
                 if std::mem::take(&mut self.is_announced) {
                     self.environment.directory.announce_crash(self.queue.group, true, None);
                 }

@@ -21,7 +21,7 @@ use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::machine::{Effect, LogRef, QueueMachine};
 use super::outbox::Outbox;
 use super::readers::StreamLog;
-use super::report::{ReplicaStats, report};
+use super::report::{HeadTimestamp, ReplicaStats, report};
 use super::schedule::Deadline;
 use super::tail::Tail;
 use super::utilisation::Utilisation;
@@ -57,6 +57,7 @@ pub struct TransientQueue {
     dead_letter_events: Post<SessionEvent>,
     utilisation: Utilisation,
     reporter: Reporter,
+    head_timestamp: HeadTimestamp,
     tail: Tail,
 }
 
@@ -90,6 +91,7 @@ impl TransientQueue {
             dead_letter_events,
             utilisation: Utilisation::begin(now_ms),
             reporter,
+            head_timestamp: HeadTimestamp::default(),
             tail: Tail::default(),
         }
     }
@@ -265,11 +267,13 @@ impl TransientQueue {
             self.metadata.remove_queue(self.queue.group);
         }
         self.reporter.note(&self.queue, now_ms, || {
+            let head = self.machine.approximate_head();
             let replica = ReplicaStats {
                 stream_deliveries: self.outbox.stream_deliveries(),
                 memory: size_of::<Self>() as u64 + self.entries.memory() as u64,
                 utilisation: self.utilisation.share(now_ms),
                 disk_reads: 0,
+                head_timestamp: self.head_timestamp.refresh(head, |at| self.entries.try_payload(at)),
                 raft: None,
             };
             report(&self.machine, replica)

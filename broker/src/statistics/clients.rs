@@ -65,6 +65,8 @@ pub(super) struct Connection {
     pub(super) user: UserName,
     pub(super) vhost: VhostName,
     pub(super) traffic: Track<Traffic>,
+    /// Bytes waiting to be written to the socket.
+    pub(super) send_pend: u64,
     pub(super) channels: BTreeMap<u16, Channel>,
     /// The sum over all its channels, including closed ones.
     tally: Tally,
@@ -77,6 +79,8 @@ pub(super) struct Connection {
 pub(super) struct Channel {
     /// Distinguishes successive channels that reuse the same channel number.
     opening: u32,
+    /// When a report last changed its counters or gauges, in milliseconds since 1970.
+    pub(super) changed_ms: u64,
     pub(super) messages: Track<Messages>,
     pub(super) gauges: ChannelGauges,
 }
@@ -100,6 +104,8 @@ pub(super) struct Sum {
     /// The sum over all open channels.
     pub(super) gauges: ChannelGauges,
     pub(super) channels: u64,
+    /// Bytes waiting to be written to the sockets of all open connections.
+    pub(super) send_pend: u64,
 }
 
 impl Clients {
@@ -157,6 +163,7 @@ impl Clients {
         }
         let mut gauges = ChannelGauges::default();
         let open = report.channels.len() as u64;
+        let now_ms = crate::clock::wall_ms();
         let mut known = std::mem::take(&mut connection.channels);
         for channel in report.channels {
             gauges.add(&channel.gauges);
@@ -165,6 +172,9 @@ impl Clients {
             let mut now = same
                 .filter(|known| known.opening == channel.opening)
                 .unwrap_or_default();
+            if now.changed_ms == 0 || now.messages.now != messages || now.gauges != channel.gauges {
+                now.changed_ms = now_ms;
+            }
             now.opening = channel.opening;
             now.messages.now = messages;
             now.gauges = channel.gauges;
@@ -172,6 +182,8 @@ impl Clients {
         }
         all.gauges.replace(&connection.gauges, &gauges);
         all.channels = all.channels + open - connection.open;
+        all.send_pend = all.send_pend + report.send_pend - connection.send_pend;
+        connection.send_pend = report.send_pend;
         connection.gauges = gauges;
         connection.open = open;
         connection.tally = report.tally;
@@ -193,6 +205,7 @@ impl Clients {
             }
             self.all.gauges.replace(&connection.gauges, &ChannelGauges::default());
             self.all.channels -= connection.open;
+            self.all.send_pend -= connection.send_pend;
         }
     }
 

@@ -26,6 +26,8 @@ pub(crate) struct QueueReport {
     pub(crate) disk: Disk,
     /// Consumer utilisation, 0 to 1.
     pub(crate) utilisation: f64,
+    /// The `timestamp` property of the head message, if it has one.
+    pub(crate) head_timestamp: Option<u64>,
     /// None for a transient queue.
     pub(crate) raft: Option<Status>,
 }

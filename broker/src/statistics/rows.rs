@@ -115,6 +115,9 @@ pub struct QueueRow {
     /// When the queue became idle, in milliseconds since 1970, or 0 if it was active in the last sample interval.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_since_ms: u64,
+    /// The `timestamp` property of the head message, if it has one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub head_timestamp: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -141,6 +144,9 @@ pub struct ConnectionRow {
 #[serde(default)]
 pub struct ChannelRow {
     pub number: u16,
+    /// When the channel became idle, in milliseconds since 1970, or 0 if it was active in the last sample interval.
+    #[serde(skip_serializing_if = "is_default")]
+    pub idle_since_ms: u64,
     pub messages: Reading<Messages>,
 }
 
@@ -256,6 +262,7 @@ impl Statistics {
                     lengths: queue.lengths.read(clock, spans.lengths),
                     gauges: queue.last.gauges,
                     utilisation: queue.last.utilisation,
+                    head_timestamp: queue.last.head_timestamp,
                     idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms {
                         idle_since_ms
                     } else {
@@ -298,6 +305,11 @@ impl Statistics {
                 .iter()
                 .map(|(number, channel)| ChannelRow {
                     number: *number,
+                    idle_since_ms: if channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms {
+                        channel.changed_ms
+                    } else {
+                        0
+                    },
                     messages: channel.messages.read(clock, spans.msg_rates),
                 })
                 .collect(),

@@ -18,6 +18,8 @@ pub(crate) struct Totals {
     pub(crate) churn: Churn,
     pub(crate) connections: u64,
     pub(crate) channels: u64,
+    /// Bytes waiting to be written to the sockets of all open connections.
+    pub(crate) send_pend: u64,
     pub(crate) gauges: ChannelGauges,
     /// The sum over the queues that this node leads.
     pub(crate) queues: QueueReport,
@@ -31,6 +33,8 @@ pub(crate) struct ConnectionState {
     /// The session id.
     pub(crate) session: u64,
     pub(crate) traffic: Traffic,
+    /// Bytes waiting to be written to the socket.
+    pub(crate) send_pend: u64,
     /// The number, counters and gauges of each channel.
     pub(crate) channels: Vec<(u16, Messages, ChannelGauges)>,
 }
@@ -47,6 +51,7 @@ impl Statistics {
             churn: all.churn.now,
             connections: all.connections,
             channels: all.channels,
+            send_pend: all.send_pend,
             gauges: all.gauges,
             ..Totals::default()
         };
@@ -87,6 +92,7 @@ impl Statistics {
             ConnectionState {
                 session: *session,
                 traffic: state.traffic.now,
+                send_pend: state.send_pend,
                 channels: channels
                     .map(|(number, channel)| (*number, channel.messages.now, channel.gauges))
                     .collect(),

@@ -204,6 +204,8 @@ pub(crate) struct SessionTally {
     pub(crate) logins: (u64, u64),
     /// The traffic counters at the last report.
     traffic: Traffic,
+    /// The unwritten bytes at the last report.
+    send_pend: u64,
     pub(crate) pace: Pace,
 }
 
@@ -237,16 +239,19 @@ impl SessionTally {
         self.ended.replace(&Tally::default(), &channel.tally);
     }
 
-    /// Builds a report, or returns `None` if there was no traffic and no channel has closed since the last one.
+    /// Builds a report, or returns `None` if traffic and `send_pend` are unchanged and no channel has closed.
     pub(crate) fn report(
         &mut self,
         who: (&UserName, &VhostName),
         traffic: Traffic,
+        send_pend: u64,
         channels: impl FnOnce() -> Vec<ChannelReport>,
     ) -> Option<SessionReport> {
-        if std::mem::replace(&mut self.traffic, traffic) == traffic && self.channels_closed == 0 {
+        if self.traffic == traffic && self.send_pend == send_pend && self.channels_closed == 0 {
             return None;
         }
+        self.traffic = traffic;
+        self.send_pend = send_pend;
         let channels = channels();
         self.flush_last_exchange();
         let mut tally = self.ended;
@@ -256,6 +261,7 @@ impl SessionTally {
         Some(SessionReport {
             user: who.0.clone(),
             vhost: who.1.clone(),
+            send_pend,
             traffic,
             tally,
             channels,
@@ -287,6 +293,8 @@ pub(crate) struct SessionReport {
     /// This and `tally` are cumulative since the connection was accepted.
     pub(crate) traffic: Traffic,
     pub(crate) tally: Tally,
+    /// Bytes waiting to be written to the socket.
+    pub(crate) send_pend: u64,
     /// All open channels.
     pub(crate) channels: Vec<ChannelReport>,
     /// This and the following fields are deltas since the last report.
@@ -314,7 +322,7 @@ mod tests {
             gauges: ChannelGauges::default(),
         }];
         let mut report = session
-            .report((&"u".into(), &"v".into()), traffic, || channels)
+            .report((&"u".into(), &"v".into()), traffic, 0, || channels)
             .expect("something was received");
         report.exchanges.sort_by(|one, other| one.0.cmp(&other.0));
         report
@@ -371,6 +379,10 @@ mod tests {
         assert!(pace.is_due(1_010));
         assert_eq!(pace.next_check_ms(), None);
         let (mut session, traffic) = (SessionTally::default(), Traffic::default());
-        assert!(session.report((&"u".into(), &"v".into()), traffic, Vec::new).is_none());
+        assert!(
+            session
+                .report((&"u".into(), &"v".into()), traffic, 0, Vec::new)
+                .is_none()
+        );
     }
 }

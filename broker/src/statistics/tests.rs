@@ -52,6 +52,7 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
             ..Traffic::default()
         },
         tally: all,
+        send_pend: 30,
         channels,
         sizes: Sizes::default(),
         exchanges: vec![(
@@ -104,7 +105,9 @@ fn totals_are_those_of_all_connections_and_outlive_them() {
     assert_eq!(connections[0].channels[0].messages.now.publish, 5);
     let logins = asked::<LoginRow>(&statistics, What::Logins);
     assert_eq!((logins[0].address.as_str(), logins[0].succeeded), ("10.0.0.5", 2));
+    assert_eq!(statistics.totals().send_pend, 30);
     statistics.connection_closed(SESSION);
+    assert_eq!(statistics.totals().send_pend, 0);
     let now = node();
     assert_eq!((now.connections, now.channels, now.consumers), (0, 0, 0));
     assert_eq!(now.messages.now.publish, 9);
@@ -223,4 +226,23 @@ fn a_queue_is_counted_only_by_its_leader() {
     second.deleted(&two);
     assert_eq!(node(&statistics), (0, 0, 0));
     assert_eq!(statistics.node(Spans::default()).churn.now.queue_deleted, 1);
+}
+
+#[test]
+fn a_channel_is_idle_after_a_sample_interval_without_changes() {
+    let statistics = Statistics::default();
+    statistics.connection_opened(SESSION, String::new());
+    let start_ms = crate::clock::wall_ms();
+    statistics.report(SESSION, report("v", &[(1, 1, 50)]));
+    let catalog = View::new().catalog();
+    let idle_since_ms = |now_ms: u64| {
+        let clock = Clock {
+            tick: now_ms / 5_000,
+            interval_ms: 5_000,
+        };
+        statistics.sample(clock, Host::default(), &catalog);
+        statistics.connections(Spans::default())[0].channels[0].idle_since_ms
+    };
+    assert_eq!(idle_since_ms(start_ms), 0);
+    assert!(idle_since_ms(start_ms + 60_000) >= start_ms);
 }

@@ -493,18 +493,18 @@ pub(super) const CHANNELS: &[Family<Channel>] = &[
     },
 ];
 
-/// A connection's traffic and channel count.
-pub(super) type Connection = (Traffic, u64);
+/// A connection's traffic, channel count and unwritten bytes.
+pub(super) type Connection = (Traffic, u64, u64);
 
 /// Label: `channel`, which here identifies the connection.
 pub(super) const CONNECTIONS: &[Family<Connection>] = &[
     Family {
         name: "connection_coarse_metrics",
         metrics: &[
-            counter("connection_incoming_bytes_total", "Bytes received", |(traffic, _)| {
+            counter("connection_incoming_bytes_total", "Bytes received", |(traffic, ..)| {
                 traffic.recv_oct
             }),
-            counter("connection_outgoing_bytes_total", "Bytes sent", |(traffic, _)| {
+            counter("connection_outgoing_bytes_total", "Bytes sent", |(traffic, ..)| {
                 traffic.send_oct
             }),
         ],
@@ -515,12 +515,17 @@ pub(super) const CONNECTIONS: &[Family<Connection>] = &[
             counter(
                 "connection_incoming_packets_total",
                 "Frames received",
-                |(traffic, _)| traffic.recv_cnt,
+                |(traffic, ..)| traffic.recv_cnt,
             ),
-            counter("connection_outgoing_packets_total", "Writes", |(traffic, _)| {
+            counter("connection_outgoing_packets_total", "Writes", |(traffic, ..)| {
                 traffic.send_cnt
             }),
-            gauge("connection_channels", "Open channels", |(_, channels)| *channels),
+            gauge("connection_channels", "Open channels", |(_, channels, _)| *channels),
+            gauge(
+                "connection_pending_packets",
+                "Bytes waiting to be sent",
+                |(_, _, pending)| *pending,
+            ),
         ],
     },
 ];

@@ -184,6 +184,9 @@ impl Row<'_> {
             self.put(map, "consumer_utilisation", row.utilisation)?;
             self.put(map, "consumer_capacity", row.utilisation)?;
         }
+        if let Some(timestamp) = row.head_timestamp {
+            self.put(map, "head_message_timestamp", timestamp)?;
+        }
         if row.idle_since_ms > 0 && self.columns.has("idle_since") {
             self.put(map, "idle_since", utc(row.idle_since_ms))?;
         }

@@ -46,6 +46,16 @@ impl QueueMachine {
         }
     }
 
+    /// The oldest among the first ready message of each priority and the earliest unacked delivery. Unlike
+    /// [`Details::head`], it needs no pass over the unacked messages, so it misses an older one that was delivered later.
+    pub(crate) fn approximate_head(&self) -> Option<LogRef> {
+        let unacked = self.unacked.iter().next().map(|(_, unacked)| unacked.log_ref);
+        self.ready
+            .heads()
+            .chain(unacked)
+            .min_by_key(|log_ref| (log_ref.index, log_ref.offset))
+    }
+
     fn head(&self) -> Option<LogRef> {
         let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref);
         let ready = self.ready.heads();

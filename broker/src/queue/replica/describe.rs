@@ -4,7 +4,7 @@ use warren_cluster::NodeId;
 use warren_cluster::group::{Error, Role};
 
 use super::super::dead_letters::MessageSource as _;
-use super::super::report::{ReplicaStats, report};
+use super::super::report::{HeadTimestamp, ReplicaStats, report};
 use super::{Log, QueueReplica};
 use crate::directory::{Description, Details};
 use crate::message::timestamp;
@@ -40,19 +40,37 @@ impl QueueReplica {
         })
     }
 
+    /// Includes the head message's timestamp in reports, at the cost of at most one log read per report.
+    pub(crate) fn enable_head_timestamp(&mut self) {
+        self.head_timestamp = Some(HeadTimestamp::default());
+    }
+
     /// Reports the statistics to the node, if the last report was long enough ago.
     pub(super) fn report(&mut self, now_ms: u64) {
-        let core = self.shell.core();
+        let mut has_read = false;
         self.reporter.note(&self.queue, now_ms, || {
+            let head = self.shell.core().machine().approximate_head();
+            let read = |at| {
+                has_read = true;
+                // A read error is ignored: statistics must not stop the queue.
+                Log::of(&mut self.shell).read(at)
+            };
+            let head_timestamp = self.head_timestamp.as_mut().and_then(|cache| cache.refresh(head, read));
+            let core = self.shell.core();
             let replica = ReplicaStats {
                 stream_deliveries: self.outbox.stream_deliveries(),
                 memory: size_of::<Self>() as u64 + core.cache().bytes,
                 utilisation: self.utilisation.share(now_ms),
                 disk_reads: core.cache().reads,
+                head_timestamp,
                 raft: Some(self.shell.status()),
             };
             report(core.machine(), replica)
         });
+        // An idle replica has emptied its read cache already, and would otherwise keep the head's entry.
+        if has_read && !self.needs_ticks() {
+            self.release_memory();
+        }
     }
 
     fn details(&mut self) -> Result<Details, Error> {

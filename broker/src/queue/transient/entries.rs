@@ -101,6 +101,14 @@ impl Entries {
         Some(payload_at(&self.entry(at.index)?, at))
     }
 
+    /// Like [`Entries::payload`], but returns `None` instead of panicking if the file cannot be read.
+    pub(super) fn try_payload(&self, at: LogRef) -> Option<Bytes> {
+        match self.entries.get(&at.index)? {
+            Entry::Memory(bytes) => Some(payload_at(bytes, at)),
+            Entry::Paged(paged) => Some(payload_at(&paged.read().ok()?, at)),
+        }
+    }
+
     /// A whole entry. If it cannot be read, this panics, which deletes this queue and no other: it is worth nothing without
     /// its messages.
     pub(super) fn entry(&self, index: u64) -> Option<Bytes> {

@@ -8,7 +8,7 @@ use warren_tests::amqp::wire::Properties;
 use warren_tests::cluster::await_some;
 
 use super::{PATIENCE, addresses};
-use crate::case::{Account, Case, consume, delete, durable};
+use crate::case::{Account, Case, consume, delete, durable, exclusive};
 
 const NAMES: &str = include_str!("metrics.txt");
 
@@ -147,5 +147,33 @@ fn each_queue_and_message_counts_on_one_node() {
     client.call(channel, &delete("q"));
     until(&detailed, &format!("rabbitmq_detailed_queue_info{labels}"), |queues| {
         queues == 0.0
+    });
+}
+
+#[test]
+fn the_head_timestamp_is_in_metrics_and_queue_lists() {
+    let case = Case::new();
+    let account = Account::new(&case);
+    let vhost = &account.name;
+    let mut client = account.login(0).connect();
+    let channel = client.channel();
+    client.confirm(channel);
+    client.call(channel, &durable("durable"));
+    client.call(channel, &exclusive("transient"));
+    let path = format!("/metrics/detailed?family=queue_metrics&vhost={vhost}");
+    for queue in ["durable", "transient"] {
+        for seconds in [7, 8] {
+            let properties = Properties {
+                timestamp: Some(seconds),
+                ..Properties::default()
+            };
+            client.publish(channel, "", queue, &properties, b"body");
+        }
+        client.confirmed(channel);
+        let name = format!("rabbitmq_detailed_queue_head_message_timestamp{{vhost=\"{vhost}\",queue=\"{queue}\"}}");
+        until(&path, &name, |seconds| seconds == 7.0);
+    }
+    super::until(&format!("/queues/{vhost}"), "reported", |queues| {
+        queues[0]["head_message_timestamp"] == 7 && queues[1]["head_message_timestamp"] == 7
     });
 }

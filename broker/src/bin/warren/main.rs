@@ -15,12 +15,6 @@ mod server;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// jemalloc's options. It returns freed pages after 1 s instead of 10 s, because they count towards the memory alarm.
-#[expect(unsafe_code, reason = "jemalloc reads this symbol as a pointer to a C string")]
-#[unsafe(export_name = "malloc_conf")]
-#[used]
-static MALLOC_CONF: &[u8; 20] = b"dirty_decay_ms:1000\0";
-
 /// Program names under which the operator's command line runs: `warrenctl`, and RabbitMQ's tools for existing scripts.
 const TOOLS: [&str; 7] = [
     "warrenctl",

@@ -22,7 +22,7 @@ use crate::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
 use crate::name::QueueName;
 use crate::queue::client::ChannelId;
 use crate::session::limits::LARGE_MESSAGE_BYTES;
-use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally};
+use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, SessionQuota};
 
 use self::client::Client;
 use self::confirm::{Confirm, Confirms};
@@ -570,7 +570,7 @@ impl Channel {
     }
 
     /// Its counters and gauges, for the node's statistics.
-    pub(crate) fn report(&self) -> ChannelReport {
+    pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
         let info = self.describe();
         let (messages_uncommitted, acks_uncommitted) = info.transaction.unwrap_or_default();
         let tally = *self.tally.tally();
@@ -578,6 +578,7 @@ impl Channel {
             number: self.id.number,
             opening: self.id.opening,
             tally,
+            items: self.tally.take_items(quota),
             gauges: ChannelGauges {
                 consumers: info.consumer_count.into(),
                 messages_unacknowledged: info.messages_unacknowledged,

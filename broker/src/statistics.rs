@@ -28,6 +28,8 @@ pub use self::figures::{
 };
 use self::history::Track;
 pub use self::history::{Clock, Reading, Sample, Span, Spans};
+pub use self::items::ItemsRow;
+pub(crate) use self::items::{Item, SessionQuota};
 use self::queues::Queues;
 pub(crate) use self::queues::{QueueReport, Reporter};
 pub use self::rows::{Ask, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, What};
@@ -39,6 +41,7 @@ use crate::metadata::{Catalog, View};
 mod clients;
 mod figures;
 mod history;
+mod items;
 mod queues;
 mod rows;
 mod scrape;

@@ -173,7 +173,8 @@ impl Channel {
         );
         let no_ack = consumer.no_ack;
         let kind = consumer.kind;
-        self.tally.deliver(kind, no_ack, delivery.redelivered);
+        self.tally
+            .deliver(&mut client.session.tally, group, kind, no_ack, delivery.redelivered);
         if !no_ack {
             let message = UnackedMessage {
                 group,
@@ -227,7 +228,13 @@ impl Channel {
             content.body.clone(),
             client.frame_max,
         );
-        self.tally.got(queue.kind, no_ack, delivery.redelivered);
+        self.tally.got(
+            &mut client.session.tally,
+            group,
+            queue.kind,
+            no_ack,
+            delivery.redelivered,
+        );
         if !no_ack {
             let message = UnackedMessage {
                 group,
@@ -255,7 +262,7 @@ impl Channel {
             Some(transaction) => transaction.settle(outcome, tag, message),
             None => {
                 if outcome == Settlement::Ack {
-                    self.tally.ack(message.kind);
+                    self.tally.ack(&mut client.session.tally, message.group, message.kind);
                 }
                 client
                     .session

@@ -64,8 +64,14 @@ impl Channel {
         let size = message.parts.iter().map(Bytes::len).sum();
         let confirm_number = confirm.filter(|_| self.transaction.is_none());
         let exchange = &message.address.exchange;
-        self.tally
-            .publish(&mut client.session.tally, exchange, size, fate, confirm_number);
+        self.tally.publish(
+            &mut client.session.tally,
+            exchange,
+            &targets.groups,
+            size,
+            fate,
+            confirm_number,
+        );
         if fate == RoutingOutcome::Returned {
             self.return_to_publisher(client, message);
         }

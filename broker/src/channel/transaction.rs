@@ -139,7 +139,7 @@ impl Channel {
         for (outcome, _, message) in settlements {
             self.window.settled(message.consumer);
             if outcome == Settlement::Ack {
-                self.tally.ack(message.kind);
+                self.tally.ack(&mut client.session.tally, message.group, message.kind);
             }
             if client
                 .session

@@ -75,8 +75,8 @@ impl Channel {
             Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
                 message_count: saturating_u32(messages),
             }),
-            Answer::Empty(kind) => {
-                self.tally.count_get_empty(kind);
+            Answer::Empty(group, kind) => {
+                self.tally.count_get_empty(&mut client.session.tally, group, kind);
                 Some(Method::BasicGetEmpty {})
             }
             Answer::Cancelled { consumer, tag } => {

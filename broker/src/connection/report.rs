@@ -1,8 +1,7 @@
 //! What a connection reports to the node's statistics.
 
 use super::Connection;
-use crate::channel::Channel;
-use crate::statistics::{SessionReport, Traffic};
+use crate::statistics::{SessionQuota, SessionReport, Traffic};
 
 impl Connection {
     /// The counters since the last report. `None` if a report is not due yet or nothing has changed.
@@ -18,7 +17,12 @@ impl Connection {
             send_cnt: self.counters.writes,
         };
         let send_pend = self.client.output.len() as u64;
-        let channels = || self.channels.values().map(Channel::report).collect();
+        let channels = |quota: &mut SessionQuota| {
+            self.channels
+                .values_mut()
+                .map(|channel| channel.report(quota))
+                .collect()
+        };
         let who = (&session.user, &session.vhost);
         session.tally.report(who, traffic, send_pend, channels)
     }

@@ -18,7 +18,7 @@ use crate::admin::local::{Consumer, Replica};
 use crate::admin::protocol::{ChannelRow, ConnectionRow, Request};
 use crate::amqp::Table;
 use crate::metadata::Queue;
-use crate::statistics::{self, Reading, Traffic};
+use crate::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
 
 /// The close reason if the request has no `X-Reason` header.
 const REASON: &str = "Closed via management plugin";
@@ -256,9 +256,44 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
         .into_iter()
         .filter(|consumer| consumer["channel_details"]["name"] == found.name.as_str());
     row.insert("consumer_details".to_owned(), own.collect());
-    row.insert("publishes".to_owned(), json!([]));
-    row.insert("deliveries".to_owned(), json!([]));
+    let items = channel_items(&api, found, &figures).await.unwrap_or_default();
+    row.extend(item_fields(&api, &found.vhost, items));
     Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+}
+
+/// Fetches a channel's counts by exchange and by queue.
+async fn channel_items(api: &Api, channel: &ChannelRow, figures: &Figures) -> Option<ItemsRow> {
+    let (session, number) = (figures.get(&channel.connection)?.session, channel.number);
+    let (what, spans) = (What::Channel { session, number }, Spans::default());
+    let rows = api.admin.statistics::<ItemsRow>(Ask { what, spans }).await;
+    let (_, mut own) = rows
+        .into_iter()
+        .find(|(node, _)| pid(api, *node, session) == channel.connection)?;
+    own.pop()
+}
+
+/// A channel's `publishes` and `deliveries`. These counters have no history, so their rates are 0.
+fn item_fields(api: &Api, vhost: &str, mut items: ItemsRow) -> Map<String, Value> {
+    items.publishes.sort_by(|one, other| one.0.cmp(&other.0));
+    items.deliveries.sort_by_key(|(group, _)| *group);
+    let catalog = api.admin.catalog();
+    let stats = |now: Messages| {
+        Reading {
+            now,
+            ..Reading::default()
+        }
+        .to_json()
+    };
+    let (mut publishes, mut deliveries) = (Vec::new(), Vec::new());
+    for (name, counted) in items.publishes {
+        publishes.push(json!({"exchange": {"name": name, "vhost": vhost}, "stats": stats(counted)}));
+    }
+    for (group, counted) in items.deliveries {
+        if let Some(queue) = catalog.queue_by_group(group).filter(|queue| !queue.is_hidden()) {
+            deliveries.push(json!({"queue": {"name": queue.name.as_str(), "vhost": vhost}, "stats": stats(counted)}));
+        }
+    }
+    fields(json!({"publishes": publishes, "deliveries": deliveries}))
 }
 
 /// One consumer of a queue.

@@ -17,7 +17,8 @@ use regex::Regex;
 use warren_cluster::GroupId;
 
 use self::families::{
-    CHANNELS, CONNECTIONS, DEAD_LETTERED, DELIVERED, EXCHANGES, Family, NODE, Node, PUBLISHED, QUEUES, RAFT, Raft,
+    CHANNEL_EXCHANGES, CHANNEL_QUEUES, CHANNELS, CONNECTIONS, DEAD_LETTERED, DELIVERED, EXCHANGES, Family, NODE, Node,
+    PUBLISHED, QUEUE_EXCHANGES, QUEUES, RAFT, Raft,
 };
 use self::text::{Number, Text, Type, labels};
 use super::Api;
@@ -27,7 +28,7 @@ use super::cache::UNCACHED_QUEUES_MAX;
 use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
 use crate::metadata::{Catalog, Kind, Placement};
-use crate::statistics::{ExchangeMessages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals};
+use crate::statistics::{ExchangeMessages, Item, Messages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals};
 
 mod families;
 mod text;
@@ -105,6 +106,15 @@ impl Selection {
         families.iter().any(|family| self.has(family.name))
     }
 
+    /// The name of a queue, if it exists and matches the `queue` parameter.
+    fn queue_name<'a>(&self, catalog: &'a Catalog, group: GroupId) -> Option<&'a str> {
+        let name = catalog.queue_by_group(group)?.name.as_str();
+        self.queues
+            .as_ref()
+            .is_none_or(|wanted| wanted.is_match(name))
+            .then_some(name)
+    }
+
     fn has_vhost(&self, vhost: &str) -> bool {
         self.vhosts.is_empty() || self.vhosts.iter().any(|wanted| wanted == vhost)
     }
@@ -155,8 +165,6 @@ struct Scrape {
 struct Queue {
     group: GroupId,
     labels: String,
-    /// The labels for the [`PUBLISHED`] family.
-    published: String,
     info: String,
     report: QueueReport,
     raft: Option<Raft>,
@@ -176,6 +184,7 @@ impl Scrape {
         self.queues(&node.totals).await;
         self.exchanges(&node.totals).await;
         self.clients(&node.totals).await;
+        Box::pin(self.items(&node.totals)).await;
         self.logins();
         self.metadata();
         self.text.end()
@@ -294,7 +303,7 @@ impl Scrape {
 
     async fn queues(&mut self, totals: &Totals) {
         let wanted = &self.wanted;
-        let is_asked = wanted.has_any(QUEUES) || wanted.has_any(PUBLISHED) || wanted.has_any(RAFT);
+        let is_asked = wanted.has_any(QUEUES) || wanted.has_any(RAFT);
         let mut queues = Vec::new();
         let is_wanted = |queue: &crate::metadata::Queue| {
             wanted.has_vhost(&queue.vhost) && wanted.queues.as_ref().is_none_or(|name| name.is_match(&queue.name))
@@ -305,7 +314,6 @@ impl Scrape {
                 let (vhost, name) = (queue.vhost.as_str(), queue.name.as_str());
                 Queue {
                     labels: labels([("vhost", vhost), ("queue", name)]),
-                    published: labels([("queue_vhost", vhost), ("queue", name)]),
                     info: info_labels(&queue, "leader"),
                     group: queue.group,
                     raft: report.raft.as_ref().map(Raft::of_status),
@@ -340,8 +348,6 @@ impl Scrape {
         let each = queues.iter().map(|queue| (queue.labels.as_str(), &queue.report));
         self.put(QUEUES, each, sum).await;
         self.head_timestamps(&queues).await;
-        let each = queues.iter().map(|queue| (queue.published.as_str(), &queue.report));
-        self.put(PUBLISHED, each, sum).await;
         let metadata = self.metadata.take();
         let metadata = metadata.iter().map(|raft| ("ra_system=\"coordination\"", raft));
         let each = queues
@@ -401,9 +407,9 @@ impl Scrape {
                     labels([("channel", &pid)]),
                     (connection.traffic, count, connection.send_pend),
                 ));
-                channels.extend(connection.channels.into_iter().map(|(number, messages, gauges)| {
+                channels.extend(connection.channels.into_iter().map(|(number, gauges)| {
                     let pid = format!("<{node}.{}.{number}>", connection.session);
-                    (labels([("channel", &pid)]), (messages, gauges))
+                    (labels([("channel", &pid)]), gauges)
                 }));
             }
         }
@@ -412,9 +418,93 @@ impl Scrape {
             .iter()
             .map(|(labels, connection)| (labels.as_str(), connection));
         self.put(CONNECTIONS, each, Some(&sum)).await;
-        let sum = (totals.tally.messages(), totals.gauges);
+        let sum = totals.gauges;
         let each = channels.iter().map(|(labels, channel)| (labels.as_str(), channel));
         self.put(CHANNELS, each, Some(&sum)).await
+    }
+
+    /// Writes the families that are itemized by channel, exchange and queue.
+    async fn items(&mut self, totals: &Totals) {
+        let (of_channels, of_queues) = (totals.tally.messages(), totals.queues.messages);
+        let [exchanges, queues, published] = self.channel_series();
+        let routes = self.route_series();
+        for (families, series, sum) in [
+            (CHANNEL_EXCHANGES, exchanges, &of_channels),
+            (CHANNEL_QUEUES, queues, &of_channels),
+            (PUBLISHED, published, &of_queues),
+            (QUEUE_EXCHANGES, routes, &of_queues),
+        ] {
+            let each = series.iter().map(|(labels, messages)| (labels.as_str(), messages));
+            self.put(families, each, Some(sum)).await;
+        }
+    }
+
+    /// The labels and counters of [`CHANNEL_EXCHANGES`], [`CHANNEL_QUEUES`] and [`PUBLISHED`].
+    fn channel_series(&self) -> [Vec<(String, Messages)>; 3] {
+        let wanted = &self.wanted;
+        let (mut exchanges, mut queues, mut published) = (Vec::new(), Vec::new(), Vec::new());
+        let is_asked = wanted.has_any(CHANNEL_EXCHANGES) || wanted.has_any(CHANNEL_QUEUES) || wanted.has_any(PUBLISHED);
+        if !wanted.per_object || !is_asked {
+            return [exchanges, queues, published];
+        }
+        let (catalog, node) = (self.api.admin.catalog(), self.api.admin.own_name());
+        for (session, number, vhost, items) in self.statistics.channel_items() {
+            let pid = format!("<{node}.{session}.{number}>");
+            let (channel, vhost) = (("channel", pid.as_str()), vhost.as_str());
+            if !wanted.has_vhost(vhost) {
+                continue;
+            }
+            for (item, counted) in items.iter().filter(|(item, _)| item.is_visible(vhost, &catalog)) {
+                match item {
+                    Item::Exchange(name) => {
+                        exchanges.push((
+                            labels([channel, ("vhost", vhost), ("exchange", name.as_str())]),
+                            *counted,
+                        ));
+                    }
+                    Item::Queue(group) => {
+                        if let Some(queue) = wanted.queue_name(&catalog, *group) {
+                            queues.push((labels([channel, ("vhost", vhost), ("queue", queue)]), *counted));
+                        }
+                    }
+                    Item::Route(name, group) => {
+                        if let Some(queue) = wanted.queue_name(&catalog, *group) {
+                            let pairs = [
+                                channel,
+                                ("queue_vhost", vhost),
+                                ("queue", queue),
+                                ("exchange_vhost", vhost),
+                                ("exchange", name.as_str()),
+                            ];
+                            published.push((labels(pairs), *counted));
+                        }
+                    }
+                }
+            }
+        }
+        [exchanges, queues, published]
+    }
+
+    /// The labels and counters of [`QUEUE_EXCHANGES`].
+    fn route_series(&self) -> Vec<(String, Messages)> {
+        let mut series = Vec::new();
+        if !self.wanted.per_object || !self.wanted.has_any(QUEUE_EXCHANGES) {
+            return series;
+        }
+        let catalog = self.api.admin.catalog();
+        for (vhost, items) in self.statistics.routes() {
+            for (item, counted) in items.iter() {
+                if let Item::Route(name, group) = item
+                    && self.wanted.has_vhost(&vhost)
+                    && item.is_visible(&vhost, &catalog)
+                    && let Some(queue) = self.wanted.queue_name(&catalog, *group)
+                {
+                    let pairs = [("vhost", vhost.as_str()), ("queue", queue), ("exchange", name.as_str())];
+                    series.push((labels(pairs), *counted));
+                }
+            }
+        }
+        series
     }
 
     fn logins(&mut self) {

@@ -68,9 +68,9 @@ pub(crate) enum Answer {
     Purged(u64),
     /// The queue was deleted with this many messages, or did not exist.
     Deleted(u64),
-    /// basic.get found no message. If there is one, it comes as a delivery and not as an answer. The kind is the
-    /// queue's.
-    Empty(Kind),
+    /// basic.get found no message. If there is one, it comes as a delivery and not as an answer. The group id and
+    /// kind are the queue's.
+    Empty(u64, Kind),
     /// The consumer has started.
     Attached,
     /// The consumer has ended.
@@ -145,7 +145,7 @@ impl Session {
                 self.effects.push(Effect::CatchUp(channel));
                 return Ok(Progress::Pending(operation));
             }
-            (Operation::Get { queue, .. }, Reply::GetEmpty(_)) => Answer::Empty(queue.kind),
+            (Operation::Get { queue, .. }, Reply::GetEmpty(_)) => Answer::Empty(queue.group, queue.kind),
             (Operation::Attach { .. }, Reply::Attached(_)) => Answer::Attached,
             (Operation::Attach { consumer, queue }, answer) => {
                 self.consumers.remove(&consumer);
@@ -292,7 +292,7 @@ impl Session {
             } if self.queues.publish_counts.count(queue.group) != before => {
                 Progress::Pending(self.ask_for_one(channel, queue, no_ack, None))
             }
-            Operation::Get { queue, .. } => Progress::Done(Answer::Empty(queue.kind)),
+            Operation::Get { queue, .. } => Progress::Done(Answer::Empty(queue.group, queue.kind)),
             operation => Progress::Pending(operation),
         }
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::figures::{ChannelGauges, Churn, ExchangeMessages, Figures, Messages, Tally, Traffic};
 use super::history::Track;
+use super::items::{Items, NodeQuota};
 use super::session::{SessionReport, Sizes};
 use crate::metadata::Catalog;
 use crate::name::{ExchangeName, UserName, VhostName};
@@ -23,6 +24,8 @@ pub(super) struct Clients {
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
     pub(super) all: Sum,
     pub(super) logins: BTreeMap<Source, Logins>,
+    /// Covers the items of all channels and the routes of all vhosts.
+    quota: NodeQuota,
 }
 
 /// The protocol of a login attempt.
@@ -81,12 +84,15 @@ pub(super) struct Channel {
     opening: u32,
     /// When a report last changed its counters or gauges, in milliseconds since 1970.
     pub(super) changed_ms: u64,
+    pub(super) items: Items,
     pub(super) messages: Track<Messages>,
     pub(super) gauges: ChannelGauges,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Vhost {
+    /// Publishes by exchange and queue, including those of closed channels.
+    pub(super) routes: Items,
     pub(super) messages: Track<Messages>,
     pub(super) traffic: Track<Traffic>,
 }
@@ -145,6 +151,10 @@ impl Clients {
             let before = if is_first { Traffic::default() } else { old_traffic };
             vhost.messages.now.replace(&old, &new);
             vhost.traffic.now.replace(&before, &report.traffic);
+            vhost.routes.count_routes(&report.ended_routes, &mut self.quota);
+            for channel in &report.channels {
+                vhost.routes.count_routes(&channel.items, &mut self.quota);
+            }
             if !report.exchanges.is_empty() {
                 let exchanges = self.exchanges.entry(report.vhost.clone()).or_default();
                 for (name, counted) in report.exchanges {
@@ -168,10 +178,14 @@ impl Clients {
         for channel in report.channels {
             gauges.add(&channel.gauges);
             let messages = channel.tally.messages();
-            let same = known.remove(&channel.number);
-            let mut now = same
-                .filter(|known| known.opening == channel.opening)
-                .unwrap_or_default();
+            let mut now = known.remove(&channel.number).unwrap_or_default();
+            if now.opening != channel.opening {
+                self.quota.release(&now.items);
+                now = Channel::default();
+            }
+            for (item, counted) in channel.items.iter() {
+                now.items.count(item, counted, &mut self.quota);
+            }
             if now.changed_ms == 0 || now.messages.now != messages || now.gauges != channel.gauges {
                 now.changed_ms = now_ms;
             }
@@ -179,6 +193,9 @@ impl Clients {
             now.messages.now = messages;
             now.gauges = channel.gauges;
             connection.channels.insert(channel.number, now);
+        }
+        for closed in known.values() {
+            self.quota.release(&closed.items);
         }
         all.gauges.replace(&connection.gauges, &gauges);
         all.channels = all.channels + open - connection.open;
@@ -199,6 +216,9 @@ impl Clients {
 
     pub(super) fn close(&mut self, session: u64) {
         if let Some(connection) = self.connections.remove(&session) {
+            for channel in connection.channels.values() {
+                self.quota.release(&channel.items);
+            }
             if !connection.vhost.is_empty() {
                 self.all.connections -= 1;
                 self.all.churn.now.connection_closed += 1;
@@ -209,7 +229,7 @@ impl Clients {
         }
     }
 
-    /// Takes a sample and drops the statistics of deleted vhosts and exchanges.
+    /// Takes a sample and drops the statistics of deleted vhosts, exchanges and queues.
     pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
         self.all.messages.sample(tick);
         self.all.traffic.sample(tick);
@@ -218,11 +238,14 @@ impl Clients {
             connection.traffic.sample(tick);
             for channel in connection.channels.values_mut() {
                 channel.messages.sample(tick);
+                channel.items.prune(&connection.vhost, catalog, &mut self.quota);
             }
         }
         self.vhosts.retain(|name, vhost| {
             vhost.messages.sample(tick);
             vhost.traffic.sample(tick);
+            // A deleted vhost has no queues, so this releases all its entries.
+            vhost.routes.prune(name, catalog, &mut self.quota);
             catalog.vhost(name).is_some()
         });
         self.exchanges.retain(|vhost, exchanges| {

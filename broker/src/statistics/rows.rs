@@ -42,6 +42,8 @@ pub enum What {
     },
     /// A [`ConnectionRow`] for each connection.
     Connections,
+    /// One [`super::ItemsRow`] if the node has this channel. Session ids are unique only within a node.
+    Channel { session: u64, number: u16 },
     /// A [`LoginRow`] for each address and user.
     Logins,
 }
@@ -175,6 +177,13 @@ impl Statistics {
             What::Queues(groups) => json(&self.queue_rows(groups, spans)),
             What::Exchanges { vhost, name } => json(&self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
             What::Connections => json(&self.connections(spans)),
+            What::Channel { session, number } => {
+                let clients = self.clients();
+                let channel = clients.connections.get(session).and_then(|of| of.channels.get(number));
+                let row = channel.map(|channel| channel.items.row());
+                drop(clients);
+                json(row.as_slice())
+            }
             What::Logins => json(&self.logins()),
         }
     }

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::Statistics;
-use super::figures::{ChannelGauges, Churn, DeadLettered, Messages, Tally, Traffic};
+use super::figures::{ChannelGauges, Churn, DeadLettered, Tally, Traffic};
+use super::items::Items;
 use super::queues::QueueReport;
 use super::rows::QUEUES_PER_LOCK;
 use super::session::Sizes;
 use crate::metadata::Queue;
+use crate::name::VhostName;
 
 /// This node's counters since it started, and its current gauges.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,8 +37,8 @@ pub(crate) struct ConnectionState {
     pub(crate) traffic: Traffic,
     /// Bytes waiting to be written to the socket.
     pub(crate) send_pend: u64,
-    /// The number, counters and gauges of each channel.
-    pub(crate) channels: Vec<(u16, Messages, ChannelGauges)>,
+    /// The number and gauges of each channel.
+    pub(crate) channels: Vec<(u16, ChannelGauges)>,
 }
 
 impl Statistics {
@@ -83,6 +85,26 @@ impl Statistics {
         reports
     }
 
+    /// The session id, number, vhost and itemized counts of each open channel.
+    pub(crate) fn channel_items(&self) -> Vec<(u64, u16, VhostName, Items)> {
+        let mut all = Vec::new();
+        for (session, connection) in &self.clients().connections {
+            for (number, channel) in &connection.channels {
+                all.push((*session, *number, connection.vhost.clone(), channel.items.clone()));
+            }
+        }
+        all
+    }
+
+    /// The publishes of this node's clients in each vhost, by exchange and queue.
+    pub(crate) fn routes(&self) -> Vec<(VhostName, Items)> {
+        let clients = self.clients();
+        let vhosts = clients.vhosts.iter();
+        vhosts
+            .map(|(name, vhost)| (name.clone(), vhost.routes.clone()))
+            .collect()
+    }
+
     /// The connections of this node that have logged in.
     pub(crate) fn connection_states(&self) -> Vec<ConnectionState> {
         let clients = self.clients();
@@ -93,9 +115,7 @@ impl Statistics {
                 session: *session,
                 traffic: state.traffic.now,
                 send_pend: state.send_pend,
-                channels: channels
-                    .map(|(number, channel)| (*number, channel.messages.now, channel.gauges))
-                    .collect(),
+                channels: channels.map(|(number, channel)| (*number, channel.gauges)).collect(),
             }
         };
         open.map(state).collect()

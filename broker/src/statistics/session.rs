@@ -1,10 +1,13 @@
 //! Per-connection counters: plain integers that the connection owns and reports about once a second while active.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
+use warren_cluster::GroupId;
 
-use super::figures::{ChannelGauges, ExchangeMessages, Figures, Tally, Traffic, place};
+use super::figures::{ChannelGauges, ExchangeMessages, Figures, Messages, Tally, Traffic, place};
+use super::items::{Deltas, Items, SessionQuota};
 use crate::metadata::Kind;
 use crate::name::{ExchangeName, UserName, VhostName};
 
@@ -82,6 +85,8 @@ pub(crate) struct ChannelTally {
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
+    /// `None` if nothing was counted since the last report.
+    deltas: Option<Box<Deltas>>,
 }
 
 /// The routing outcome of a publish.
@@ -100,12 +105,26 @@ impl ChannelTally {
         &self.tally
     }
 
+    /// Removes and returns the itemized counts since the last report.
+    pub(crate) fn take_items(&mut self, quota: &mut SessionQuota) -> Items {
+        self.deltas
+            .take()
+            .map(|mut deltas| deltas.take(quota))
+            .unwrap_or_default()
+    }
+
+    #[inline]
+    fn queue(&mut self, session: &mut SessionTally, group: GroupId) -> &mut Messages {
+        self.deltas.get_or_insert_default().queue(group, &mut session.quota)
+    }
+
     /// Counts a publish. `confirm` is its sequence number if the channel is in confirm mode.
     #[inline]
     pub(crate) fn publish(
         &mut self,
         session: &mut SessionTally,
         exchange: &str,
+        targets: &Arc<[GroupId]>,
         size: usize,
         fate: RoutingOutcome,
         confirm: Option<u64>,
@@ -129,6 +148,10 @@ impl ChannelTally {
                 of_exchange.drop_unroutable += 1;
             }
         }
+        let deltas = self.deltas.get_or_insert_default();
+        let item = deltas.publish(&session.last, targets, &mut session.quota);
+        item.return_unroutable += u64::from(fate == RoutingOutcome::Returned);
+        item.drop_unroutable += u64::from(fate == RoutingOutcome::Dropped);
         let Some(number) = confirm else { return };
         published.received_confirm += 1;
         if self.exchanges.back().is_none_or(|(_, last)| *last != *exchange) {
@@ -139,15 +162,18 @@ impl ChannelTally {
     /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
     pub(crate) fn confirm(&mut self, session: &mut SessionTally, numbers: &[u64], lowest: u64) {
         self.tally.published.confirmed += numbers.len() as u64;
+        let deltas = self.deltas.get_or_insert_default();
         match self.exchanges.front() {
             Some((_, exchange)) if self.exchanges.len() == 1 => {
                 session.exchange(exchange).confirm += numbers.len() as u64;
+                deltas.confirm(exchange, numbers.len() as u64, &mut session.quota);
             }
             _ => {
                 for number in numbers {
                     let after = self.exchanges.partition_point(|(first, _)| first <= number);
                     if let Some((_, exchange)) = after.checked_sub(1).and_then(|at| self.exchanges.get(at)) {
                         session.exchange(exchange).confirm += 1;
+                        deltas.confirm(exchange, 1, &mut session.quota);
                     }
                 }
             }
@@ -159,30 +185,56 @@ impl ChannelTally {
 
     /// Counts a delivery to a consumer.
     #[inline]
-    pub(crate) fn deliver(&mut self, kind: Kind, no_ack: bool, redelivered: bool) {
+    pub(crate) fn deliver(
+        &mut self,
+        session: &mut SessionTally,
+        group: GroupId,
+        kind: Kind,
+        no_ack: bool,
+        redelivered: bool,
+    ) {
         let delivered = &mut self.tally.delivered[place(kind)];
         delivered.consume_ack += u64::from(!no_ack);
         delivered.consume_no_ack += u64::from(no_ack);
         delivered.redelivered += u64::from(redelivered);
+        let item = self.queue(session, group);
+        item.deliver += u64::from(!no_ack);
+        item.deliver_no_ack += u64::from(no_ack);
+        item.deliver_get += 1;
+        item.redeliver += u64::from(redelivered);
     }
 
     /// Counts a `basic.get` that returned a message.
-    pub(crate) fn got(&mut self, kind: Kind, no_ack: bool, redelivered: bool) {
+    pub(crate) fn got(
+        &mut self,
+        session: &mut SessionTally,
+        group: GroupId,
+        kind: Kind,
+        no_ack: bool,
+        redelivered: bool,
+    ) {
         let delivered = &mut self.tally.delivered[place(kind)];
         delivered.get_ack += u64::from(!no_ack);
         delivered.get_no_ack += u64::from(no_ack);
         delivered.redelivered += u64::from(redelivered);
+        let item = self.queue(session, group);
+        item.get += u64::from(!no_ack);
+        item.get_no_ack += u64::from(no_ack);
+        item.deliver_get += 1;
+        item.redeliver += u64::from(redelivered);
     }
 
     /// Counts a `basic.get` on an empty queue.
-    pub(crate) fn count_get_empty(&mut self, kind: Kind) {
+    pub(crate) fn count_get_empty(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
         self.tally.delivered[place(kind)].get_empty += 1;
+        self.queue(session, group).get_empty += 1;
     }
 
     /// Counts an acknowledged message.
     #[inline]
-    pub(crate) fn ack(&mut self, kind: Kind) {
+    pub(crate) fn ack(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
         self.tally.delivered[place(kind)].acknowledged += 1;
+        self.queue(session, group).ack += 1;
     }
 }
 
@@ -197,6 +249,9 @@ pub(crate) struct SessionTally {
     of_last: ExchangeMessages,
     /// The sum over closed channels.
     ended: Tally,
+    /// The unreported counts of closed channels, by exchange and queue.
+    ended_routes: Items,
+    quota: SessionQuota,
     pub(crate) channels_opened: u64,
     pub(crate) channels_closed: u64,
     pub(crate) queues_declared: u64,
@@ -237,6 +292,11 @@ impl SessionTally {
     pub(crate) fn end_channel(&mut self, channel: &ChannelTally) {
         self.channels_closed += 1;
         self.ended.replace(&Tally::default(), &channel.tally);
+        if let Some(mut deltas) = channel.deltas.clone() {
+            let items = deltas.take(&mut self.quota);
+            self.quota.release(&items);
+            self.ended_routes.count_routes(&items, &mut self.quota);
+        }
     }
 
     /// Builds a report, or returns `None` if traffic and `send_pend` are unchanged and no channel has closed.
@@ -245,14 +305,15 @@ impl SessionTally {
         who: (&UserName, &VhostName),
         traffic: Traffic,
         send_pend: u64,
-        channels: impl FnOnce() -> Vec<ChannelReport>,
+        channels: impl FnOnce(&mut SessionQuota) -> Vec<ChannelReport>,
     ) -> Option<SessionReport> {
         if self.traffic == traffic && self.send_pend == send_pend && self.channels_closed == 0 {
             return None;
         }
         self.traffic = traffic;
         self.send_pend = send_pend;
-        let channels = channels();
+        let channels = channels(&mut self.quota);
+        self.quota = SessionQuota::default();
         self.flush_last_exchange();
         let mut tally = self.ended;
         for channel in &channels {
@@ -266,6 +327,7 @@ impl SessionTally {
             tally,
             channels,
             sizes: std::mem::take(&mut self.sizes),
+            ended_routes: std::mem::take(&mut self.ended_routes),
             exchanges: std::mem::take(&mut self.exchanges).into_iter().collect(),
             channels_opened: std::mem::take(&mut self.channels_opened),
             channels_closed: std::mem::take(&mut self.channels_closed),
@@ -283,6 +345,8 @@ pub(crate) struct ChannelReport {
     /// Cumulative since the channel was opened.
     pub(crate) tally: Tally,
     pub(crate) gauges: ChannelGauges,
+    /// Deltas since the last report.
+    pub(crate) items: Items,
 }
 
 /// The statistics that a connection reports.
@@ -299,6 +363,8 @@ pub(crate) struct SessionReport {
     pub(crate) channels: Vec<ChannelReport>,
     /// This and the following fields are deltas since the last report.
     pub(crate) sizes: Sizes,
+    /// The counts of closed channels, by exchange and queue.
+    pub(crate) ended_routes: Items,
     pub(crate) exchanges: Vec<(ExchangeName, ExchangeMessages)>,
     pub(crate) channels_opened: u64,
     pub(crate) channels_closed: u64,
@@ -320,9 +386,10 @@ mod tests {
             opening: 1,
             tally: *channel.tally(),
             gauges: ChannelGauges::default(),
+            items: Items::default(),
         }];
         let mut report = session
-            .report((&"u".into(), &"v".into()), traffic, 0, || channels)
+            .report((&"u".into(), &"v".into()), traffic, 0, |_| channels)
             .expect("something was received");
         report.exchanges.sort_by(|one, other| one.0.cmp(&other.0));
         report
@@ -332,7 +399,14 @@ mod tests {
     fn confirms_count_for_the_exchange_that_was_published_to() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "b"), (4, "a"), (5, "c")] {
-            channel.publish(&mut session, exchange, 10, RoutingOutcome::Routed(2), Some(number));
+            channel.publish(
+                &mut session,
+                exchange,
+                &Arc::default(),
+                10,
+                RoutingOutcome::Routed(2),
+                Some(number),
+            );
         }
         channel.confirm(&mut session, &[1, 3, 4], 2);
         let first = report(&mut session, 1, &channel);
@@ -355,9 +429,9 @@ mod tests {
     #[test]
     fn counts_of_a_closed_channel_are_kept() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
-        channel.publish(&mut session, "", 1, RoutingOutcome::Dropped, None);
-        channel.deliver(Kind::Classic, true, false);
-        channel.got(Kind::Quorum, false, true);
+        channel.publish(&mut session, "", &Arc::default(), 1, RoutingOutcome::Dropped, None);
+        channel.deliver(&mut session, 1, Kind::Classic, true, false);
+        channel.got(&mut session, 2, Kind::Quorum, false, true);
         session.end_channel(&channel);
         let next = ChannelTally::default();
         let report = report(&mut session, 1, &next);
@@ -381,7 +455,7 @@ mod tests {
         let (mut session, traffic) = (SessionTally::default(), Traffic::default());
         assert!(
             session
-                .report((&"u".into(), &"v".into()), traffic, 0, Vec::new)
+                .report((&"u".into(), &"v".into()), traffic, 0, |_| Vec::new())
                 .is_none()
         );
     }

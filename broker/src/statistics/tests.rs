@@ -34,6 +34,7 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
             number: *number,
             opening: *opening,
             tally: tally(*received, 1),
+            items: super::items::Items::default(),
             gauges: ChannelGauges {
                 consumers: 2,
                 ..ChannelGauges::default()
@@ -52,6 +53,7 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
             ..Traffic::default()
         },
         tally: all,
+        ended_routes: super::items::Items::default(),
         send_pend: 30,
         channels,
         sizes: Sizes::default(),

@@ -259,27 +259,29 @@ pub(super) const QUEUES: &[Family<QueueReport>] = &[
             ),
         ],
     },
-    Family {
-        name: "queue_exchange_metrics",
-        metrics: &[counter(
-            "queue_exchange_messages_published_total",
-            "Messages that exchanges sent to the queue",
-            |queue| queue.messages.publish,
-        )],
-    },
 ];
+
+/// Labels: `vhost`, `queue` and `exchange`.
+pub(super) const QUEUE_EXCHANGES: &[Family<Messages>] = &[Family {
+    name: "queue_exchange_metrics",
+    metrics: &[counter(
+        "queue_exchange_messages_published_total",
+        "Messages that exchanges sent to the queue",
+        |messages| messages.publish,
+    )],
+}];
 
 fn bytes(queue: &QueueReport) -> u64 {
     queue.gauges.message_bytes_ready + queue.gauges.message_bytes_unacknowledged
 }
 
-/// Labels: `queue_vhost` and `queue`.
-pub(super) const PUBLISHED: &[Family<QueueReport>] = &[Family {
+/// Labels: `channel`, `queue_vhost`, `queue`, `exchange_vhost` and `exchange`.
+pub(super) const PUBLISHED: &[Family<Messages>] = &[Family {
     name: "channel_queue_exchange_metrics",
     metrics: &[counter(
         "queue_messages_published_total",
         "Messages published to the queue",
-        |queue| queue.messages.publish,
+        |messages| messages.publish,
     )],
 }];
 
@@ -384,114 +386,112 @@ pub(super) const EXCHANGES: &[Family<ExchangeMessages>] = &[Family {
     ],
 }];
 
-pub(super) type Channel = (Messages, ChannelGauges);
-
 /// Label: `channel`.
-pub(super) const CHANNELS: &[Family<Channel>] = &[
-    Family {
-        name: "channel_metrics",
-        metrics: &[
-            gauge("channel_consumers", "Consumers of the channel", |(_, gauges)| {
-                gauges.consumers
-            }),
-            gauge(
-                "channel_messages_unacked",
-                "Messages delivered and not acknowledged yet",
-                |(_, gauges)| gauges.messages_unacknowledged,
-            ),
-            gauge(
-                "channel_messages_unconfirmed",
-                "Messages published and not confirmed yet",
-                |(_, gauges)| gauges.messages_unconfirmed,
-            ),
-            gauge(
-                "channel_messages_uncommitted",
-                "Messages published in a transaction that is not committed yet",
-                |(_, gauges)| gauges.messages_uncommitted,
-            ),
-            gauge(
-                "channel_acks_uncommitted",
-                "Acknowledgements in a transaction that is not committed yet",
-                |(_, gauges)| gauges.acks_uncommitted,
-            ),
-            gauge(
-                "consumer_prefetch",
-                "Messages that a new consumer may hold",
-                |(_, gauges)| gauges.prefetch_count,
-            ),
-            gauge(
-                "channel_prefetch",
-                "Messages that all consumers of the channel together may hold",
-                |(_, gauges)| gauges.global_prefetch_count,
-            ),
-        ],
-    },
-    Family {
-        name: "channel_exchange_metrics",
-        metrics: &[
-            counter(
-                "channel_messages_published_total",
-                "Messages that the channel published",
-                |(messages, _)| messages.publish,
-            ),
-            counter(
-                "channel_messages_confirmed_total",
-                "Messages of the channel that were confirmed",
-                |(messages, _)| messages.confirm,
-            ),
-            counter(
-                "channel_messages_unroutable_returned_total",
-                "Mandatory messages of the channel that no queue wanted",
-                |(messages, _)| messages.return_unroutable,
-            ),
-            counter(
-                "channel_messages_unroutable_dropped_total",
-                "Other messages of the channel that no queue wanted",
-                |(messages, _)| messages.drop_unroutable,
-            ),
-        ],
-    },
-    Family {
-        name: "channel_queue_metrics",
-        metrics: &[
-            counter(
-                "channel_get_ack_total",
-                "Messages fetched with basic.get, to be acknowledged",
-                |(messages, _)| messages.get,
-            ),
-            counter(
-                "channel_get_total",
-                "Messages fetched with basic.get without acknowledgement",
-                |(messages, _)| messages.get_no_ack,
-            ),
-            counter(
-                "channel_get_empty_total",
-                "Calls of basic.get that found no message",
-                |(messages, _)| messages.get_empty,
-            ),
-            counter(
-                "channel_messages_delivered_ack_total",
-                "Messages delivered to consumers, to be acknowledged",
-                |(messages, _)| messages.deliver,
-            ),
-            counter(
-                "channel_messages_delivered_total",
-                "Messages delivered to consumers without acknowledgement",
-                |(messages, _)| messages.deliver_no_ack,
-            ),
-            counter(
-                "channel_messages_redelivered_total",
-                "Deliveries of messages that had been delivered before",
-                |(messages, _)| messages.redeliver,
-            ),
-            counter(
-                "channel_messages_acked_total",
-                "Messages that consumers acknowledged",
-                |(messages, _)| messages.ack,
-            ),
-        ],
-    },
-];
+pub(super) const CHANNELS: &[Family<ChannelGauges>] = &[Family {
+    name: "channel_metrics",
+    metrics: &[
+        gauge("channel_consumers", "Consumers of the channel", |gauges| {
+            gauges.consumers
+        }),
+        gauge(
+            "channel_messages_unacked",
+            "Messages delivered and not acknowledged yet",
+            |gauges| gauges.messages_unacknowledged,
+        ),
+        gauge(
+            "channel_messages_unconfirmed",
+            "Messages published and not confirmed yet",
+            |gauges| gauges.messages_unconfirmed,
+        ),
+        gauge(
+            "channel_messages_uncommitted",
+            "Messages published in a transaction that is not committed yet",
+            |gauges| gauges.messages_uncommitted,
+        ),
+        gauge(
+            "channel_acks_uncommitted",
+            "Acknowledgements in a transaction that is not committed yet",
+            |gauges| gauges.acks_uncommitted,
+        ),
+        gauge("consumer_prefetch", "Messages that a new consumer may hold", |gauges| {
+            gauges.prefetch_count
+        }),
+        gauge(
+            "channel_prefetch",
+            "Messages that all consumers of the channel together may hold",
+            |gauges| gauges.global_prefetch_count,
+        ),
+    ],
+}];
+
+/// Labels: `channel`, `vhost` and `exchange`.
+pub(super) const CHANNEL_EXCHANGES: &[Family<Messages>] = &[Family {
+    name: "channel_exchange_metrics",
+    metrics: &[
+        counter(
+            "channel_messages_published_total",
+            "Messages that the channel published",
+            |messages| messages.publish,
+        ),
+        counter(
+            "channel_messages_confirmed_total",
+            "Messages of the channel that were confirmed",
+            |messages| messages.confirm,
+        ),
+        counter(
+            "channel_messages_unroutable_returned_total",
+            "Mandatory messages of the channel that no queue wanted",
+            |messages| messages.return_unroutable,
+        ),
+        counter(
+            "channel_messages_unroutable_dropped_total",
+            "Other messages of the channel that no queue wanted",
+            |messages| messages.drop_unroutable,
+        ),
+    ],
+}];
+
+/// Labels: `channel`, `vhost` and `queue`.
+pub(super) const CHANNEL_QUEUES: &[Family<Messages>] = &[Family {
+    name: "channel_queue_metrics",
+    metrics: &[
+        counter(
+            "channel_get_ack_total",
+            "Messages fetched with basic.get, to be acknowledged",
+            |messages| messages.get,
+        ),
+        counter(
+            "channel_get_total",
+            "Messages fetched with basic.get without acknowledgement",
+            |messages| messages.get_no_ack,
+        ),
+        counter(
+            "channel_get_empty_total",
+            "Calls of basic.get that found no message",
+            |messages| messages.get_empty,
+        ),
+        counter(
+            "channel_messages_delivered_ack_total",
+            "Messages delivered to consumers, to be acknowledged",
+            |messages| messages.deliver,
+        ),
+        counter(
+            "channel_messages_delivered_total",
+            "Messages delivered to consumers without acknowledgement",
+            |messages| messages.deliver_no_ack,
+        ),
+        counter(
+            "channel_messages_redelivered_total",
+            "Deliveries of messages that had been delivered before",
+            |messages| messages.redeliver,
+        ),
+        counter(
+            "channel_messages_acked_total",
+            "Messages that consumers acknowledged",
+            |messages| messages.ack,
+        ),
+    ],
+}];
 
 /// A connection's traffic, channel count and unwritten bytes.
 pub(super) type Connection = (Traffic, u64, u64);

@@ -177,3 +177,41 @@ fn the_head_timestamp_is_in_metrics_and_queue_lists() {
         queues[0]["head_message_timestamp"] == 7 && queues[1]["head_message_timestamp"] == 7
     });
 }
+
+#[test]
+fn channels_count_by_exchange_and_queue() {
+    let case = Case::new();
+    let account = Account::new(&case);
+    let vhost = &account.name;
+    let mut client = account.login(0).connect();
+    let channel = client.channel();
+    client.confirm(channel);
+    client.call(channel, &durable("q"));
+    client.publish(channel, "", "q", &Properties::default(), b"body");
+    client.confirmed(channel);
+    client.call(channel, &consume("q", "tag"));
+    let path = format!("/metrics/per-object?vhost={vhost}");
+    let route = format!("queue_vhost=\"{vhost}\",queue=\"q\",exchange_vhost=\"{vhost}\",exchange=\"\"");
+    for (name, labels) in [
+        ("channel_messages_confirmed", format!("vhost=\"{vhost}\",exchange=\"\"")),
+        (
+            "channel_messages_delivered_ack",
+            format!("vhost=\"{vhost}\",queue=\"q\""),
+        ),
+        ("queue_messages_published", route),
+    ] {
+        let (start, end) = (format!("rabbitmq_{name}_total{{channel="), format!(",{labels}}}"));
+        await_some(&format!("{name} has {labels}"), PATIENCE, || {
+            let mut all = nodes().into_iter().flat_map(|node| series(&scrape(&node, &path).1));
+            let found = all.find(|(key, _)| key.starts_with(&start) && key.ends_with(&end));
+            if found.as_ref().is_some_and(|(_, value)| *value == 1.0) {
+                Ok(())
+            } else {
+                Err(format!("it is {found:?}"))
+            }
+        });
+    }
+    let name =
+        format!("rabbitmq_queue_exchange_messages_published_total{{vhost=\"{vhost}\",queue=\"q\",exchange=\"\"}}");
+    until(&path, &name, |published| published == 1.0);
+}

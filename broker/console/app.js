@@ -3,9 +3,9 @@ import { html, render, signal, useEffect, useId, useLayoutEffect, useSignal } fr
 import { isConnected, isPaused, usePoll } from "./api.js";
 import { setTheme, theme } from "./chart.js";
 import { isOpen, Palette } from "./palette.js";
-import { adjust, RANGES, range, route, to } from "./route.js";
+import { adjust, pageKey, RANGES, range, route, to } from "./route.js";
 import { farewell, isAdministrator, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
-import { confirmation, Failure, Notes } from "./ui.js";
+import { confirmation, Failure, Notes, whenIdle } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
 setTheme(theme.value);
@@ -45,6 +45,8 @@ const destinations = () => [
   ...SHORTCUTS.filter(([, , , isFor]) => isFor?.value ?? true).map(([name, at, parameters]) => ({ kind: "action", name, at, parameters })),
 ];
 
+/** Leaves the network to the first view. */
+const PREFETCH_DELAY_MS = 1200;
 const pages = signal({});
 let styles;
 
@@ -62,6 +64,15 @@ function withStyles(load) {
   return Promise.all([load(), styles]).then(([module]) => module);
 }
 
+async function loadPage(name) {
+  if (!PLACES[name].load || pages.peek()[name]) return;
+  const { default: loaded } = await withStyles(PLACES[name].load);
+  pages.value = { ...pages.value, [name]: loaded };
+}
+
+/** Browsers remember a failed import, so nothing is prefetched while the node is unreachable. */
+const prefetch = (name) => isConnected.value && loadPage(name).catch(() => {});
+
 function Place() {
   const [first = "", ...rest] = route.value.segments;
   const place = Object.hasOwn(PLACES, first) ? PLACES[first] : undefined;
@@ -69,11 +80,7 @@ function Place() {
   const error = useSignal(null);
   useLayoutEffect(() => {
     error.value = null;
-    if (!place?.load || pages.value[first]) return;
-    withStyles(place.load).then(
-      ({ default: loaded }) => (pages.value = { ...pages.value, [first]: loaded }),
-      () => (error.value = new Error("This page could not be loaded from the node. Load it again.")),
-    );
+    if (place) loadPage(first).catch(() => (error.value = new Error("This page could not be loaded from the node. Load it again.")));
   }, [first]);
   if (!place) return html`<h1>Page not found</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
   if (error.value) return html`<${Failure} error=${error.value} />`;
@@ -85,11 +92,16 @@ const Mark = () => html`<svg class="mark" viewBox="0 0 32 32" aria-hidden="true"
 </svg>`;
 
 function Menu() {
-  const [first = ""] = route.value.segments;
+  const [first] = pageKey.value.split("/");
+  // Most visits go on to the queues. Other pages are prefetched when their link is hovered or focused.
+  useEffect(() => {
+    const timer = setTimeout(() => whenIdle(() => prefetch("queues")), PREFETCH_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, []);
   return html`<nav aria-label="Pages">
     ${visible().map(
-      ([name, { title, load }]) =>
-        html`<a key=${name} href=${to(name ? [name] : [])} onPointerEnter=${() => isConnected.value && load && withStyles(load).catch(() => {})} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
+      ([name, { title }]) =>
+        html`<a key=${name} href=${to(name ? [name] : [])} onPointerEnter=${() => prefetch(name)} onFocus=${() => prefetch(name)} aria-current=${name === first ? "page" : undefined}>${title}</a>`,
     )}
   </nav>`;
 }
@@ -154,7 +166,7 @@ const Confirmation = () => confirmation.value && html`<${confirmation.value} />`
 function App() {
   useEffect(() => {
     scrollTo(0, 0);
-  }, [route.value.segments.join("/")]);
+  }, [pageKey.value]);
   if (!session.value) return html`<${SignIn} />`;
   return html`<a class="skip" href="#content" onClick=${(event) => {
       event.preventDefault();
@@ -165,7 +177,7 @@ function App() {
     ${!isConnected.value &&
     html`<p class="lost" role="alert">This node is not responding, so the data is out of date. The page reconnects automatically; any other node serves the same console.</p>`}
     <main id="content" tabindex="-1">
-      ${route.value.segments.length > 0 && isMonitor.value && html`<${Alarms} />`}
+      ${isMonitor.value && html`<${Alarms} isShown=${pageKey.value !== ""} />`}
       <${Place} />
     </main>
     <${Confirmation} />

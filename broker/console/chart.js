@@ -1,6 +1,7 @@
 // Charts over time. All of them have one range and one cursor.
-import { html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
+import { h, html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
 import { bytes, rate } from "./format.js";
+import { whenIdle } from "./ui.js";
 
 /** The moment under the pointer, in seconds since 1970; null if it is nowhere. */
 export const pointed = signal(null);
@@ -75,10 +76,10 @@ const TALL = Math.min(300, Math.max(190, Math.round(innerWidth / 9)));
 const SIZES = [0, 1, 2, 3, 4].flatMap((power) => [1, 2, 4, 8, 16, 32, 64, 128, 256, 512].map((part) => part * 1024 ** power));
 const COUNTS = Array.from({ length: 13 }, (_, power) => [1, 2, 5].map((part) => part * 10 ** power)).flat();
 
-function options(element, series, format, height) {
+function options(width, series, format, height) {
   const axis = { stroke: () => colour("muted"), grid: { stroke: () => colour("line"), width: 1 }, ticks: { show: false } };
   return {
-    width: Math.max(element.clientWidth, 100),
+    width,
     height,
     padding: [8, 18, 0, 0],
     legend: { show: false },
@@ -118,20 +119,37 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   const element = useRef();
   const chart = useRef();
   const shape = series.map(({ label }) => label).join("|");
+  const data = useRef();
+  data.current = [times, ...series.map(({ values }) => values)];
   useLayoutEffect(() => {
-    const made = new uPlot(options(element.current, series, format, height), [times, ...series.map(({ values }) => values)], element.current);
-    chart.current = made;
-    charts.add(made);
-    const observer = new ResizeObserver(() => made.setSize({ width: Math.max(element.current.clientWidth, 100), height }));
+    let width;
+    let isRemoved = false;
+    const draw = () => {
+      if (isRemoved) return;
+      if (!chart.current) {
+        chart.current = new uPlot(options(width, series, format, height), data.current, element.current);
+        charts.add(chart.current);
+      } else if (chart.current.width !== width) {
+        chart.current.setSize({ width, height });
+      }
+    };
+    // The page is painted first, with the chart's space reserved. The observer gives the width without forcing a layout.
+    const observer = new ResizeObserver(([{ contentRect }]) => {
+      width = Math.max(Math.floor(contentRect.width), 100);
+      if (chart.current) draw();
+      else whenIdle(draw);
+    });
     observer.observe(element.current);
     return () => {
+      isRemoved = true;
       observer.disconnect();
-      charts.delete(made);
-      made.destroy();
+      charts.delete(chart.current);
+      chart.current?.destroy();
+      chart.current = undefined;
     };
   }, [shape, height]);
   useEffect(() => {
-    chart.current.setData([times, ...series.map(({ values }) => values)]);
+    chart.current?.setData(data.current);
   }, [times, events.value]);
   const found = pointed.value === null ? -1 : times.findLastIndex((at) => at <= pointed.value);
   const place = found < 0 ? times.length - 1 : found;
@@ -147,19 +165,21 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
         )}
       </ul>
     </figcaption>
-    <div ref=${element} role="img" aria-label=${`${title}: ${now}`}></div>
+    <div ref=${element} style=${{ height: `${height}px` }} role="img" aria-label=${`${title}: ${now}`}></div>
   </figure>`;
 }
 
 /** A sparkline. */
-export function Spark({ values, colour: name = "waiting" }) {
+export function Spark({ values }) {
   if (!values?.length) return null;
   const max = Math.max(...values, 1);
   const step = 72 / Math.max(values.length - 1, 1);
-  const points = values.map((value, place) => `${(place * step).toFixed(1)},${(17 - (value / max) * 15).toFixed(1)}`);
-  return html`<svg class="spark" width="72" height="18" viewBox="0 0 72 18" aria-hidden="true">
-    <polyline points=${points.join(" ")} fill="none" stroke=${`var(--${name})`} stroke-width="1.5" stroke-linejoin="round" />
-  </svg>`;
+  let points = "";
+  values.forEach((value, place) => {
+    const isFlat = value === values[place - 1] && value === values[place + 1];
+    if (!isFlat) points += `${(place * step).toFixed(1)},${(17 - (value / max) * 15).toFixed(1)} `;
+  });
+  return h("svg", { class: "spark", "aria-hidden": "true" }, h("polyline", { points }));
 }
 
 const samplesOf = (details) => (details?.samples ?? []).toReversed();

@@ -1,24 +1,15 @@
 // The user's permissions, for hiding buttons that the node would refuse.
-import { computed, effect, signal } from "./lib.js";
+import { effect, signal } from "./lib.js";
 import { changes, get, isConnected } from "./api.js";
-import { route } from "./route.js";
+import { pageKey } from "./route.js";
 import { session } from "./session.js";
 
 /** By virtual host: `{ configure, write, read }`, expressions over names. */
 const rights = signal(new Map());
-const page = computed(() => route.value.segments.join("/"));
+const RELOAD_DELAY_MS = 250;
 let loaded = "";
 
-effect(() => {
-  // Permissions may have changed elsewhere, so they are reloaded on every change, navigation and reconnect.
-  page.value;
-  changes.value;
-  isConnected.value;
-  if (!session.value) {
-    loaded = "";
-    rights.value = new Map();
-    return;
-  }
+function load() {
   get("warren/rights").then(
     (rows) => {
       if (JSON.stringify(rows) === loaded) return;
@@ -28,6 +19,21 @@ effect(() => {
     // Without an answer there are no buttons; the next change asks again.
     () => {},
   );
+}
+
+effect(() => {
+  // Permissions may have changed elsewhere, so they are reloaded on every change, navigation and reconnect.
+  pageKey.value;
+  changes.value;
+  isConnected.value;
+  if (!session.value) {
+    loaded = "";
+    rights.value = new Map();
+    return undefined;
+  }
+  // A reload lets the page's own requests go first.
+  const timer = setTimeout(load, loaded ? RELOAD_DELAY_MS : 0);
+  return () => clearTimeout(timer);
 });
 
 const hasAny = (access, vhost) => !["", "^$"].includes(rights.value.get(vhost)?.[access] ?? "");

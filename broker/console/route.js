@@ -1,8 +1,8 @@
 // Routing. All state is in the URL fragment, so it works behind any proxy and can be bookmarked.
 import { computed, signal } from "./lib.js";
 
-function read() {
-  const [place, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
+function read(hash = location.hash) {
+  const [place, query = ""] = hash.replace(/^#\/?/, "").split("?");
   const decode = (segment) => {
     try {
       return decodeURIComponent(segment);
@@ -19,6 +19,9 @@ addEventListener("hashchange", () => {
   route.value = read();
 });
 
+/** Identifies the current page. It does not change with the parameters. */
+export const pageKey = computed(() => route.value.segments.map(encodeURIComponent).join("/"));
+
 /** Time ranges of charts: what they are called, how far back they go, and how far samples are apart, in seconds. */
 export const RANGES = {
   "5m": ["5 minutes", 300, 5],
@@ -33,17 +36,27 @@ export const range = computed(() => (route.value.parameters.range in RANGES ? ro
 export function to(segments, parameters = {}) {
   const all = { ...(range.value === "5m" ? {} : { range: range.value }), ...parameters };
   const given = Object.entries(all).filter(([, value]) => value !== "" && value !== undefined && value !== null);
-  const query = new URLSearchParams(given).toString();
+  const query = given.length > 0 ? new URLSearchParams(given).toString() : "";
   return `#/${segments.map(encodeURIComponent).join("/")}${query && `?${query}`}`;
 }
 
-export function go(segments, parameters) {
-  location.hash = to(segments, parameters);
+/** Renders before it updates the history, so that the page's requests do not wait for the browser's navigation work. */
+function navigate(hash, method) {
+  route.value = read(hash);
+  queueMicrotask(() => hash !== location.hash && history[method](null, "", hash));
 }
+
+addEventListener("click", (event) => {
+  const link = event.target.closest?.('a[href^="#/"]:not([target])');
+  if (!link || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  navigate(link.getAttribute("href"), "pushState");
+});
+
+export const go = (segments, parameters) => navigate(to(segments, parameters), "pushState");
 
 /** Changes parameters of the present page without a new entry in the browser's history. */
 export function adjust(parameters) {
   const { segments, parameters: present } = route.value;
-  history.replaceState(null, "", to(segments, { ...present, ...parameters }));
-  route.value = read();
+  navigate(to(segments, { ...present, ...parameters }), "replaceState");
 }

@@ -1,9 +1,16 @@
 // Tables whose rows stay where they are while somebody points at them.
-import { html, useRef, useSignal } from "./lib.js";
-import { Empty } from "./ui.js";
+import { h, html, useRef, useSignal } from "./lib.js";
+import { Empty, usePainted } from "./ui.js";
 
 /** On a touch screen, `:hover` sticks to whatever was tapped last. */
 const IN_USE = matchMedia("(pointer: coarse)").matches ? ":has(:focus-visible)" : ":hover, :has(:focus-visible)";
+
+const ROW_PX = 34;
+/** Read once, because reading it can force a layout. */
+const SCREEN_PX = innerHeight;
+
+/** A slot is the Preact key of a row's element. */
+let lastSlot = 0;
 
 const compare = (one, other) =>
   typeof one === "number" && typeof other === "number" ? one - other : String(one ?? "").localeCompare(String(other ?? ""));
@@ -12,12 +19,16 @@ const compare = (one, other) =>
  * `columns`: `{ name, title, cell(row), value(row), isNumber, rank }`. Those of rank 2 and 3 are left out where there is no
  * room. With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
  * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.
+ * `topPx` estimates where the table starts on the page. Rows below the screen get only their first cell until the first paint.
  */
-export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, query, empty = "There are none." }) {
+export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, query, topPx = 180, empty = "There are none." }) {
   const own = useSignal({ sort: undefined, isReversed: false });
-  const held = useRef({ rows: [] });
+  const held = useRef({ rows: [], slots: new Map() });
   const body = useRef();
   const by = onSort ? { sort, isReversed } : own.value;
+
+  const onScreen = Math.max(1, Math.ceil((SCREEN_PX - topPx) / ROW_PX));
+  const isPainted = usePainted(rows.length > onScreen);
 
   let shown = rows;
   if (!onSort && by.sort) {
@@ -35,7 +46,10 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     });
     shown = [...known, ...fresh.values()];
   }
-  held.current = { order, rows: shown };
+  // A row keeps its element between polls. The results of a new query reuse the elements by position, which is much faster.
+  const reused = held.current.query === query ? null : [...held.current.slots.values()];
+  const slots = new Map(shown.map(keyOf).map((key, at) => [key, (reused ? reused[at] : held.current.slots.get(key)) ?? (lastSlot += 1)]));
+  held.current = { order, query, slots, rows: shown };
 
   const choose = (column) => {
     const isSame = by.sort === column.name;
@@ -46,6 +60,13 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     else own.value = { sort: column.name, isReversed: next };
   };
   const classes = (column) => `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
+  // Cells are the hot path, so they skip the template interpreter.
+  const attributes = columns.map((column) => ({ class: classes(column) }));
+  const line = (row, place) => {
+    const isDeferred = !isPainted && place >= onScreen && rows.length > onScreen;
+    const cells = (isDeferred ? columns.slice(0, 1) : columns).map((column, at) => h("td", attributes[at], column.cell(row)));
+    return h("tr", { key: slots.get(keyOf(row)), class: row.isGone ? "gone" : undefined }, cells);
+  };
   if (rows.length === 0) return html`<${Empty}>${empty}<//>`;
   return html`<div class="table" tabindex="0" role="group" aria-label=${caption}>
     <table>
@@ -64,13 +85,7 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
           })}
         </tr>
       </thead>
-      <tbody ref=${body}>
-        ${shown.map(
-          (row) => html`<tr key=${keyOf(row)} class=${row.isGone ? "gone" : ""}>
-            ${columns.map((column) => html`<td key=${column.name} class=${classes(column)}>${column.cell(row)}</td>`)}
-          </tr>`,
-        )}
-      </tbody>
+      <tbody ref=${body}>${shown.map(line)}</tbody>
     </table>
   </div>`;
 }

@@ -1,6 +1,24 @@
 // Pieces that pages are made of.
-import { html, signal, useEffect, useId, useRef } from "./lib.js";
+import { h, html, signal, useEffect, useId, useRef, useState } from "./lib.js";
 import { to } from "./route.js";
+
+/** Runs `work` when the browser is idle. Safari has no idle callbacks. */
+export const whenIdle = (work) => (globalThis.requestIdleCallback ? requestIdleCallback(work, { timeout: 300 }) : setTimeout(work));
+
+/** Whether a paint has happened since `isReady` became true. Pages use it to defer secondary content and requests. */
+export function usePainted(isReady) {
+  const [isPainted, setPainted] = useState(false);
+  useEffect(() => {
+    if (!isReady) return undefined;
+    let isCurrent = true;
+    whenIdle(() => isCurrent && setPainted(true));
+    return () => {
+      isCurrent = false;
+      setPainted(false);
+    };
+  }, [Boolean(isReady)]);
+  return isPainted;
+}
 
 /** A page with its one main heading. */
 export function Page({ title, above, aside, children }) {
@@ -39,8 +57,13 @@ export const Link = ({ at, with: parameters, class: name, title, children }) =>
 
 /** The name of a queue or exchange, and the virtual host unless that is the usual one. */
 export const Named = ({ kind, vhost, name }) =>
-  html`<span class="name"><${Link} at=${[kind, vhost, name]} title=${name.length > 30 ? name : undefined}>${name || "(default)"}<//>${
-    vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
+  h(
+    "span",
+    { class: "name" },
+    h("a", { href: to([kind, vhost, name]), title: name.length > 30 ? name : undefined }, name || "(default)"),
+    vhost !== "/" && " ",
+    vhost !== "/" && h("span", { class: "vhost" }, vhost),
+  );
 
 export const Failure = ({ error }) => error && html`<p class="failure" role="alert">${error.message}</p>`;
 

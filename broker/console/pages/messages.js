@@ -1,10 +1,10 @@
 // Looking at messages without taking them, and publishing some.
-import { html, useEffect, useRef, useSignal } from "../lib.js";
+import { html, useEffect, useLayoutEffect, useRef, useSignal } from "../lib.js";
 import { consult, get, path, send, usePoll } from "../api.js";
 import { bytes, count, date, many, time } from "../format.js";
 import { may } from "../rights.js";
 import { route, to } from "../route.js";
-import { Badge, Card, Empty, Facts, Failure, Link, Page, tell } from "../ui.js";
+import { Badge, Card, Empty, Facts, Failure, Link, Page, tell, usePainted } from "../ui.js";
 import { Same } from "../actions.js";
 import { endedReplays, mayReplay, replay, Replays } from "./replay.js";
 
@@ -154,7 +154,7 @@ export function Browser({ vhost, name }) {
     run.current += 1;
     found.value = { ...found.value, isBusy: false };
   };
-  useEffect(() => {
+  useLayoutEffect(() => {
     look(false);
     return () => (run.current += 1);
   }, [vhost, name, reason, died_in, exchange, side.value, endedReplays.value]);
@@ -302,10 +302,11 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
 }
 
 export function Messages({ vhost, name }) {
+  const isPainted = usePainted(true);
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}, <${Link} at=${["queues", vhost, name]}>${name}<//>`;
   return html`<${Page} title=${`Messages in ${name}`} above=${above}>
     <${Replays} vhost=${vhost} name=${name} />
     <${Browser} vhost=${vhost} name=${name} />
-    ${may("write", vhost, "amq.default") && html`<${Publisher} vhost=${vhost} routingKey=${name} />`}
+    ${isPainted && may("write", vhost, "amq.default") && html`<${Publisher} vhost=${vhost} routingKey=${name} />`}
   <//>`;
 }

@@ -1,12 +1,12 @@
 // The nodes of the cluster: what each has left, and what would happen without it.
-import { html, useSignal } from "../lib.js";
+import { html, useRef, useSignal } from "../lib.js";
 import { get, path, usePoll } from "../api.js";
 import { Chart, gauges } from "../chart.js";
 import { bytes, count, duration, many } from "../format.js";
 import { to } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page, usePainted } from "../ui.js";
 import { ask } from "../actions.js";
 import { spans, useEvents } from "./overview.js";
 import { Restart } from "./restart.js";
@@ -142,9 +142,7 @@ function Role({ role, lag }) {
 }
 
 /** Queues by nodes: where the leaders and replicas are, and how many log entries each replica lags behind. */
-function Placement({ nodes }) {
-  const search = useSignal("");
-  const state = usePoll(path(["warren", "queues"], { search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
+function Placement({ nodes, search, state }) {
   const { data, where } = state.value;
   const columns = [
     { name: "", title: "Queue", cell: ({ vhost, name }) => html`<${Named} kind="queues" vhost=${vhost} name=${name} />` },
@@ -156,7 +154,7 @@ function Placement({ nodes }) {
       <span class="muted">${data?.matched > data?.items.length && `The ${data.items.length} busiest of ${count(data.matched)} queues. `}Lag is counted in log entries.</span>
     </div>
     ${data
-      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
+      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${850} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }
@@ -173,17 +171,23 @@ const rebalance = () =>
 
 export default function Nodes({ names }) {
   const state = usePoll(path(["nodes"], spans("node_stats")));
-  const queues = usePoll(path(["warren", "queues"], { count: 0, replicas: true }));
-  useEvents();
+  const search = useSignal("");
+  const queues = usePoll(path(["warren", "queues"], { search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
+  // The counts by node cover only the matching queues, so a search needs a second request for the totals.
+  const unfiltered = usePoll(search.value ? path(["warren", "queues"], { count: 0, replicas: true }) : null);
+  const totals = useRef();
+  const source = search.value ? unfiltered.value : queues.value;
+  if (source.data && !source.where.includes("search=")) totals.current = source.data.nodes;
   const nodes = state.value.data;
+  useEvents(usePainted(nodes && queues.value.data));
   if (names[0] === "restart") return html`<${Restart} nodes=${nodes} />`;
   const aside =
     isAdministrator.value &&
     html`<a class="button" href=${to(["nodes", "restart"])}>Rolling restart</a><button type="button" onClick=${rebalance}>Rebalance leaders …</button>`;
   return html`<${Page} title="Nodes" aside=${aside}>
     ${nodes
-      ? html`<${Failure} error=${state.value.error} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${queues.value.data?.nodes[node.name]} />`)}</div>
-          <${Placement} nodes=${nodes} />`
+      ? html`<${Failure} error=${state.value.error} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${totals.current?.[node.name]} />`)}</div>
+          <${Placement} nodes=${nodes} search=${search} state=${queues} />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }

@@ -5,7 +5,7 @@ import { Chart, events, gauges, pointed, rates, Spark, toneOf } from "../chart.j
 import { bytes, count, date, duration, many, rate, short, time } from "../format.js";
 import { RANGES, range, to } from "../route.js";
 import { isMonitor } from "../session.js";
-import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
 
 /** What queues can need attention for: by the name in the API, what to say of one and of many. */
 export const ATTENTION = {
@@ -44,10 +44,10 @@ function alarms(nodes) {
   return found;
 }
 
-/** The alarms, for every page but the overview, which has them among other things. */
-export function Alarms() {
+/** The alarms, for every page but the overview, which has them among other things. Polling continues there, so the next page has them at once. */
+export function Alarms({ isShown }) {
   const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm" })).value.data);
-  return found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;
+  return isShown && found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;
 }
 
 /** Current problems, each linked to its details. */
@@ -115,10 +115,10 @@ function Longest({ state }) {
 }
 
 /** Polls the cluster's events, which charts draw as marks. */
-export function useEvents() {
-  const state = usePoll(isMonitor.value ? "warren/events" : null);
+export function useEvents(isWanted = true) {
+  const state = usePoll(isWanted && isMonitor.value ? "warren/events" : null);
   useEffect(() => {
-    events.value = state.value.data ?? [];
+    if (isWanted) events.value = state.value.data ?? [];
   }, [state.value.data]);
   return state;
 }
@@ -127,7 +127,7 @@ export function Overview() {
   const overview = usePoll(path(["overview"], spans("msg_rates", "lengths")));
   const nodes = usePoll(isMonitor.value ? "nodes" : null);
   const longest = usePoll("warren/queues?sort=messages&reverse=true&count=8&curves=true");
-  const happened = useEvents();
+  const happened = useEvents(usePainted(overview.value.data && (longest.value.data ?? longest.value.error)));
   const data = overview.value.data;
   if (!data) return html`<${Page} title="Overview"><${Awaiting} state=${overview} /><//>`;
   const { message_stats: stats, queue_totals: totals, object_totals: objects } = data;

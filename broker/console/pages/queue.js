@@ -7,7 +7,7 @@ import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../session.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page, usePainted } from "../ui.js";
 import { ask, bindingCommand } from "../actions.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { spans, useEvents } from "./overview.js";
@@ -154,17 +154,49 @@ function behind(replicas, place) {
   }));
 }
 
-export function Queue({ vhost, name }) {
+/** Everything below the charts. It is requested after the top of the page has been painted. */
+function Sections({ vhost, name, queue }) {
   const place = ["queues", vhost, name];
-  const state = usePoll(path(place, spans("msg_rates", "lengths")));
-  const findings = usePoll(path(["warren", ...place, "findings"]));
   const settings = usePoll(path(["warren", ...place, "settings"]), 15_000);
   const bound = usePoll(path([...place, "bindings"]), 15_000);
   const replicas = usePoll(path(["queues", "quorum", vhost, name, "status"]));
   const nodes = usePoll(isAdministrator.value ? "nodes?columns=name,running" : null, 15_000);
-  const { data: queue, error } = state.value;
-  const consumerColumns = useConsumerColumns(queue?.consumers > 0);
+  const consumerColumns = useConsumerColumns(queue.consumers > 0);
   useEvents();
+  const placed = new Set(replicas.value.data?.map((replica) => replica["Node Name"]));
+  const absent = isAdministrator.value && queue.durable && nodes.value.data && placed.size > 0 ? nodes.value.data.filter((node) => node.running && !placed.has(node.name)).map((node) => node.name) : [];
+  return html`<${Card} title=${`Consumers (${count(queue.consumer_details.length)})`}>
+      <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
+        keyOf=${consumerKey} />
+    <//>
+    ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
+    <div class="columns">
+      <${Card} title="Bindings">
+        ${bound.value.data
+          ? html`<${Table} caption="Bindings" columns=${bindings(name)} rows=${bound.value.data}
+              keyOf=${(binding) => `${binding.source}\n${binding.properties_key}`} />`
+          : html`<${Awaiting} state=${bound} />`}
+      <//>
+      <${Card} title="Effective settings">
+        ${settings.value.data
+          ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
+          : html`<${Awaiting} state=${settings} />`}
+      <//>
+      <${Card} title="Replicas">
+        ${replicas.value.data
+          ? html`<${Table} caption="Replicas" columns=${REPLICAS} rows=${behind(replicas.value.data, place)} keyOf=${(replica) => replica["Node Name"]} />
+              ${absent.length > 0 && html`<div class="actions"><${Add} place=${place} nodes=${absent} /></div>`}`
+          : html`<${Awaiting} state=${replicas} />`}
+      <//>
+    </div>`;
+}
+
+export function Queue({ vhost, name }) {
+  const place = ["queues", vhost, name];
+  const state = usePoll(path(place, spans("msg_rates", "lengths")));
+  const findings = usePoll(path(["warren", ...place, "findings"]));
+  const { data: queue, error } = state.value;
+  const isPainted = usePainted(queue);
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}`;
   if (!queue) {
     return html`<${Page} title=${name} above=${above}>
@@ -194,8 +226,6 @@ export function Queue({ vhost, name }) {
       done: `${name} was deleted.`,
       then: () => go(["queues"]),
     });
-  const placed = new Set(replicas.value.data?.map((replica) => replica["Node Name"]));
-  const absent = isAdministrator.value && queue.durable && nodes.value.data && placed.size > 0 ? nodes.value.data.filter((node) => node.running && !placed.has(node.name)).map((node) => node.name) : [];
   const stats = queue.message_stats ?? {};
   const flow = rates(stats, [
     ["publish", "In", "in", true],
@@ -234,29 +264,6 @@ export function Queue({ vhost, name }) {
       <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No traffic yet.<//>`}</div>
       <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>
     </div>
-    <${Card} title=${`Consumers (${count(queue.consumer_details.length)})`}>
-      <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
-        keyOf=${consumerKey} />
-    <//>
-    ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
-    <div class="columns">
-      <${Card} title="Bindings">
-        ${bound.value.data
-          ? html`<${Table} caption="Bindings" columns=${bindings(name)} rows=${bound.value.data}
-              keyOf=${(binding) => `${binding.source}\n${binding.properties_key}`} />`
-          : html`<${Awaiting} state=${bound} />`}
-      <//>
-      <${Card} title="Effective settings">
-        ${settings.value.data
-          ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
-          : html`<${Awaiting} state=${settings} />`}
-      <//>
-      <${Card} title="Replicas">
-        ${replicas.value.data
-          ? html`<${Table} caption="Replicas" columns=${REPLICAS} rows=${behind(replicas.value.data, place)} keyOf=${(replica) => replica["Node Name"]} />
-              ${absent.length > 0 && html`<div class="actions"><${Add} place=${place} nodes=${absent} /></div>`}`
-          : html`<${Awaiting} state=${replicas} />`}
-      <//>
-    </div>
+    ${isPainted ? html`<${Sections} vhost=${vhost} name=${name} queue=${queue} />` : html`<${Awaiting} state=${findings} />`}
   <//>`;
 }

@@ -20,13 +20,14 @@ function Attention({ names }) {
   return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
 }
 
+// `Named` and `Spark` have no state. Calling them directly saves two component instances per row.
 const COLUMNS = [
   {
     name: "name",
     title: "Name",
-    cell: (queue) => html`<${Named} kind="queues" vhost=${queue.vhost} name=${queue.name} />`,
+    cell: ({ vhost, name }) => Named({ kind: "queues", vhost, name }),
   },
-  { name: "type", title: "Type", rank: 3, cell: ({ type, exclusive }) => html`${type}${exclusive && " · exclusive"}` },
+  { name: "type", title: "Type", rank: 3, cell: ({ type, exclusive }) => (exclusive ? `${type} · exclusive` : type) },
   {
     name: "attention",
     title: "State",
@@ -45,7 +46,7 @@ const COLUMNS = [
     rank: 2,
     cell: (queue) => count(queue.messages_unacknowledged),
   },
-  { name: "curve", title: "5 minutes", isSortable: false, rank: 3, cell: ({ curve }) => html`<${Spark} values=${curve} />` },
+  { name: "curve", title: "5 minutes", isSortable: false, rank: 3, cell: ({ curve }) => Spark({ values: curve }) },
   { name: "rate_in", title: "In", isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
   { name: "rate_out", title: "Out", isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
   { name: "consumers", title: "Consumers", isNumber: true, rank: 2, cell: ({ consumers }) => count(consumers) },

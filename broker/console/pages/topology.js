@@ -3,7 +3,7 @@ import { html, useEffect, useMemo, useSignal } from "../lib.js";
 import { consult, path, usePoll } from "../api.js";
 import { count, many, rate, short } from "../format.js";
 import { adjust, route, to } from "../route.js";
-import { Awaiting, Empty, Failure, Page } from "../ui.js";
+import { Awaiting, Empty, Failure, Page, usePainted } from "../ui.js";
 import { headersFrom } from "./messages.js";
 
 const QUEUES_MAX = 60;
@@ -199,6 +199,10 @@ export default function Topology() {
   // Boxes keep their places while only figures change.
   const shape = drawn && JSON.stringify([drawn.boxes.map(({ id }) => id).sort(), drawn.lines.map((line) => [line.from, line.to]).sort()]);
   const places = useMemo(() => drawn && drawn.boxes.length > 0 && arranged(drawn.boxes, drawn.lines), [shape]);
+  // Boxes below the screen are added after the first paint.
+  const screenPx = useMemo(() => innerHeight, []);
+  const isPainted = usePainted(places);
+  const isDue = (box) => isPainted || places.spot.get(box.id).y < screenPx;
   const isLit = (box) => lit.value && (box.kind === "queue" ? lit.value.queues.includes(box.name) : lit.value.exchange === box.name);
   return html`<${Page} title="Topology" aside=${some && html`<span class="muted">${some.matched > QUEUES_MAX ? `The ${QUEUES_MAX} busiest of ${count(some.matched)} queues` : many(some.matched, "queue")}</span>`}>
     <div class="filters">
@@ -216,7 +220,7 @@ export default function Topology() {
             <svg style=${{ width: `${places.width + 60}px` }} viewBox=${`-10 -20 ${places.width + 60} ${places.height + 30}`}>
               <defs><marker id="arrow" viewBox="0 0 8 8" refX="6" refY="4" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0,0 L8,4 L0,8 Z" /></marker></defs>
               ${drawn.lines.map((line) => html`<${Line} key=${`${line.from}\n${line.to}\n${line.isDead}`} line=${line} spots=${places.spot} isDim=${lit.value !== null} />`)}
-              ${drawn.boxes.map((box) => html`<${Box} key=${box.id} box=${box} vhost=${vhost} spot=${places.spot.get(box.id)} isLit=${isLit(box)} isDim=${lit.value && !isLit(box)} />`)}
+              ${drawn.boxes.filter(isDue).map((box) => html`<${Box} key=${box.id} box=${box} vhost=${vhost} spot=${places.spot.get(box.id)} isLit=${isLit(box)} isDim=${lit.value && !isLit(box)} />`)}
             </svg>
           </div>
           <p class="muted">Line width shows the message rate. Dashed lines lead to dead-letter and alternate exchanges.</p>`}

@@ -48,7 +48,6 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "app.js"
         "chart.js"
         "format.js"
-        "icon.svg"
         "index.html"
         "lib.js"
         "pages.css"

@@ -101,6 +101,8 @@ async function measureInteractions(page) {
   for (let round = 0; round < ROUNDS; round += 1) {
     for (const [at, [, action, selector, text]] of INTERACTIONS.entries()) {
       await page.locator(action.click ?? action.type).first().waitFor();
+      // Lets the previous interaction finish rendering.
+      await page.evaluate(() => new Promise((resolve) => requestAnimationFrame(() => requestIdleCallback(() => resolve()))));
       times[at].push(await page.evaluate(interact, [action, selector, text]));
     }
   }

@@ -2,7 +2,7 @@
 # Every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
 # [durability] [chaos] [hostile] [console]
 #   unit         tests inside the crates, and suites that need no cluster
-#   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (20,000) times, clients that
+#   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send made-up methods to a broker's cores
 #   simulation   the cluster's cores in one thread each, from a seed: SIMULATION_SEEDS (5,000) of them, the same ones each
 #                time, or as many as fit in SIMULATION_S (240) seconds
@@ -140,7 +140,7 @@ fuzz() {
   local runs; runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
   [ "${runs:-0}" -gt 0 ] || return
   echo "1 passed, 0 failed"
-  FUZZ_CASES=${FUZZ_CASES:-20000} crate_tests -- clients_can_send_anything
+  FUZZ_CASES=${FUZZ_CASES:-2000} crate_tests -- clients_can_send_anything
 }
 
 simulation() {

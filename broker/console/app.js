@@ -84,7 +84,7 @@ function Place() {
   }, [first]);
   if (!place) return html`<h1>Page not found</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
   if (error.value) return html`<${Failure} error=${error.value} />`;
-  return page && html`<${page} key=${route.value.segments.join("/")} names=${rest} />`;
+  return page && html`<${page} key=${pageKey.value} names=${rest} />`;
 }
 
 const Mark = () => html`<svg class="mark" viewBox="0 0 32 32" aria-hidden="true">

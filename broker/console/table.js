@@ -47,7 +47,8 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     shown = [...known, ...fresh.values()];
   }
   // A row keeps its element between polls. The results of a new query reuse the elements by position, which is much faster.
-  const reused = held.current.query === query ? null : [...held.current.slots.values()];
+  // A link that is focused or pressed must keep its target.
+  const reused = held.current.query === query || body.current?.matches(":focus-within, :active") ? null : [...held.current.slots.values()];
   const slots = new Map(shown.map(keyOf).map((key, at) => [key, (reused ? reused[at] : held.current.slots.get(key)) ?? (lastSlot += 1)]));
   held.current = { order, query, slots, rows: shown };
 

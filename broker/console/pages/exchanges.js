@@ -182,7 +182,7 @@ function Exchange({ vhost, name }) {
         ${bound.value.data?.length > 500 && html`<p class="muted">The first 500 of ${many(bound.value.data.length, "binding")}.</p>`}
         ${!name ? html`<${Empty}>The default exchange routes each message to the queue that its routing key names.<//>`
           : bound.value.data
-          ? html`<${Table} caption="Bindings" columns=${BINDINGS} rows=${bound.value.data.slice(0, 500)} keyOf=${(row) => `${row.destination}\n${row.properties_key}`}
+          ? html`<${Table} caption="Bindings" columns=${BINDINGS} rows=${bound.value.data.slice(0, 500)} keyOf=${(row) => `${row.destination_type}\n${row.destination}\n${row.properties_key}`}
               empty="Nothing is bound: what is published here is dropped." />`
           : html`<${Awaiting} state=${bound} />`}
       <//>

@@ -37,6 +37,11 @@ enum LargeMessage {
         received: usize,
         until_ms: u64,
     },
+    /// Its reservation has expired. It is renewed if the body continues.
+    Stalled {
+        size: usize,
+        received: usize,
+    },
 }
 
 impl BackPressure {
@@ -68,9 +73,8 @@ impl BackPressure {
         // Publishes to a queue without a majority must not slow down those to other queues.
         let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
         let counted = if is_stalled { 0 } else { unapplied_bytes };
-        if !matches!(self.large_message, LargeMessage::Admitted { .. }) {
-            self.in_flight.set(counted);
-        }
+        // This connection's previous reservation still counts here. Otherwise a client could keep its room forever, by
+        // announcing one message after the other.
         let share = self.in_flight.share();
         let admitted = |size| LargeMessage::Admitted {
             size,
@@ -95,14 +99,22 @@ impl BackPressure {
                     }
                 }
             }
-            LargeMessage::Admitted { size, received, .. } if unfinished_bytes >= received + RESERVATION_BYTES_MIN => {
+            LargeMessage::Admitted { size, received, .. } | LargeMessage::Stalled { size, received }
+                if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
+            {
                 admitted(size)
             }
-            LargeMessage::Admitted { until_ms, .. } if now_ms >= until_ms => LargeMessage::None,
+            LargeMessage::Admitted {
+                size,
+                received,
+                until_ms,
+            } if now_ms >= until_ms => LargeMessage::Stalled { size, received },
             unchanged => unchanged,
         };
         let (reserved, is_paused) = match self.large_message {
-            LargeMessage::None => (0, share.is_some_and(|share| unapplied_bytes > share)),
+            LargeMessage::None | LargeMessage::Stalled { .. } => {
+                (0, share.is_some_and(|share| unapplied_bytes > share))
+            }
             LargeMessage::Waiting { .. } => (0, true),
             LargeMessage::Admitted { size, .. } => (size, false),
         };
@@ -123,7 +135,7 @@ impl BackPressure {
     /// When [`BackPressure::update`] has to be called even if nothing happens.
     pub(super) fn next_update_ms(&self) -> Option<u64> {
         match self.large_message {
-            LargeMessage::None => None,
+            LargeMessage::None | LargeMessage::Stalled { .. } => None,
             LargeMessage::Waiting { check_ms, .. } => Some(check_ms),
             LargeMessage::Admitted { until_ms, .. } => Some(until_ms),
         }
@@ -160,6 +172,19 @@ mod tests {
         first.update(0, 0, 200);
         second.update(0, 14, 200);
         assert!(!first.is_paused() && !second.is_paused());
+    }
+
+    #[test]
+    fn a_reservation_is_renewed_by_the_body_and_not_by_another_header() {
+        let [mut client] = connections();
+        begin_large_message(&mut client);
+        client.update(0, 14, 1 + RESERVATION_MS);
+        assert_eq!(client.in_flight.bytes(), 0);
+        client.update(0, MIB, 1_000);
+        assert_eq!(client.in_flight.bytes(), 9 * MIB);
+        client.on_large_message(9 * MIB, 1_000);
+        client.update(0, MIB + 14, 1_000);
+        assert!(client.is_paused() && client.in_flight.bytes() == 0);
     }
 
     #[test]

@@ -526,6 +526,11 @@ impl QueueReplica {
             return;
         }
         let core = self.shell.core();
+        // A new leader can see a forced recovery in the metadata before it gets `Inbound::Placed`. A membership change
+        // proposed now would survive the recovery, and bring back the voters that were given up.
+        if core.recovery_epoch() < self.queue.recovery_epoch() && self.queue.founders().contains(&self.io.node) {
+            return;
+        }
         let is_known = |node| core.members().contains(&node) || core.learners().contains(&node) || core.is_down(node);
         let group = self.group();
         for node in self.placement.nodes_to_ask(&self.queue, is_known, now_ms) {

@@ -34,7 +34,7 @@ use crate::message::may_have_deduplication_key;
 /// The number of batches that can be sent before an answer arrives.
 const SENT_BATCHES_MAX: usize = 128;
 /// The size of all batches that can be sent before an answer arrives. A single larger batch is still sent.
-const SENT_BYTES_MAX: usize = 8 << 20;
+const SENT_BYTES_MAX: usize = 4 << 20;
 /// A batch is completed at this size. Many batches fit in one log entry, and the queue can put other sessions' batches
 /// between them.
 const BATCH_BYTES_MAX: usize = 64 << 10;

@@ -51,7 +51,7 @@ const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
 const BACKLOG_MIN: u64 = 1_000;
 /// The size limit for commands that wait for the next entry, in bytes. Beyond it, batches are dropped; their sessions
 /// send them again.
-const PENDING_BYTES_MAX: usize = 32 << 20;
+const PENDING_BYTES_MAX: usize = 16 << 20;
 /// After a forced recovery, the leader checks again after these times whether its sessions still exist.
 const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that

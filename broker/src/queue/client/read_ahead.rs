@@ -28,7 +28,7 @@ use super::{Asked, ChannelId, PendingRequest, QueueClient};
 const PREFETCH_MIN: u32 = 10;
 /// The most messages to read ahead, and their most bytes, each message counted as large as the largest one.
 const MESSAGES_MAX: u64 = 8_192;
-const BYTES_MAX: u64 = 8 << 20;
+const BYTES_MAX: u64 = 4 << 20;
 /// If the client has settled nothing for this long, the held messages return to the queue.
 const PAUSE_MS: u64 = 100;
 /// After a pause, the session does not read ahead for this long. Otherwise the messages of a client that settles in

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every suite but the last, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
+# Every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
 # [durability] [chaos] [hostile] [console]
 #   unit         tests inside the crates, and suites that need no cluster
 #   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
@@ -12,7 +12,7 @@
 #   durability   what is confirmed survives nodes that are killed
 #   chaos        and disks and clocks that fail, networks that fall apart: five nodes in network namespaces, which needs root
 #   hostile      clients that mean harm cost neither a node nor another client; each attack takes HOSTILE_S (2) seconds
-#   console      the web console in Chromium; only if it is named, because its case with 10,000 queues can hang
+#   console      the web console in Chromium
 # Installs what is missing. Ends with each suite's counts and a line `N passed, N failed`; the status is 0 only if
 # every suite ran and nothing failed. The cluster has a directory and ports (WARREN_AMQP_BASE, WARREN_CLUSTER_BASE) of
 # its own, so that one started with deploy/cluster.sh is left alone. Logs of a failed run stay in the directory it names.
@@ -23,9 +23,7 @@ cd "$TOP"
 # shellcheck source-path=SCRIPTDIR source=../deploy/prepare.sh
 . deploy/prepare.sh
 
-ALL=(unit fuzz simulation conformance interop durability chaos hostile)
-# Suites that run only if they are named.
-NAMED=(console)
+ALL=(unit fuzz simulation conformance interop durability chaos console hostile)
 # Test binaries that are suites of their own.
 OWN=(simulation conformance durability machine)
 FUZZ_S=${FUZZ_S:-20}
@@ -35,7 +33,7 @@ case ${1:-} in -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; exit 0 ;; es
 wanted=("$@")
 [ $# -gt 0 ] || wanted=("${ALL[@]}")
 for name in "${wanted[@]}"; do
-  [[ " ${ALL[*]} ${NAMED[*]} " == *" $name "* ]] || { say "No such suite: $name. There are: ${ALL[*]} ${NAMED[*]}"; exit 64; }
+  [[ " ${ALL[*]} " == *" $name "* ]] || { say "No such suite: $name. There are: ${ALL[*]}"; exit 64; }
 done
 
 for name in "${CONFORMANCE[@]}"; do
@@ -214,6 +212,12 @@ live() {
   fi
 }
 
+# new_cluster NAME: stops the cluster. The next one starts without the queues that earlier suites have left.
+new_cluster() {
+  deploy/cluster.sh down >/dev/null 2>&1 || true
+  WARREN_CLUSTER_DIR=$WORK/$1-cluster
+}
+
 # alone NAME: a suite against a single node beside the cluster.
 alone() {
   local -x WARREN_CLUSTER_DIR=$WORK/single WARREN_AMQP_BASE=$((WARREN_AMQP_BASE + 10))
@@ -240,10 +244,11 @@ export WARREN_BIN=$CARGO_TARGET_DIR/release
 for name in "${wanted[@]}"; do
   case $name in
     unit | fuzz | simulation | durability | chaos) suite "$name" "$name" ;;
-    interop | console) live "$name" ;;
+    interop) live "$name" ;;
+    console) new_cluster "$name"; live "$name" ;;
     hostile)
       # A cluster of its own, whose nodes can open few files.
-      deploy/cluster.sh down >/dev/null 2>&1 || true
+      new_cluster "$name"
       # The limits are the default parts of 512 MiB.
       (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true
       live "$name"

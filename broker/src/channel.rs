@@ -102,6 +102,8 @@ pub(crate) struct Channel {
     /// The broker has sent channel.close and waits for channel.close-ok.
     is_closing: bool,
     assembly: Option<Assembly>,
+    /// The address and properties of the partly received message were copied out of the read buffer.
+    is_detached: bool,
     waiting: Option<Waiting>,
     /// Frames that were received while the channel was waiting.
     held: VecDeque<Frame>,
@@ -141,6 +143,7 @@ impl Channel {
             id,
             is_closing: false,
             assembly: None,
+            is_detached: false,
             waiting: None,
             held: VecDeque::new(),
             is_fanning_out: false,
@@ -222,7 +225,9 @@ impl Channel {
         let address = match &mut self.assembly {
             None => return,
             Some(Assembly::Header(address)) => address,
+            Some(Assembly::Body { .. }) if self.is_detached => return,
             Some(Assembly::Body { message, .. }) => {
+                self.is_detached = true;
                 message.properties = for_keeping(std::mem::take(&mut message.properties));
                 &mut message.address
             }
@@ -288,6 +293,7 @@ impl Channel {
             let text = format!("message size {size} is larger than configured max size {max}");
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
         }
+        self.is_detached = false;
         if size > LARGE_MESSAGE_BYTES {
             client.large_message = client.large_message.max(usize::try_from(size).ok());
         }

@@ -80,9 +80,13 @@ fn declared(catalog: &Catalog) -> Declared {
     }
     for vhost in catalog.vhosts() {
         seen.vhosts.insert(vhost.name.to_string());
-        for is_operator_key in [false, true] {
-            let kind = if is_operator_key { "Operator policy" } else { "Policy" };
-            for policy in catalog.policies(&vhost.name, is_operator_key) {
+        for is_operator_policy in [false, true] {
+            let kind = if is_operator_policy {
+                "Operator policy"
+            } else {
+                "Policy"
+            };
+            for policy in catalog.policies(&vhost.name, is_operator_policy) {
                 let name = format!("{kind} '{}' in virtual host '{}'", policy.set.name, vhost.name);
                 seen.policies.insert(name, format!("{:?}", policy.set));
             }

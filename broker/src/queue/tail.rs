@@ -30,10 +30,9 @@ struct Sampler {
 }
 
 impl Tail {
-    /// Samples the publishes in `batches`, if the queue is being tailed. `clock` is only called then.
-    pub(super) fn sample(&mut self, batches: &[u8], clock: impl FnOnce() -> u64) {
+    /// Samples the publishes in `batches`, if the queue is being tailed.
+    pub(super) fn sample(&mut self, batches: &[u8], now_ms: u64) {
         let Some(sampler) = &mut self.0 else { return };
-        let now_ms = clock();
         if now_ms > sampler.lease_end_ms {
             self.0 = None;
             return;
@@ -92,18 +91,38 @@ impl Sampler {
 
 #[cfg(test)]
 mod tests {
+    use warren_proto::record::{BatchWriter, Publish, SessionId};
+
     use super::*;
 
     #[test]
     fn samples_are_bounded_in_rate_number_and_size() {
-        // Zeros are a valid payload: eight bytes of empty fields, then the body.
-        let payload = vec![0; 8 + BODY_BYTES_MAX + 5];
-        let mut sampler = Sampler::default();
+        let mut batch = BatchWriter::new(
+            SessionId {
+                node: 1,
+                incarnation: 1,
+                id: 1,
+            },
+            1,
+        );
+        batch.publish(&Publish {
+            persistent: true,
+            priority: None,
+            ttl_ms: None,
+            origin: None,
+            bcc: &[],
+            exchange: b"",
+            routing_key: b"q",
+            properties: &[0, 0],
+            body: &[vec![0; BODY_BYTES_MAX + 5].into()],
+        });
+        let batch = batch.finish();
+        let mut tail = Tail::default();
+        tail.read(0, 0);
         for now_ms in 0..3_000 {
-            if sampler.budget(now_ms) > 0 {
-                sampler.push(&payload, now_ms);
-            }
+            tail.sample(&batch, now_ms);
         }
+        let sampler = tail.0.expect("the lease has not ended");
         assert_eq!(sampler.next, 3 * SAMPLES_PER_SECOND as u64);
         assert_eq!(sampler.samples.len(), SAMPLES_MAX);
         assert_eq!(sampler.samples[0].truncated_bytes, 5);
@@ -113,9 +132,9 @@ mod tests {
     fn sampling_stops_when_the_lease_ends() {
         let mut tail = Tail::default();
         tail.read(0, 0);
-        tail.sample(&[], || LEASE_MS);
+        tail.sample(&[], LEASE_MS);
         assert!(tail.0.is_some());
-        tail.sample(&[], || LEASE_MS + 1);
+        tail.sample(&[], LEASE_MS + 1);
         assert!(tail.0.is_none());
     }
 }

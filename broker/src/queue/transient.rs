@@ -116,7 +116,7 @@ impl TransientQueue {
                 if self.directory.has_ended(record::peek(&bytes).0) {
                     return;
                 }
-                self.tail.sample(&bytes, || now_ms);
+                self.tail.sample(&bytes, now_ms);
                 // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
                 // message could keep the whole buffer in memory.
                 let own = from == self.directory.node();

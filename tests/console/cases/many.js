@@ -36,7 +36,8 @@ const INTERACTIONS = [
 
 /** Runs in the page. Returns the milliseconds from the action until its result has been painted. */
 async function interact([action, selector, text]) {
-  const shown = new Promise((resolve) => {
+  const shown = new Promise((resolve, reject) => {
+    setTimeout(() => reject(new Error(`${selector} shows "${document.querySelector(selector)?.textContent}", not "${text}"`)), 90_000);
     const observer = new MutationObserver(() => {
       if (!document.querySelector(selector)?.textContent.includes(text)) return;
       observer.disconnect();
@@ -118,8 +119,10 @@ async function measureMemory(stage, session) {
   limit("JavaScript and DOM heap", (usedSize + embedderHeapUsedSize) / 1e6, 100, "MB");
   const { processInfo } = await (await stage.browser.newBrowserCDPSession()).send("SystemInfo.getProcessInfo");
   const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
+  const rendererKib = Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib));
+  assert.ok(rendererKib > 0, "the renderer's memory could not be read");
   // This depends on when the browser returns freed memory.
-  timingLimit("private memory of the renderer process", (Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib)) * 1024) / 1e6, 100, "MB");
+  timingLimit("private memory of the renderer process", (rendererKib * 1024) / 1e6, 100, "MB");
 }
 
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
@@ -163,7 +166,7 @@ async function measureTenPages(stage, page) {
   // However many pages ask, the node collects the queues' statistics about once per polling interval.
   const gaps = ten.snapshots.slice(1).map((at, place) => at - ten.snapshots[place]);
   console.log(`        ten pages shared ${ten.snapshots.length} snapshots, taken ${gaps.join(", ")} ms apart`);
-  assert.ok(gaps.every((gap) => gap > 4000));
+  assert.ok(gaps.length > 0 && gaps.every((gap) => gap > 4000));
 }
 
 export default {

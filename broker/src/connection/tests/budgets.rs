@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::harness::{Broker, Received, consume, declare, put_publish, short, start_ok};
-use crate::amqp::{Method, Properties, Table, frame, put_method};
+use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
+use crate::amqp::{Method, Properties, frame, put_method};
 use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
 use crate::session::memory::NodeMemory;
 
@@ -197,14 +197,7 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     let at = broker.channel();
     for queue in ["a", "b"] {
         broker.call(at, 1, &declare(queue));
-        let bind = Method::QueueBind {
-            queue: short(queue),
-            exchange: short("amq.fanout"),
-            routing_key: short(""),
-            no_wait: false,
-            arguments: Table::new(),
-        };
-        broker.call(at, 1, &bind);
+        broker.call(at, 1, &bind_to_fanout(queue));
     }
     let mut input = BytesMut::new();
     for _ in 0..50 {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
-use super::harness::{Broker, Received, consume, declare, put_publish, short};
+use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short};
 use crate::alarms::ActiveAlarms;
 use crate::amqp::frame::{Frame, Kind};
 use crate::amqp::{Method, Properties, Table, Value, put_method};
@@ -52,14 +52,7 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     let name = |n: usize| format!("q{n}");
     for n in 0..QUEUES {
         broker.send(at, 1, &declare(&name(n)));
-        let bind = Method::QueueBind {
-            queue: short(&name(n)),
-            exchange: short("amq.fanout"),
-            routing_key: short(""),
-            no_wait: false,
-            arguments: Table::new(),
-        };
-        broker.send(at, 1, &bind);
+        broker.send(at, 1, &bind_to_fanout(&name(n)));
     }
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     broker.clients[at].received.clear();
@@ -108,14 +101,7 @@ fn a_large_message_reaches_all_queues_even_if_its_connection_closes() {
     let at = broker.channel();
     for queue in ["a", "b", "c"] {
         broker.send(at, 1, &declare(queue));
-        let bind = Method::QueueBind {
-            queue: short(queue),
-            exchange: short("amq.fanout"),
-            routing_key: short(""),
-            no_wait: false,
-            arguments: Table::new(),
-        };
-        broker.send(at, 1, &bind);
+        broker.send(at, 1, &bind_to_fanout(queue));
     }
     broker.wire.is_full = true;
     broker.publish(at, 1, "amq.fanout", "", &[7; 100_000]);

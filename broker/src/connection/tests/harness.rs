@@ -722,6 +722,16 @@ pub(super) fn declare(queue: &str) -> Method {
     }
 }
 
+pub(super) fn bind_to_fanout(queue: &str) -> Method {
+    Method::QueueBind {
+        queue: short(queue),
+        exchange: short("amq.fanout"),
+        routing_key: short(""),
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
 pub(super) fn declare_exclusive(queue: &str) -> Method {
     Method::QueueDeclare {
         queue: short(queue),

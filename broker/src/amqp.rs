@@ -5,7 +5,7 @@
 //! ```text
 //! socket bytes -> frame::decode -> Frame { kind, channel, payload }
 //!                                    | Kind::Method -> method::Method::decode
-//!                                    | Kind::Header -> content::Header::decode -> content::glance
+//!                                    | Kind::Header -> content::Header::decode -> model::glance
 //!                                    | Kind::Body   -> the payload is part of the message's body
 //! Method, Deliver ... -> output::Output -> slices for one vectored write
 //! ```
@@ -21,17 +21,16 @@ pub mod frame;
 pub mod method;
 pub mod output;
 pub mod reply_code;
-pub mod short_str;
-pub mod table;
-pub mod wire;
+mod wire;
 
-pub use content::{Glance, Header, Properties, glance, put_content, with_reply_to};
+pub use content::{Header, put_content};
 pub use frame::Frame;
 pub use method::{Method, put_method};
 pub use output::Output;
 pub use reply_code::{Fault, ReplyCode};
-pub use short_str::ShortStr;
-pub use table::{Table, Value};
+
+// Methods and content headers carry these types of the data model.
+pub use crate::model::{Properties, ShortStr, Table, Value};
 
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ use md5::Md5;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
 
-use crate::amqp::{Table, Value};
+use crate::model::{Table, Value};
 
 pub use self::passwords::{LoginAttempt, Passwords};
 

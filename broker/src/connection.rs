@@ -23,13 +23,13 @@ use warren_proto::record::SessionId;
 
 use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::method::peek_id;
-use crate::amqp::table::PackedTable;
 use crate::amqp::{Fault, Method, Output, ReplyCode};
 use crate::channel::client::Client;
 use crate::channel::{Channel, ChannelInfo, Step};
 use crate::direct_reply::{Registry, RegistryHandle};
 use crate::exchange::TURN_STEPS_MAX;
 use crate::metadata::View;
+use crate::model::table::PackedTable;
 use crate::name::{UserName, VhostName};
 use crate::queue::client::{ChannelId, Notice};
 use crate::session::Session;

@@ -22,7 +22,7 @@ pub use self::random::Random;
 pub use self::targets::Targets;
 pub use self::topic::Topic;
 pub use self::work::{TURN_STEPS_MAX, Work};
-use crate::amqp::{Table, Value};
+use crate::model::{Table, Value};
 use crate::name::ExchangeName;
 
 mod direct;

@@ -28,6 +28,7 @@ pub mod mailbox;
 pub mod management;
 pub mod message;
 pub mod metadata;
+pub mod model;
 pub mod name;
 pub mod node;
 pub mod pattern;

@@ -4,14 +4,27 @@ use bytes::{Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 use warren_proto::record::{Stored, put_short_string};
 
-use crate::amqp::content::with_headers;
-use crate::amqp::short_str::LEN_MAX;
-use crate::amqp::{Fault, Glance, Properties, ReplyCode, Table, Value};
+use crate::model::short_str::LEN_MAX;
+use crate::model::{Glance, Properties, Table, Value, encoding, with_headers};
 
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
+
+/// Why the broker does not accept a message's properties.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct Invalid {
+    pub(crate) text: String,
+}
+
+impl From<encoding::Error> for Invalid {
+    fn from(error: encoding::Error) -> Self {
+        let text = format!("cannot decode: {error}");
+        Self { text }
+    }
+}
 
 /// Everything in a message's properties that affects how the broker handles it. Read when the message is published.
 #[derive(Debug, Default)]
@@ -25,7 +38,7 @@ pub(crate) struct Facts {
 
 impl Facts {
     /// Reads the options. Fails if the expiration is not a number, or CC or BCC is not a list of routing keys.
-    pub(crate) fn read(properties: &Bytes, glance: &Glance) -> Result<Self, Fault> {
+    pub(crate) fn read(properties: &Bytes, glance: &Glance) -> Result<Self, Invalid> {
         let copies = match &glance.headers {
             Some(headers) => copies(properties, headers)?,
             None => None,
@@ -40,12 +53,9 @@ impl Facts {
 }
 
 /// Parses the expiration property, a decimal number of milliseconds.
-pub(crate) fn expiration_ms(text: &str) -> Result<u64, Fault> {
-    let refused = |term: String| {
-        Fault::new(
-            ReplyCode::PreconditionFailed,
-            format!("invalid expiration '{text}': {term}"),
-        )
+pub(crate) fn expiration_ms(text: &str) -> Result<u64, Invalid> {
+    let refused = |term: String| Invalid {
+        text: format!("invalid expiration '{text}': {term}"),
     };
     let sign_len = usize::from(text.starts_with(['-', '+']));
     let digits_len = text[sign_len..].bytes().take_while(u8::is_ascii_digit).count();
@@ -102,7 +112,7 @@ impl Copies {
 }
 
 /// Reads the CC and BCC headers. Returns `None` if the message has neither.
-pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copies>, Fault> {
+pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copies>, Invalid> {
     if !headers.windows(2).any(|pair| pair == b"CC") {
         return Ok(None);
     }
@@ -116,13 +126,13 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
                 value.type_name()
             );
-            return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+            return Err(Invalid { text });
         };
         // Entries that are not strings are ignored.
         let keys = || keys.iter().filter_map(Value::as_str);
         if let Some(key) = keys().find(|key| key.len() > LEN_MAX) {
             let text = format!("invalid message: {{routing_key_too_long,\"{name}\",{}}}", key.len());
-            return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+            return Err(Invalid { text });
         }
         routing_keys.extend(keys().map(str::to_owned));
         if name == "BCC" {

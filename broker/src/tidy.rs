@@ -12,18 +12,19 @@ const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 /// All that these modules may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "config data_dir files"),
-    ("amqp", ""),
+    ("amqp", "model"),
     ("data_dir", "clock"),
     (
         "directory",
         "amqp direct_reply mailbox metadata name queue/client queue/machine statistics",
     ),
-    ("exchange", "amqp name pattern"),
+    ("exchange", "model name pattern"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),
-    ("message", "amqp"),
-    ("metadata", "amqp auth exchange mailbox name pattern queue_settings"),
+    ("message", "model"),
+    ("metadata", "auth exchange mailbox model name pattern queue_settings"),
+    ("model", ""),
     ("node", "admin alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
     ("queue/machine", "message queue_settings"),
@@ -34,18 +35,19 @@ const MAY_USE: &[(&str, &str)] = &[
         "amqp clock contain directory exchange fatal mailbox metadata queue",
     ),
     ("reset", "data_dir stage"),
-    ("statistics", "alarms amqp clock metadata name"),
+    ("statistics", "alarms clock metadata name"),
 ];
 
 /// What only `boot` may name: the store, its writes, and how the links are made.
 const OF_BOOT: [&str; 5] = ["RocksStore", "LogStore", "log::Write", "Writer::start", "GrpcTransport"];
 
 /// The pure cores, each with all its submodules except those in [`SHELLS`].
-const PURE: [&str; 6] = [
+const PURE: [&str; 7] = [
     "amqp",
     "channel",
     "exchange",
     "metadata",
+    "model",
     "queue/client",
     "queue/machine",
 ];

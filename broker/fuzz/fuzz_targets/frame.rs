@@ -6,11 +6,12 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use codec::content::{Header, Properties, glance, put_content, with_headers};
+use codec::content::{Header, put_content};
 use codec::frame::{self, Kind};
 use codec::method::{Method, put_method};
+use codec::model::properties::{Properties, glance, with_headers};
+use codec::model::table::Table;
 use codec::reply_code::Fault;
-use codec::table::Table;
 use libfuzzer_sys::fuzz_target;
 
 const FRAME_MAX: u32 = 131_072;

@@ -10,12 +10,16 @@ pub mod method;
 pub mod output;
 #[path = "../../src/amqp/reply_code.rs"]
 pub mod reply_code;
-#[path = "../../src/amqp/short_str.rs"]
-pub mod short_str;
-#[path = "../../src/amqp/table.rs"]
-pub mod table;
 #[path = "../../src/amqp/wire.rs"]
 pub mod wire;
+
+#[path = "../../src/model"]
+pub mod model {
+    pub mod encoding;
+    pub mod properties;
+    pub mod short_str;
+    pub mod table;
+}
 
 // What the codec uses of the crate `warren_proto`.
 extern crate self as warren_proto;

@@ -17,8 +17,8 @@ use super::definitions::arguments::properties_to_json;
 use super::local::Question;
 use super::protocol::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan, status};
 use super::{Failure, Inner, Rows, json};
-use crate::amqp::{Properties, Table, Value};
 use crate::directory::Inbound;
+use crate::model::{Properties, Table, Value};
 use crate::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 
 /// After this time a scan returns its results so far. The requesting node does not wait much longer.
@@ -320,7 +320,7 @@ mod tests {
         let mut headers = Table::new();
         for (name, text) in fields {
             headers.insert(
-                crate::amqp::ShortStr::cut(name),
+                crate::model::ShortStr::cut(name),
                 Value::LongStr((*text).to_owned().into()),
             );
         }

@@ -14,11 +14,11 @@ use super::protocol::{
 };
 use super::{Failure, Inner, Rows, json};
 use crate::alarms::{host, resident_bytes};
-use crate::amqp::Table;
 use crate::clock;
 use crate::config::Watermark;
 use crate::connection::Certificate;
 use crate::metadata::{Access, Policy, Queue};
+use crate::model::Table;
 
 /// The product name in status rows.
 const PRODUCT: &str = "Warren";

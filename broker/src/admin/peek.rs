@@ -9,8 +9,8 @@ use super::definitions::arguments::properties_to_json;
 use super::one_shot::ask_for_message;
 use super::protocol::status;
 use super::{Failure, Inner, Rows, json};
-use crate::amqp::Properties;
 use crate::metadata::Kind;
+use crate::model::Properties;
 
 /// Bytes of the body that are shown.
 const SHOWN: usize = 64;

@@ -54,11 +54,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::amqp::{
+use crate::config::Secret;
+use crate::model::{
     ShortStr,
     table::{Table, Value as Field},
 };
-use crate::config::Secret;
 
 mod checks;
 mod clients;

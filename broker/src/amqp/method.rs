@@ -6,9 +6,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
 use super::frame;
-use super::short_str::ShortStr;
-use super::table::Table;
-use super::wire::{self, Field, Reader, Writer};
+use super::wire::{Field, Writer};
+use crate::model::encoding::{self, Reader};
+use crate::model::short_str::ShortStr;
+use crate::model::table::Table;
 
 /// Why a method frame's payload cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -27,15 +28,15 @@ pub enum Error {
     TooDeep,
 }
 
-impl From<wire::Error> for Error {
-    fn from(error: wire::Error) -> Self {
+impl From<encoding::Error> for Error {
+    fn from(error: encoding::Error) -> Self {
         match error {
-            wire::Error::Truncated => Self::Truncated,
-            wire::Error::MalformedUtf8 => Self::MalformedUtf8,
-            wire::Error::UnknownFieldType(tag) => Self::UnknownFieldType(tag),
-            wire::Error::TooDeep => Self::TooDeep,
+            encoding::Error::Truncated => Self::Truncated,
+            encoding::Error::MalformedUtf8 => Self::MalformedUtf8,
+            encoding::Error::UnknownFieldType(tag) => Self::UnknownFieldType(tag),
+            encoding::Error::TooDeep => Self::TooDeep,
             // `UnknownFlags` only occurs in content headers.
-            wire::Error::Trailing | wire::Error::UnknownFlags => Self::Trailing,
+            encoding::Error::Trailing | encoding::Error::UnknownFlags => Self::Trailing,
         }
     }
 }

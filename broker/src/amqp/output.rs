@@ -9,7 +9,8 @@ use warren_proto::buffer::Append;
 use super::content::{self, BASIC_CLASS};
 use super::frame::{self, Kind};
 use super::method::{self, Method};
-use super::wire::{Writer, put_short_bytes};
+use super::wire::Writer;
+use crate::model::encoding::put_short_bytes;
 
 /// Pieces of a body at least this long are not copied. Below it a copy is cheaper than one more slice in a write.
 pub const SHARE_MIN: usize = 4096;

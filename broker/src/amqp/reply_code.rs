@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
+use super::frame;
 use super::method::{self, Method};
-use super::short_str::{LEN_MAX, ShortStr, cut_to};
-use super::{frame, wire};
+use crate::model::encoding;
+use crate::model::short_str::{LEN_MAX, ShortStr, cut_to};
 
 macro_rules! reply_codes {
     ($($name:ident = $code:literal $text:literal $hardness:ident;)*) => {
@@ -149,10 +150,10 @@ impl From<method::Error> for Fault {
 }
 
 /// Malformed content headers and tables are frame errors, like malformed method arguments.
-impl From<wire::Error> for Fault {
-    fn from(error: wire::Error) -> Self {
+impl From<encoding::Error> for Fault {
+    fn from(error: encoding::Error) -> Self {
         match error {
-            wire::Error::MalformedUtf8 => Self::new(ReplyCode::FrameError, error.to_string()),
+            encoding::Error::MalformedUtf8 => Self::new(ReplyCode::FrameError, error.to_string()),
             _ => Self::new(ReplyCode::FrameError, format!("cannot decode: {error}")),
         }
     }

@@ -4,9 +4,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::client::Client;
 use super::{Address, Channel, Message};
-use crate::amqp::{Fault, ReplyCode, glance, output};
+use crate::amqp::{Fault, ReplyCode, output};
 use crate::direct_reply::QUEUE;
 use crate::message::Facts;
+use crate::model::glance;
+use crate::session::Refusal;
 use crate::session::publish::{self, Targets};
 use crate::statistics::RoutingOutcome;
 
@@ -30,7 +32,7 @@ impl Channel {
         {
             message.properties = self.with_own_reply_to(&message.properties)?;
         }
-        let facts = Facts::read(&message.properties, &glance)?;
+        let facts = Facts::read(&message.properties, &glance).map_err(Refusal::from)?;
         let targets = client.session.route(&message.as_published(&facts), &glance)?;
         if let Some(transaction) = &mut self.transaction {
             let routed = Routed {

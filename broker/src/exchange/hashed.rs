@@ -5,7 +5,7 @@
 
 use super::weighted_targets::WeightedTargets;
 use super::{Arrival, InvalidArguments, InvalidBinding, Target, term};
-use crate::amqp::{Properties, Table, Value};
+use crate::model::{Properties, Table, Value};
 
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.
 const WEIGHT_MAX: u64 = u32::MAX as u64;

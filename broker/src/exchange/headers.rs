@@ -9,7 +9,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::{InvalidBinding, Target, Targets, Work, term};
-use crate::amqp::{ShortStr, Table, Value};
+use crate::model::{ShortStr, Table, Value};
 
 /// All distinct sets of binding arguments, each with its targets.
 #[derive(Clone, Debug, Default)]

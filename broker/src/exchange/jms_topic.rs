@@ -6,7 +6,7 @@ use imbl::OrdMap;
 
 use super::selector::Selector;
 use super::{InvalidBinding, Target, Targets, Work, term};
-use crate::amqp::{Table, Value};
+use crate::model::{Table, Value};
 
 /// The binding argument with the selector.
 const SELECTOR: &str = "rjms_erlang_selector";

@@ -10,7 +10,7 @@
 use std::cmp::Ordering;
 
 use self::term::Term;
-use crate::amqp::{Table, Value as Field};
+use crate::model::{Table, Value as Field};
 use crate::pattern::{self, Pattern};
 
 mod term;

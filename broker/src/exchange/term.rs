@@ -1,6 +1,6 @@
 //! Formats field values for error messages, in the Erlang notation that RabbitMQ's clients know.
 
-use crate::amqp::{ShortStr, Value};
+use crate::model::{ShortStr, Value};
 
 /// Formats a value for a message that puts quotes around it: strings appear without Erlang notation.
 pub(crate) fn text(value: &Value) -> String {

@@ -20,8 +20,9 @@ use super::request::Call;
 use super::{Api, list, queues};
 use crate::admin::definitions::arguments::{from_json, to_json};
 use crate::admin::protocol::Arguments;
-use crate::amqp::{Method, Table};
+use crate::amqp::Method;
 use crate::metadata::{Binding, Catalog, Destination};
+use crate::model::Table;
 use crate::name::{ExchangeName, QueueName};
 
 /// A binding in a list. Every queue is implicitly bound to the default exchange.
@@ -272,7 +273,7 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::amqp::Value as Field;
+    use crate::model::Value as Field;
 
     #[test]
     fn keys_are_rabbitmqs() {

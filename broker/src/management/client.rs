@@ -15,8 +15,9 @@ use tokio::time::timeout;
 
 use super::request::Call;
 use crate::amqp::frame::{self, Kind, PROTOCOL_HEADER};
-use crate::amqp::{Fault, Header, Method, Properties, ReplyCode, ShortStr, Table, Value, put_content, put_method};
+use crate::amqp::{Fault, Header, Method, ReplyCode, put_content, put_method};
 use crate::listener::Inside;
+use crate::model::{Properties, ShortStr, Table, Value};
 
 /// The only channel.
 const CHANNEL: u16 = 1;
@@ -191,7 +192,7 @@ impl Client {
 
     /// The properties and the body that follow a method.
     async fn content(&mut self) -> Result<(Properties, Bytes), Fault> {
-        let broken = |error: crate::amqp::content::Error| Fault::new(ReplyCode::InternalError, error.to_string());
+        let broken = |error: crate::model::encoding::Error| Fault::new(ReplyCode::InternalError, error.to_string());
         let frame = self.frame().await?;
         let header = Header::decode(&frame.payload).map_err(broken)?;
         let properties = Properties::decode(&header.properties).map_err(broken)?;

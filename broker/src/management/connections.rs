@@ -16,8 +16,8 @@ use super::{Api, figures, list, queues};
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
 use crate::admin::protocol::{ChannelRow, ConnectionRow, Request};
-use crate::amqp::Table;
 use crate::metadata::Queue;
+use crate::model::Table;
 use crate::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
 
 /// The close reason if the request has no `X-Reason` header.
@@ -313,8 +313,8 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, clients: &
         })
     });
     let own = arguments.get("x-consumer-timeout").and_then(|value| match value {
-        crate::amqp::Value::I64(timeout_ms) => u64::try_from(*timeout_ms).ok(),
-        crate::amqp::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),
+        crate::model::Value::I64(timeout_ms) => u64::try_from(*timeout_ms).ok(),
+        crate::model::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),
         _ => None,
     });
     let timeout_ms = own

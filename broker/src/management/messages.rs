@@ -13,7 +13,8 @@ use super::client::{Client, NACKED, Received, short};
 use super::outage::has_majority;
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
-use crate::amqp::{Fault, Method, Properties, ShortStr};
+use crate::amqp::{Fault, Method};
+use crate::model::{Properties, ShortStr};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;

@@ -32,12 +32,12 @@ fn different_deduplication_headers_have_different_keys() {
         "the name alone is not a header"
     );
 }
-use crate::amqp::ShortStr;
+use crate::model::ShortStr;
 
 #[test]
 fn expirations_are_decimal_milliseconds() {
     let check = |text: &str, expected: Result<u64, &str>| {
-        let read = expiration_ms(text).map_err(|fault| fault.text);
+        let read = expiration_ms(text).map_err(|error| error.text);
         assert_eq!(
             read,
             expected.map_err(|term| format!("invalid expiration '{text}': {term}"))
@@ -101,9 +101,9 @@ fn cc_must_be_an_array() {
     let mut headers = Table::new();
     headers.insert("CC", Value::I32(1));
     let (whole, table) = properties(headers);
-    let fault = copies(&whole, &table).expect_err("not an array");
+    let error = copies(&whole, &table).expect_err("not an array");
     assert_eq!(
-        fault.text,
+        error.text,
         "invalid message: {unacceptable_type_in_header,\"CC\",signedint}"
     );
 }

@@ -8,9 +8,9 @@ use warren_cluster::version;
 use self::Kinds::{All, C, CQ, Q, S};
 use super::facts::Resource;
 use super::refusal::Refusal;
-use crate::amqp::short_str::LEN_MAX;
-use crate::amqp::{Table, Value};
 use crate::exchange::term;
+use crate::model::short_str::LEN_MAX;
+use crate::model::{Table, Value};
 use crate::name::{ExchangeName, RoutingKey};
 pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
 

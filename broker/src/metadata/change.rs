@@ -8,9 +8,9 @@ use super::facts::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
 use super::nodes;
 use super::policy::SetPolicy;
-use crate::amqp::Table;
 use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange;
+use crate::model::Table;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 pub(super) mod codec;

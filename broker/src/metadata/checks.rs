@@ -12,8 +12,8 @@ use super::change::{Bind, DeclareExchange, DeclareQueue, DeleteExchange};
 use super::facts::{Binding, Destination, Exchange, Queue, Resource};
 use super::refusal::Refusal;
 use super::view::{BindingKey, Catalog, Space};
-use crate::amqp::Value;
 use crate::exchange;
+use crate::model::Value;
 
 /// Names are short strings.
 const NAME_LEN_MAX: usize = 255;
@@ -37,7 +37,7 @@ pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
 }
 
 /// Whether the server may choose the name of a queue with these arguments.
-pub fn check_server_named(arguments: &crate::amqp::Table) -> Result<(), Refusal> {
+pub fn check_server_named(arguments: &crate::model::Table) -> Result<(), Refusal> {
     match Kind::of(arguments) {
         Kind::Classic => Ok(()),
         kind @ (Kind::Quorum | Kind::Stream) => Err(Refusal::ServerNamed(kind)),

@@ -12,8 +12,8 @@ use super::permission::{Permission, TopicPermission};
 use super::policy::{Dialect, Policy};
 use super::view::{BindingKey, Catalog, Load, Space};
 use super::{Effect, memory};
-use crate::amqp::table::PackedTable;
 use crate::exchange::{self, Target};
+use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 
 /// The predeclared exchanges of every vhost: name, type, internal.
@@ -62,7 +62,7 @@ impl Edit<'_> {
                 true,
                 false,
                 internal,
-                crate::amqp::Table::new(),
+                crate::model::Table::new(),
             ));
             space.exchanges.insert(exchange.name.clone(), exchange.clone());
             self.out.push(Effect::ExchangeDeclared(exchange));

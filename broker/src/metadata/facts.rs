@@ -10,10 +10,10 @@ use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
 use super::limits::Limits;
 use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
-use crate::amqp::Table;
-use crate::amqp::table::PackedTable;
 use crate::auth::PasswordHash;
 use crate::exchange::{self, Matcher, Target};
+use crate::model::Table;
+use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 /// The size limit for a recent-history exchange's messages. A newly bound destination gets them all at once.

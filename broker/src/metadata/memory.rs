@@ -5,8 +5,8 @@
 
 use super::edit::predeclared;
 use super::{Catalog, Exchange, Queue};
-use crate::amqp::Table;
 use crate::exchange::Kind;
+use crate::model::Table;
 
 /// Includes the actor, Raft state and statistics.
 const QUEUE_BYTES: usize = 16 << 10;

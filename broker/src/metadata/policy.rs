@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 
 use super::arguments::{Arguments, Kind};
 use super::refusal::Refusal;
-use crate::amqp::Table;
+use crate::model::Table;
 use crate::name::{ExchangeName, VhostName};
 use crate::pattern::Pattern;
 

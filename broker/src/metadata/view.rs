@@ -20,9 +20,9 @@ use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
-use crate::amqp::{Table, Value};
 use crate::auth::LoginAttempt;
 use crate::exchange::{Arrival, Matcher, Target};
+use crate::model::{Table, Value};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 /// Why a message cannot be routed.

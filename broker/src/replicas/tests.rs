@@ -3,8 +3,8 @@
 use warren_cluster::NodeId;
 
 use super::*;
-use crate::amqp::table::PackedTable;
 use crate::metadata::{Arguments, EffectivePolicies, Kind, Purpose};
+use crate::model::table::PackedTable;
 
 const OWN: NodeIncarnation = NodeIncarnation {
     node: 1,

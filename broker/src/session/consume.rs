@@ -10,8 +10,8 @@ use super::limits::CONSUMER_BYTES;
 use super::stream::StreamOptions;
 use super::topology::check_arguments;
 use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
-use crate::amqp::Table;
 use crate::metadata::{Access, Kind, Queue};
+use crate::model::Table;
 use crate::queue::client::{Asked, ChannelId};
 
 /// A client's request for a new consumer.

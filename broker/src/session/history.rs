@@ -16,10 +16,10 @@ use warren_proto::record::{Command, Delivery, Publish, Stored};
 
 use super::fanout::HiddenQueueTtls;
 use super::{Answer, Operation, Progress, Session};
-use crate::amqp::{Table, glance};
 use crate::exchange::{Arrival, Work};
 use crate::message::expiration_ms;
 use crate::metadata::{Bind, Destination, Queue};
+use crate::model::{Table, glance};
 use crate::queue::client::{Asked, ChannelId};
 
 /// Number of messages that are requested together: the queue answers them with one log entry.

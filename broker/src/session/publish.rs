@@ -7,11 +7,11 @@ use warren_proto::record::Publish;
 
 use super::fanout::{Fanout, HiddenQueueTtls, OwnedPublish};
 use super::{Reason, Refusal, Session};
-use crate::amqp::{Glance, Table};
 use crate::direct_reply::Token;
 use crate::exchange::{Arrival, Work};
 use crate::message::Facts;
 use crate::metadata::{self, Access, Queue, Resource, Unroutable};
+use crate::model::{Glance, Table};
 use crate::queue::client::ChannelId;
 
 /// A message that a client publishes.

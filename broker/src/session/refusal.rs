@@ -1,7 +1,7 @@
 //! Why the broker refuses a client's request. Each protocol translates the reason into its own error codes.
 
-use crate::metadata;
 pub use crate::metadata::Reason;
+use crate::{message, metadata};
 
 /// A refused request. It has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,5 +23,11 @@ impl Refusal {
 impl From<metadata::Refusal> for Refusal {
     fn from(refusal: metadata::Refusal) -> Self {
         Self::new(refusal.reason(), refusal.to_string())
+    }
+}
+
+impl From<message::Invalid> for Refusal {
+    fn from(invalid: message::Invalid) -> Self {
+        Self::new(Reason::PreconditionFailed, invalid.text)
     }
 }

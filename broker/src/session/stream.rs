@@ -4,10 +4,10 @@ use warren_proto::queue::{StreamFrom, stream_from::At};
 
 use super::consume::Consume;
 use super::{Reason, Refusal};
-use crate::amqp::Value;
 use crate::exchange::term;
 use crate::metadata::arguments::age_ms;
 use crate::metadata::{Kind, Queue};
+use crate::model::Value;
 
 const OFFSET: &str = "x-stream-offset";
 const FILTER: &str = "x-stream-filter";

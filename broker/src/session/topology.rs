@@ -13,7 +13,6 @@ use super::consume::refuse_stream;
 use super::history::History;
 use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
 use super::{Answer, Operation, Progress, Reason, Refusal, Session};
-use crate::amqp::{Table, Value};
 use crate::direct_reply::is_reply_name;
 use crate::exchange::Kind;
 use crate::metadata::{
@@ -21,6 +20,7 @@ use crate::metadata::{
     Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
     place_hidden_queue, place_replicas,
 };
+use crate::model::{Table, Value};
 use crate::name::{ExchangeName, QueueName, RoutingKey};
 use crate::queue::client::{Asked, ChannelId};
 

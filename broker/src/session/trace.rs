@@ -12,8 +12,8 @@ use bytes::Bytes;
 use warren_proto::record::{Publish, Stored, short_strings};
 
 use super::Session;
-use crate::amqp::{Properties, ShortStr, Table, Value};
 use crate::exchange::Arrival;
+use crate::model::{Properties, ShortStr, Table, Value};
 use crate::name::VhostName;
 
 /// The exchange that the copies are published to.

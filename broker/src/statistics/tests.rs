@@ -8,8 +8,8 @@ use warren_proto::record::SessionId;
 use super::figures::{ChannelGauges, Delivered};
 use super::session::Sizes;
 use super::*;
-use crate::amqp::table::PackedTable;
 use crate::metadata::{Arguments, EffectivePolicies, Kind, NodeIncarnation, Placement, Purpose, Queue};
+use crate::model::table::PackedTable;
 
 const SESSION: SessionId = SessionId {
     node: 1,

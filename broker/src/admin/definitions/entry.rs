@@ -99,7 +99,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    pub(super) fn table(&self) -> Checked<crate::amqp::Table> {
+    pub(super) fn table(&self) -> Checked<crate::model::Table> {
         arguments::from_json(&self.object("arguments")?).or_else(|error| self.fault(error))
     }
 

@@ -5,9 +5,11 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::tables::nested;
-use crate::amqp::content::{Error, Glance, Header, Properties, glance, with_headers};
-use crate::amqp::table::DEPTH_MAX;
+use crate::amqp::content::Header;
 use crate::amqp::{ShortStr, Table, Value};
+use crate::model::encoding::Error;
+use crate::model::table::DEPTH_MAX;
+use crate::model::{Glance, Properties, glance, with_headers};
 
 proptest! {
     #[test]

@@ -9,10 +9,11 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::generate::Generate;
-use crate::amqp::content::{Header, Properties};
+use crate::amqp::content::Header;
 use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::method::strategies;
 use crate::amqp::{Method, ShortStr, Table, Value, put_method};
+use crate::model::Properties;
 
 /// Converts a field to the other crate's type.
 trait Theirs {

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::methods::any_method;
-use crate::amqp::content::Properties;
 use crate::amqp::frame::{Error, FRAME_END, Frame, Kind, decode, put_heartbeat};
 use crate::amqp::{put_content, put_method};
+use crate::model::Properties;
 
 const FRAME_MAX: u32 = 4096;
 

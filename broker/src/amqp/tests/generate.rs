@@ -4,8 +4,8 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::amqp::content::Properties;
 use crate::amqp::{ShortStr, Table, Value};
+use crate::model::Properties;
 
 /// A strategy for one argument type of a method.
 pub(in crate::amqp) trait Generate: Sized {

@@ -7,10 +7,11 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::methods::any_method;
-use crate::amqp::content::{Header, Properties, put_content};
+use crate::amqp::content::{Header, put_content};
 use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::output::{Output, SHARE_MIN, Sink, put_deliver, put_get_ok, put_return};
 use crate::amqp::{Method, ShortStr};
+use crate::model::Properties;
 
 const FRAME_MAX: u32 = 8192;
 

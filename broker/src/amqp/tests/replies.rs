@@ -3,7 +3,8 @@
 use proptest::prelude::*;
 
 use crate::amqp::reply_code::{Fault, ReplyCode};
-use crate::amqp::{Method, frame, method, wire};
+use crate::amqp::{Method, frame, method};
+use crate::model::encoding;
 
 #[test]
 fn codes_are_those_of_the_specification() {
@@ -84,7 +85,7 @@ fn undecodable_input_has_its_codes() {
         "Malformed UTF-8 in shortstr",
     );
     check(
-        wire::Error::MalformedUtf8.into(),
+        encoding::Error::MalformedUtf8.into(),
         ReplyCode::FrameError,
         "Malformed UTF-8 in shortstr",
     );

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::amqp::content::{Properties, put_content};
+use crate::amqp::content::put_content;
 use crate::amqp::frame::{self, Frame, Kind};
 use crate::amqp::method::{ALL, Method, put_method};
 use crate::amqp::{Table, Value};
+use crate::model::Properties;
 
 const FRAME_MAX: u32 = 4096;
 

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::generate::Generate;
-use crate::amqp::table::{DEPTH_MAX, Error, Table, Value};
+use crate::model::table::{DEPTH_MAX, Error, Table, Value};
 
 #[track_caller]
 fn check_bytes(value: Value, expected: &[u8]) {

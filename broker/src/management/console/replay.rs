@@ -19,7 +19,7 @@ use tokio::time::{Duration, Instant, sleep_until};
 
 use crate::admin::browse::{Contents, words};
 use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
-use crate::amqp::{Fault, Method, Properties, ReplyCode, Table};
+use crate::amqp::{Fault, Method, ReplyCode};
 use crate::clock;
 use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
@@ -27,6 +27,7 @@ use crate::management::client::{Client, Confirm, Received, short};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
 use crate::metadata::Access;
+use crate::model::{Properties, Table};
 
 /// The limit for unconfirmed copies.
 const UNCONFIRMED_MAX: usize = 256;
@@ -431,7 +432,7 @@ mod tests {
         let mut headers = Table::new();
         headers.insert(
             "x-first-death-queue",
-            crate::amqp::Value::LongStr(queue.to_owned().into()),
+            crate::model::Value::LongStr(queue.to_owned().into()),
         );
         Received {
             delivery_tag: 1,

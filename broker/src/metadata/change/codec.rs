@@ -16,8 +16,8 @@ use super::{
 mod settings;
 
 pub(in crate::metadata) use self::settings::{limits, limits_to_proto};
-use crate::amqp::Table;
 use crate::auth::{Algorithm, PasswordHash};
+use crate::model::Table;
 
 impl Change {
     /// Encodes the command for an entry's payload, which may hold several commands in a row.

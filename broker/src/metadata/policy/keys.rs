@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::Definition;
-use crate::amqp::short_str::LEN_MAX;
 use crate::metadata::arguments::{Kind, age_ms};
+use crate::model::short_str::LEN_MAX;
 
 type Check = fn(&Value) -> bool;
 

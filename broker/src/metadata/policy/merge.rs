@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use super::Definition;
-use crate::amqp::Table;
 use crate::metadata::arguments::{
     Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow, age_ms, declared_delivery_limit,
     delivery_limit, routing_key,
 };
+use crate::model::Table;
 use crate::name::ExchangeName;
 
 /// Merges the two definitions. For limits the stricter value wins, for other keys the operator's.

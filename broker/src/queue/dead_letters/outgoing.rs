@@ -7,11 +7,10 @@
 use bytes::Bytes;
 use warren_proto::record::{Stored, short_strings};
 
-use crate::amqp::content::{Properties, with_headers};
-use crate::amqp::{ShortStr, Table, Value};
 use crate::exchange::DELAY;
 use crate::message::expiration_ms;
 use crate::metadata::Queue;
+use crate::model::{Properties, ShortStr, Table, Value, with_headers};
 use crate::queue::machine::{DeadLetter, Reason};
 
 const DEATHS: &str = "x-death";

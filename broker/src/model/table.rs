@@ -6,10 +6,10 @@ use std::hash::{Hash, Hasher};
 use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
+use super::encoding::{self, Reader};
 use super::short_str::ShortStr;
-use super::wire::{self, Reader};
 
-pub use super::wire::Error;
+pub use super::encoding::Error;
 
 /// Maximum nesting depth of tables and arrays. It bounds the recursion of all code that walks a table.
 pub const DEPTH_MAX: usize = 256;
@@ -66,7 +66,7 @@ pub enum Value {
     U16(u16),
     I32(i32),
     U32(u32),
-    /// `l` on the wire; `L` is read as well.
+    /// Encoded as `l`; `L` is read as well.
     I64(i64),
     F32(f32),
     F64(f64),
@@ -102,7 +102,7 @@ impl Table {
         read_fields(Reader::new(bytes), DEPTH_MAX)
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
         read_fields(reader.nested()?, DEPTH_MAX)
     }
 
@@ -110,7 +110,7 @@ impl Table {
     pub fn encode(&self, out: &mut BytesMut) {
         put_length_prefixed(out, |out| {
             for (name, value) in &self.0 {
-                wire::put_short_bytes(out, name.as_bytes());
+                encoding::put_short_bytes(out, name.as_bytes());
                 value.encode(out);
             }
         });
@@ -208,7 +208,7 @@ impl Value {
         }
     }
 
-    /// The octet that stands for the type on the wire.
+    /// The octet that stands for the type in the encoding.
     pub const fn tag(&self) -> u8 {
         match self {
             Self::Bool(_) => b't',
@@ -313,7 +313,7 @@ impl Value {
                 out.put_u8(*scale);
                 out.put_u32(*value);
             }
-            Self::LongStr(bytes) | Self::ByteArray(bytes) => wire::put_long_bytes(out, bytes),
+            Self::LongStr(bytes) | Self::ByteArray(bytes) => encoding::put_long_bytes(out, bytes),
             Self::Array(values) => put_length_prefixed(out, |out| values.iter().for_each(|value| value.encode(out))),
             Self::Timestamp(seconds) => out.put_u64(*seconds),
             Self::Table(table) => table.encode(out),

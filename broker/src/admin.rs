@@ -22,7 +22,6 @@ use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
 use crate::alarms::Alarms;
 use crate::auth::{Algorithm, PasswordHash, Passwords};
 use crate::config::Config;
-use crate::connection::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use crate::connection::registry::Registry;
 use crate::contain::contain_future;
 use crate::directory::Directory;
@@ -30,6 +29,7 @@ use crate::listener;
 use crate::metadata::View;
 use crate::metadata::client::MetadataClient;
 use crate::name::{UserName, VhostName};
+use crate::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use crate::session::trace::Traces;
 use protocol::{Listener, Request, status};
 

@@ -1,5 +1,5 @@
-//! An AMQP channel: assembles messages from frames, handles methods in order, and keeps track of deliveries that the
-//! client has not settled.
+//! An AMQP channel: assembles messages from frames, translates methods in order into requests to the session, and its
+//! answers back. It implements only what no other protocol has: transactions and the channel-wide prefetch limit.
 //!
 //! ```text
 //!  frames --> [assembly] --> method --> answered at once
@@ -22,19 +22,17 @@ use crate::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
 use crate::name::QueueName;
 use crate::queue::client::ChannelId;
 use crate::session::limits::LARGE_MESSAGE_BYTES;
+use crate::session::{Confirm, Ledger, Verdict};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, SessionQuota};
 
 use self::client::Client;
-use self::confirm::{Confirm, Confirms};
 pub use self::describe::ChannelInfo;
 use self::direct_reply::Replies;
 use self::transaction::Transaction;
-use self::unacked::Unacked;
 use self::waiting::Waiting;
 use self::window::Window;
 
 pub(crate) mod client;
-mod confirm;
 mod consume;
 mod describe;
 mod direct_reply;
@@ -42,7 +40,6 @@ mod prefetch;
 mod publish;
 mod topology;
 mod transaction;
-mod unacked;
 mod waiting;
 mod window;
 
@@ -111,17 +108,12 @@ pub(crate) struct Channel {
     is_fanning_out: bool,
     /// Class and method id of the method being handled or waited for, for channel.close or connection.close.
     method: (u16, u16),
-    /// Set in confirm mode.
-    confirms: Option<Confirms>,
     /// Set in transaction mode.
     transaction: Option<Box<Transaction>>,
     /// The channel is in [`Client::channels_with_confirms`].
     has_confirms: bool,
     /// Buffer, to save allocations.
     confirm_frames: Vec<Confirm>,
-    /// The delivery tag of the last delivery.
-    last_tag: u64,
-    unacked: Unacked,
     /// basic.qos without `global`: the limit of each consumer that starts later.
     prefetch: u16,
     /// basic.qos with `global`: the limit of all consumers together.
@@ -134,7 +126,7 @@ pub(crate) struct Channel {
     replies: Option<Replies>,
     /// The queue that was declared last: an empty queue name stands for it.
     last_queue: Option<QueueName>,
-    tally: ChannelTally,
+    ledger: Ledger,
 }
 
 impl Channel {
@@ -148,19 +140,16 @@ impl Channel {
             held: VecDeque::new(),
             is_fanning_out: false,
             method: (0, 0),
-            confirms: None,
             transaction: None,
             has_confirms: false,
             confirm_frames: Vec::new(),
-            last_tag: 0,
-            unacked: Unacked::default(),
             prefetch: 0,
             window: Window::default(),
             is_rebalancing: false,
             consumers: BTreeMap::new(),
             replies: None,
             last_queue: None,
-            tally: ChannelTally::default(),
+            ledger: Ledger::new(id),
         }
     }
 
@@ -284,15 +273,12 @@ impl Channel {
             );
             return Err(Fault::new(ReplyCode::UnexpectedFrame, text));
         }
-        let (size, max) = (header.body_size, client.session.limits.message_size_max);
+        let size = header.body_size;
         if size > BODY_SIZE_HARD_MAX {
             let text = format!("content of {size} bytes exceeds the maximum of {BODY_SIZE_HARD_MAX}");
             return Err(Fault::new(ReplyCode::FrameError, text));
         }
-        if size > max {
-            let text = format!("message size {size} is larger than configured max size {max}");
-            return Err(Fault::new(ReplyCode::PreconditionFailed, text));
-        }
+        client.session.check_body_size(size)?;
         self.is_detached = false;
         if size > LARGE_MESSAGE_BYTES {
             client.large_message = client.large_message.max(usize::try_from(size).ok());
@@ -393,10 +379,10 @@ impl Channel {
                 return not_implemented("requeue=false");
             }
             Method::BasicRecover { .. } => {
-                self.recover(client);
+                self.recover(client)?;
                 client.reply(self.id.number, &Method::BasicRecoverOk {});
             }
-            Method::BasicRecoverAsync { .. } => self.recover(client),
+            Method::BasicRecoverAsync { .. } => self.recover(client)?,
             Method::BasicQos {
                 prefetch_size,
                 prefetch_count,
@@ -433,7 +419,7 @@ impl Channel {
                     let text = "cannot switch from tx to confirm mode";
                     return Err(Fault::new(ReplyCode::PreconditionFailed, text));
                 }
-                self.confirms.get_or_insert_default();
+                self.ledger.enable_confirms();
                 if !no_wait {
                     client.reply(self.id.number, &Method::ConfirmSelectOk {});
                 }
@@ -478,36 +464,18 @@ impl Channel {
             .ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
-    /// A queue confirms the publishes with these sequence numbers.
-    pub(crate) fn confirmed(&mut self, client: &mut Client, range: NumberRange) {
-        self.answered(client, range, true, Confirms::confirmed);
-    }
-
-    /// A queue refuses the publishes with these sequence numbers.
-    pub(crate) fn refused(&mut self, client: &mut Client, range: NumberRange) {
-        self.answered(client, range, false, Confirms::refused);
-    }
-
-    /// A queue has ended, and may not have had the publishes with these sequence numbers. A transaction succeeds without
-    /// it, as if it had been deleted before.
-    pub(crate) fn lost(&mut self, client: &mut Client, range: NumberRange) {
-        self.answered(client, range, true, Confirms::lost);
-    }
-
-    /// Passes a queue's answer on: to the transaction, which needs to know whether it succeeds, or to `confirm`.
-    fn answered(&mut self, client: &mut Client, range: NumberRange, succeeds: bool, confirm: fn(&mut Confirms, u64)) {
+    /// One queue's verdict on the publishes with these sequence numbers.
+    pub(crate) fn on_verdict(&mut self, client: &mut Client, range: NumberRange, verdict: Verdict) {
         if let Some(transaction) = &mut self.transaction {
-            return transaction.answered(range, succeeds);
+            // A transaction succeeds without a queue that has ended, as if it had been deleted before.
+            return transaction.answered(range, verdict != Verdict::Refused);
         }
-        let Some(confirms) = &mut self.confirms else { return };
-        for tag in range.numbers() {
-            confirm(confirms, tag);
-        }
+        self.ledger.on_verdict(range, verdict);
         self.schedule_confirms(client);
     }
 
     fn schedule_confirms(&mut self, client: &mut Client) {
-        if !self.has_confirms && self.confirms.as_ref().is_some_and(Confirms::is_ready) {
+        if !self.has_confirms && self.ledger.has_confirms() {
             self.has_confirms = true;
             client.channels_with_confirms.push(self.id.number);
         }
@@ -516,10 +484,7 @@ impl Channel {
     /// Writes the confirms that have become due to the output.
     pub(crate) fn write_confirms(&mut self, client: &mut Client) {
         self.has_confirms = false;
-        let Some(confirms) = &mut self.confirms else { return };
-        self.tally
-            .confirm(&mut client.session.tally, confirms.acked(), confirms.lowest());
-        confirms.drain(&mut self.confirm_frames);
+        self.ledger.take_confirms(&mut client.session, &mut self.confirm_frames);
         for frame in self.confirm_frames.drain(..) {
             let method = match frame {
                 Confirm::Ack { tag, multiple } => Method::BasicAck {
@@ -544,58 +509,34 @@ impl Channel {
         if let Some(Assembly::Body { cost, .. }) = self.assembly.take() {
             client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
         }
-        self.confirms = None;
         self.replies = None;
         // Messages whose settlement was not committed are unsettled again.
         self.abort_transaction(client);
         self.window = Window::default();
-        let ended = std::mem::take(&mut self.consumers).into_values();
-        let consumers: Vec<(u32, u64)> = ended
-            .filter_map(|id| Some((id, client.session.consumers.remove(&id)?.group)))
-            .collect();
         // Messages that the client has received return to their queues with a higher delivery count, as when a RabbitMQ
-        // channel process ends. The consumers are stopped first, or the queues would deliver these messages to them
-        // again.
-        if self.unacked.len() > 0 {
-            for &(consumer, group) in &consumers {
-                client.session.ask_to_stop(self.id, group, consumer);
-            }
-            self.unacked.take_all(|_, message| {
-                client
-                    .session
-                    .settle(Settlement::Reject, message.group, message.seq, message.consumer);
-            });
-        }
-        // Messages that were sent but not received yet return to their queues with an unchanged delivery count.
-        self.cancel_all(client, &consumers);
+        // channel process ends.
+        let consumers = std::mem::take(&mut self.consumers).into_values();
+        self.ledger.close(&mut client.session, consumers, Settlement::Reject);
     }
 
     /// Its counters since it was opened.
     pub(crate) fn tally(&self) -> &ChannelTally {
-        &self.tally
+        self.ledger.tally()
     }
 
     /// Its counters and gauges, for the node's statistics.
     pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
         let info = self.describe();
         let (messages_uncommitted, acks_uncommitted) = info.transaction.unwrap_or_default();
-        let tally = *self.tally.tally();
-        ChannelReport {
-            number: self.id.number,
-            opening: self.id.opening,
-            tally,
-            items: self.tally.take_items(quota),
-            gauges: ChannelGauges {
-                consumers: info.consumer_count.into(),
-                messages_unacknowledged: info.messages_unacknowledged,
-                messages_unconfirmed: info.messages_unconfirmed,
-                messages_uncommitted,
-                acks_uncommitted,
-                prefetch_count: info.prefetch_count.into(),
-                global_prefetch_count: info.global_prefetch_count.into(),
-                publishers: u64::from(tally.published.received > 0),
-            },
-        }
+        let gauges = ChannelGauges {
+            consumers: info.consumer_count.into(),
+            messages_uncommitted,
+            acks_uncommitted,
+            prefetch_count: info.prefetch_count.into(),
+            global_prefetch_count: info.global_prefetch_count.into(),
+            ..ChannelGauges::default()
+        };
+        self.ledger.report(quota, gauges)
     }
 
     /// Its state, for listings.
@@ -603,9 +544,9 @@ impl Channel {
         ChannelInfo {
             number: self.id.number,
             consumer_count: self.consumers.len() as u32 + u32::from(self.replies.is_some()),
-            messages_unacknowledged: self.unacked.len() as u64,
-            messages_unconfirmed: self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64,
-            confirm: self.confirms.is_some(),
+            messages_unacknowledged: self.ledger.unsettled(),
+            messages_unconfirmed: self.ledger.unconfirmed(),
+            confirm: self.ledger.is_confirming(),
             transaction: self.transaction.as_deref().map(Transaction::len),
             prefetch_count: self.prefetch,
             global_prefetch_count: self.window.limit(),

@@ -32,22 +32,21 @@ use crate::metadata::View;
 use crate::model::table::PackedTable;
 use crate::name::{UserName, VhostName};
 use crate::queue::client::{ChannelId, Notice};
-use crate::session::Session;
 use crate::session::catch_up::PublishCounts;
+use crate::session::events::TICK_MS;
 use crate::session::memory::HeldMemory;
+use crate::session::{Session, back_pressure, opening};
 
 pub use self::certificate::Certificate;
 use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::describe::{ConnectionInfo, Description};
 pub use self::tls::TlsInfo;
-pub use crate::session::{BatchSender, Effect, Limits};
+pub use crate::session::{BatchSender, Effect, Limits, counts};
 
 pub mod actor;
-mod back_pressure;
 mod blocking;
 mod certificate;
 mod control;
-pub mod counts;
 mod describe;
 mod ending;
 mod events;
@@ -65,14 +64,6 @@ mod tls;
 const REFUSED_MS: u64 = 3_000;
 /// Maximum wait for connection.close-ok, and for the client to read the last output.
 const CLOSE_OK_MS: u64 = 10_000;
-/// Maximum wait for the queues of an ended connection to apply what it had sent.
-const LINGER_MS: u64 = 10_000;
-/// How soon a batch is sent again after the mailbox or link was full.
-const RETRY_MS: u64 = 10;
-/// Interval for checking whether a client with held read-ahead messages has paused.
-const HELD_TICK_MS: u64 = 50;
-/// Interval for checking timeouts while a queue owes an answer.
-const TICK_MS: u64 = 300;
 /// What opening a channel counts towards [`TURN_STEPS_MAX`].
 const CHANNEL_OPEN_STEPS: u32 = 200;
 /// Maximum frame size before tuning. connection.start-ok with many client properties must fit.
@@ -450,12 +441,8 @@ impl Connection {
             );
             return self.fault(0, Fault::new(ReplyCode::NotAllowed, text));
         }
-        let max = self.client.session.limits.channels_max;
-        if max > 0 && self.counts.channels() >= max {
-            let node = &self.client.session.limits.node_name;
-            let text =
-                format!("number of channels opened on node '{node}' has reached the maximum allowed limit of {max}");
-            return self.fault(0, Fault::new(ReplyCode::NotAllowed, text));
+        if let Err(refusal) = opening::check_node_channels(&self.client.session.limits, &self.counts) {
+            return self.fault(0, refusal.into());
         }
         if let Err(text) = self.count_declared() {
             return self.fault(0, Fault::new(ReplyCode::ResourceError, text));
@@ -470,8 +457,7 @@ impl Connection {
         self.client.session.tally.channels_opened += 1;
         self.count_channels();
         let catalog = self.client.session.catalog();
-        let user = catalog.user(&self.client.session.user);
-        if user.is_some_and(|user| user.limits.channels_max().is_some())
+        if opening::channels_max(&catalog, &self.client.session.user).is_some()
             && let Some(channel) = self.channels.get_mut(&number)
         {
             channel.wait_for_channel_count();
@@ -501,10 +487,7 @@ impl Connection {
     pub fn on_tick(&mut self) {
         let now_ms = self.client.session.now_ms;
         let mut notices = std::mem::take(&mut self.notices);
-        self.client
-            .session
-            .queues
-            .tick(now_ms, self.client.session.limits.publish_timeout_ms, &mut notices);
+        self.client.session.on_tick(&mut notices);
         self.dispatch(&mut notices);
         self.notices = notices;
         match self.phase {
@@ -606,11 +589,8 @@ impl Connection {
                 self.resumable.push(id.number);
             }
         }
-        let session = &self.client.session;
         if let Ending::Draining { .. } = self.ending
-            && session.queues.is_all_applied()
-            && session.submitted == 0
-            && session.has_fanned_out()
+            && self.client.session.is_drained()
         {
             self.finish_draining();
         }
@@ -622,9 +602,7 @@ impl Connection {
         match self.phase {
             Phase::Running => {
                 !self.blocking.is_blocked
-                    && self.client.session.queues.unapplied_bytes() < limits.unapplied_bytes_max
-                    && self.client.session.queues.unapplied_commands() < limits.unapplied_commands_max
-                    && self.client.session.has_fanned_out()
+                    && self.client.session.has_room()
                     && self.client.output.len() < limits.output_bytes_max
                     && self.unread.exceeded_limit().is_none()
                     && self.held_bytes < limits.held_bytes_max
@@ -660,13 +638,8 @@ impl Connection {
     /// When [`Connection::on_tick`] has to be called next.
     pub fn next_tick_ms(&self) -> Option<u64> {
         let now_ms = self.client.session.now_ms;
-        let queues = if self.client.session.queues.has_unsent() {
-            Some(now_ms + RETRY_MS)
-        } else if self.client.session.queues.is_holding() {
-            Some(now_ms + HELD_TICK_MS)
-        } else {
-            (self.client.session.queues.needs_tick() || self.requests.has_waiting()).then_some(now_ms + TICK_MS)
-        };
+        let queues = self.client.session.next_tick_ms();
+        let requests = self.requests.has_waiting().then_some(now_ms + TICK_MS);
         let phase = match self.phase {
             Phase::Header
             | Phase::Start
@@ -690,6 +663,7 @@ impl Connection {
         let memory = depends_on_node.then_some(now_ms + TICK_MS);
         [
             queues,
+            requests,
             phase,
             ending,
             report,

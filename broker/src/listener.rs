@@ -15,12 +15,12 @@ use crate::alarms::Alarms;
 use crate::amqp::{Fault, ReplyCode};
 use crate::connection::Limits;
 use crate::connection::actor::{ConnectionActor, Shared};
-use crate::connection::counts::{ConnectionCounts, OtherNodes};
 use crate::connection::registry::{Registry, Total};
 use crate::directory::Directory;
 use crate::files::Sockets;
 use crate::metadata::client::MetadataClient;
 use crate::session::catch_up::PublishCounts;
+use crate::session::counts::{ConnectionCounts, OtherNodes};
 use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  AMQP 0-9-1 (connection, channels) ──┐                        ┌──▶ queues, through their leaders
-//!  requests from inside the node    ───┼──▶ Session ─▶ effects ─┼──▶ the metadata
+//!  the HTTP API (management/client) ───┼──▶ Session ─▶ effects ─┼──▶ the metadata
 //!                                      │                        └──▶ other sessions (direct replies)
 //!                                      └── Operation, Answer, Refusal ◀── events from queues
 //! ```
@@ -18,8 +18,11 @@
 //! an [`Operation`]. The caller keeps it and passes it back with each answer, until the result is an [`Answer`] or a
 //! [`Refusal`].
 //!
-//! Frames, reply codes, delivery tags and publisher confirms' sequence numbers belong to the protocols and do not
-//! appear here.
+//! A *channel* is an ordered sequence of requests within a session. Its unconfirmed publishes and unsettled deliveries
+//! are in a [`Ledger`].
+//!
+//! Frames, methods and reply codes belong to the protocols and do not appear here; `tidy.rs` checks that. Arguments and
+//! properties have the types of [`crate::model`].
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -30,7 +33,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rand::RngCore as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
-use warren_proto::record::{Command, Delivery, Events, Outcome, SessionId};
+use warren_proto::record::{Command, Outcome, SessionId};
 
 use self::fanout::Fanouts;
 use self::routes::Routes;
@@ -38,25 +41,34 @@ use crate::auth::LoginAttempt;
 use crate::direct_reply::{RegistryHandle, Reply, Token};
 use crate::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use crate::name::{UserName, VhostName};
-use crate::queue::client::{Accepted, Asked, ChannelId};
+use crate::queue::client::{Asked, ChannelId};
 use crate::queue::machine::{ALLOWANCES_SINCE, READ_AHEAD_SINCE, UNWRITTEN_BYTES_MAX};
 use crate::statistics::SessionTally;
 
+pub(crate) use self::confirm::Confirm;
+pub(crate) use self::ledger::{Got, Ledger, Receipt, Tags, Verdict};
 pub use self::limits::Limits;
 pub(crate) use self::operation::{Answer, Operation, Progress};
 pub use self::queues::BatchSender;
 pub(crate) use self::queues::{Queues, Unwritten};
 pub use self::refusal::{Reason, Refusal};
+pub(crate) use self::unacked::UnackedMessage;
 
 mod access;
+pub(crate) mod back_pressure;
 pub(crate) mod catch_up;
+mod confirm;
 pub(crate) mod consume;
 pub(crate) mod content;
+pub mod counts;
+pub(crate) mod events;
 pub(crate) mod fanout;
 mod history;
 pub mod leaders;
+mod ledger;
 pub(crate) mod limits;
 pub mod memory;
+pub(crate) mod opening;
 mod operation;
 pub(crate) mod publish;
 mod queues;
@@ -66,6 +78,7 @@ mod routes;
 mod stream;
 pub(crate) mod topology;
 pub mod trace;
+mod unacked;
 
 /// A consumer without a prefetch limit reports its progress to its queue each time that it was sent this many messages.
 const CREDIT_STEP: u64 = 500;
@@ -329,9 +342,14 @@ impl Session {
         self.effects.push(Effect::Submit(channel, Box::new(change)));
     }
 
-    /// A message of `len` bytes for `consumer` was written to the client's socket. `message` is its number in the queue if
-    /// that counts as its acknowledgement.
-    pub(crate) fn delivered(&mut self, consumer: u32, group: u64, message: Option<u64>, len: u32) {
+    /// A delivery was written to the client. Its queue may send more.
+    pub(crate) fn delivered(&mut self, receipt: Receipt) {
+        let Receipt {
+            consumer,
+            group,
+            message,
+            len,
+        } = receipt;
         if let Some(message) = message
             && let Some(client) = self.queues.known(group)
         {
@@ -356,10 +374,10 @@ impl Session {
         }
     }
 
-    /// Settles a message with its queue. `consumer` is 0 for a message from basic.get. Returns whether the queue will
+    /// Settles a message with its queue. `consumer` is 0 for a message from a get. Returns whether the queue will
     /// be told, see [`QueueClient::settle`](crate::queue::client::QueueClient::settle); true if the queue no longer
     /// exists.
-    pub(crate) fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32) -> bool {
+    fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32) -> bool {
         let now_ms = self.now_ms;
         match self.queues.known(group) {
             Some(client) => client.settle(outcome, message, consumer, now_ms),
@@ -371,15 +389,5 @@ impl Session {
     pub(crate) fn ask(&mut self, group: u64, channel: ChannelId, asked: Asked, command: &Command<'_>) {
         let now_ms = self.now_ms;
         self.queues.client(group).ask(channel, asked, command, now_ms);
-    }
-
-    /// Whether a message from a queue's leader is to be delivered, returned or ignored as a duplicate. See
-    /// [`crate::queue::client::QueueClient::accept`].
-    pub(crate) fn accept(&mut self, events: &Events, delivery: &Delivery) -> Accepted {
-        let now_ms = self.now_ms;
-        match self.queues.known(events.group) {
-            Some(client) => client.accept(events, delivery, now_ms),
-            None => Accepted::Drop,
-        }
     }
 }

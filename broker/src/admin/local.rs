@@ -60,7 +60,7 @@ pub(super) enum Question {
     Statistics(Ask),
     /// Reset that node's counters of login attempts. No rows.
     ForgetLogins { node: u64 },
-    /// One row with this node's [`LimitUsage`](crate::connection::counts::LimitUsage).
+    /// One row with this node's [`LimitUsage`](crate::session::counts::LimitUsage).
     Count { vhost: String, user: String },
 }
 

@@ -22,7 +22,6 @@ use crate::alarms::{Alarms, Bounds};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::clock;
 use crate::config::{Address, Config};
-use crate::connection::counts::ConnectionCounts;
 use crate::directory::Directory;
 use crate::fatal;
 use crate::joining;
@@ -33,6 +32,7 @@ use crate::node::{NodeInbox, Reports};
 use crate::queue::transient::PagingFiles;
 use crate::replicas::actor::{Environment, ReplicasActor};
 use crate::replicas::metadata::News;
+use crate::session::counts::ConnectionCounts;
 use crate::stage::Stage;
 use crate::statistics;
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::alarms::ActiveAlarms;
 use crate::amqp::{Fault, Method, Output, ReplyCode, Table, Value};
 use crate::direct_reply::UnreadGuard;
-use crate::session::{Reason, Refusal, Session};
+use crate::session::{Reason, Receipt, Refusal, Session};
 
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,12 +39,7 @@ impl Capabilities {
 struct Unwritten {
     /// Position of its last byte, counted from the connection's first byte.
     end: u64,
-    consumer: u32,
-    group: u64,
-    /// Its number in the queue, if sending it counts as its acknowledgement.
-    message: Option<u64>,
-    /// Its size as the queue counts it.
-    len: u32,
+    receipt: Receipt,
 }
 
 /// The state that all channels of a connection share.
@@ -107,16 +102,10 @@ impl Client {
         self.written_bytes + self.output.len() as u64
     }
 
-    /// To be called after a delivery was put into the output and its queue must be told when it is written. `message`
-    /// is its number in the queue if sending it counts as its acknowledgement.
-    pub(crate) fn track_delivery(&mut self, consumer: u32, group: u64, message: Option<u64>, len: u32) {
-        self.unwritten_deliveries.push_back(Unwritten {
-            end: self.output_end(),
-            consumer,
-            group,
-            message,
-            len,
-        });
+    /// To be called after a delivery was put into the output and its queue must be told when it is written.
+    pub(crate) fn track_delivery(&mut self, receipt: Receipt) {
+        let end = self.output_end();
+        self.unwritten_deliveries.push_back(Unwritten { end, receipt });
     }
 
     /// To be called after a direct reply was put into the output.
@@ -141,8 +130,7 @@ impl Client {
             && delivery.end <= written_end
         {
             self.unwritten_deliveries.pop_front();
-            self.session
-                .delivered(delivery.consumer, delivery.group, delivery.message, delivery.len);
+            self.session.delivered(delivery.receipt);
         }
     }
 }

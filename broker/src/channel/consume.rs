@@ -4,12 +4,10 @@ use warren_proto::record::{Delivery, Outcome as Settlement};
 
 use super::Channel;
 use super::client::Client;
-use super::unacked::UnackedMessage;
-use super::waiting::{Reply, Waiting};
+use super::waiting::Reply;
 use crate::amqp::{Fault, Method, ReplyCode, ShortStr, Table, output};
 use crate::direct_reply::QUEUE;
-use crate::session::content::Content;
-use crate::session::{Consumer, Operation, Progress, consume};
+use crate::session::{Consumer, Got, Progress, Refusal, Tags, consume};
 
 /// The arguments of basic.consume.
 pub(super) struct Consume {
@@ -131,12 +129,7 @@ impl Channel {
             return Ok(());
         }
         self.consumers.remove(&*consumer.tag);
-        let text = format!(
-            "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
-             This timeout value can be configured, see consumers doc guide to learn more",
-            self.id.number, consumer.timeout_ms
-        );
-        Err(Fault::new(ReplyCode::PreconditionFailed, text))
+        Err(Refusal::consumer_timed_out(consumer).into())
     }
 
     pub(super) fn get(&mut self, client: &mut Client, queue: &str, no_ack: bool) -> Result<(), Fault> {
@@ -148,78 +141,43 @@ impl Channel {
 
     /// Sends a message to one of this channel's consumers.
     pub(crate) fn deliver(&mut self, client: &mut Client, delivery: &Delivery) {
-        let Some(consumer) = client.session.consumers.get(&delivery.consumer) else {
-            return;
-        };
-        let group = consumer.group;
-        let Some(content) = Content::of(delivery, consumer.kind) else {
-            client
-                .session
-                .settle(Settlement::Discard, group, delivery.seq, delivery.consumer);
-            return;
-        };
-        self.last_tag += 1;
-        output::put_deliver(
-            &mut client.output,
-            self.id.number,
-            consumer.tag.as_bytes(),
-            self.last_tag,
-            delivery.redelivered,
-            content.exchange,
-            content.routing_key,
-            content.properties(),
-            content.body.clone(),
-            client.frame_max,
-        );
-        let no_ack = consumer.no_ack;
-        let kind = consumer.kind;
-        self.tally
-            .deliver(&mut client.session.tally, group, kind, no_ack, delivery.redelivered);
-        if !no_ack {
-            let message = UnackedMessage {
-                group,
-                seq: delivery.seq,
-                consumer: delivery.consumer,
-                kind,
-            };
-            self.unacked.push(self.last_tag, message);
-            if self.window.is_on() {
-                self.window.delivered(delivery.consumer);
-            }
+        let receipt = self
+            .ledger
+            .deliver(&mut client.session, delivery, |consumer, tag, content| {
+                output::put_deliver(
+                    &mut client.output,
+                    self.id.number,
+                    consumer.tag.as_bytes(),
+                    tag,
+                    delivery.redelivered,
+                    content.exchange,
+                    content.routing_key,
+                    content.properties(),
+                    content.body.clone(),
+                    client.frame_max,
+                );
+            });
+        let Some(receipt) = receipt else { return };
+        if receipt.needs_settlement() && self.window.is_on() {
+            self.window.delivered(delivery.consumer);
         }
-        let len = u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX);
-        client.track_delivery(delivery.consumer, group, no_ack.then_some(delivery.seq), len);
-        if client.session.is_traced {
-            client
-                .session
-                .trace_delivery(self.id.number, group, &delivery.payload, delivery.redelivered);
-        }
+        client.track_delivery(receipt);
     }
 
     /// Sends the message that a queue has returned for this channel's basic.get. `ready` is the number of ready
     /// messages left in the queue.
     pub(crate) fn got(&mut self, client: &mut Client, group: u64, delivery: &Delivery, ready: u64) {
-        let (queue, no_ack) = match self.waiting.take() {
-            Some(Waiting::Session(Operation::Get { queue, no_ack, .. }, _)) => (queue, no_ack),
-            Some(Waiting::Session(Operation::CopyHistory(history), reply)) => {
-                let progress = client.session.copy_history(self.id, history, delivery);
-                return self.proceed(client, progress, reply);
-            }
-            waiting => {
-                self.waiting = waiting;
-                client.session.settle(Settlement::Release, group, delivery.seq, 0);
-                return;
-            }
+        let Some((operation, reply)) = self.take_operation() else {
+            return client.session.give_back(group, delivery);
         };
-        let Some(content) = Content::of(delivery, queue.kind) else {
-            client.session.settle(Settlement::Discard, group, delivery.seq, 0);
-            return client.reply(self.id.number, &Method::BasicGetEmpty {});
+        let (tag, content) = match self.ledger.got(&mut client.session, operation, group, delivery) {
+            Got::Message(tag, content) => (tag, content),
+            Got::Other(progress) => return self.proceed(client, progress, reply),
         };
-        self.last_tag += 1;
         output::put_get_ok(
             &mut client.output,
             self.id.number,
-            self.last_tag,
+            tag,
             delivery.redelivered,
             content.exchange,
             content.routing_key,
@@ -228,27 +186,6 @@ impl Channel {
             content.body.clone(),
             client.frame_max,
         );
-        self.tally.got(
-            &mut client.session.tally,
-            group,
-            queue.kind,
-            no_ack,
-            delivery.redelivered,
-        );
-        if !no_ack {
-            let message = UnackedMessage {
-                group,
-                seq: delivery.seq,
-                consumer: 0,
-                kind: queue.kind,
-            };
-            self.unacked.push(self.last_tag, message);
-        }
-        if client.session.is_traced {
-            client
-                .session
-                .trace_delivery(self.id.number, group, &delivery.payload, delivery.redelivered);
-        }
     }
 
     pub(super) fn settle(
@@ -258,61 +195,32 @@ impl Channel {
         multiple: bool,
         outcome: Settlement,
     ) -> Result<(), Fault> {
-        let mut settle_one = |tag, message: UnackedMessage| match &mut self.transaction {
-            Some(transaction) => transaction.settle(outcome, tag, message),
-            None => {
-                if outcome == Settlement::Ack {
-                    self.tally.ack(&mut client.session.tally, message.group, message.kind);
-                }
-                client
-                    .session
-                    .settle(outcome, message.group, message.seq, message.consumer);
+        let tags = match (multiple, tag) {
+            (false, _) => Tags::One(tag),
+            (true, 0) => Tags::All,
+            (true, _) => Tags::Through(tag),
+        };
+        match &mut self.transaction {
+            Some(transaction) => self
+                .ledger
+                .take(tags, |tag, message| transaction.settle(outcome, tag, message))?,
+            None => self.ledger.settle(&mut client.session, tags, outcome, |consumer| {
                 if self.window.is_on() {
-                    self.window.settled(message.consumer);
+                    self.window.settled(consumer);
                 }
-            }
-        };
-        let known = if !multiple {
-            match self.unacked.take(tag) {
-                Some(message) => {
-                    settle_one(tag, message);
-                    true
-                }
-                None => false,
-            }
-        } else if tag == 0 {
-            self.unacked.take_all(settle_one);
-            true
-        } else {
-            self.unacked.take_through(tag, settle_one)
-        };
-        if known {
-            self.schedule_rebalance(client);
-            Ok(())
-        } else {
-            Err(Fault::new(
-                ReplyCode::PreconditionFailed,
-                format!("unknown delivery tag {tag}"),
-            ))
+            })?,
         }
+        self.schedule_rebalance(client);
+        Ok(())
     }
 
     /// basic.recover: returns all unsettled messages to their queues.
-    pub(super) fn recover(&mut self, client: &mut Client) {
-        self.unacked.take_all(|_, message| {
-            client
-                .session
-                .settle(Settlement::Release, message.group, message.seq, message.consumer);
-            self.window.settled(message.consumer);
-        });
+    pub(super) fn recover(&mut self, client: &mut Client) -> Result<(), Fault> {
+        let settled = |consumer| self.window.settled(consumer);
+        self.ledger
+            .settle(&mut client.session, Tags::All, Settlement::Release, settled)?;
         self.schedule_rebalance(client);
-    }
-
-    /// Ends the consumers, given as (consumer id, group id). Messages that the client was not sent return to their queues.
-    pub(super) fn cancel_all(&self, client: &mut Client, consumers: &[(u32, u64)]) {
-        for &(consumer, group) in consumers {
-            client.session.ask_to_cancel(self.id, group, consumer, true);
-        }
+        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use crate::amqp::{Fault, Method, ReplyCode, ShortStr, output};
 use crate::direct_reply::{AcceptedReply, QUEUE, Registration, Token, is_reply_name};
 use crate::model::with_reply_to;
 use crate::name::QueueName;
-use crate::session::replies::Requester;
+use crate::session::replies::{Requester, no_reply_consumer};
 use crate::session::{Answer, Effect, Progress};
 
 /// The channel's consumer of direct replies.
@@ -67,10 +67,7 @@ impl Channel {
 
     /// The properties of a request, with `reply_to` replaced by this channel's reply-to name.
     pub(super) fn with_own_reply_to(&self, properties: &Bytes) -> Result<Bytes, Fault> {
-        let replies = self
-            .replies
-            .as_ref()
-            .ok_or_else(|| precondition("fast reply consumer does not exist"))?;
+        let replies = self.replies.as_ref().ok_or_else(no_reply_consumer)?;
         Ok(with_reply_to(properties, &replies.name)?)
     }
 
@@ -81,12 +78,11 @@ impl Channel {
         if replies.registration.token != reply.token {
             return;
         }
-        self.last_tag += 1;
         output::put_deliver(
             &mut client.output,
             self.id.number,
             replies.tag.as_bytes(),
-            self.last_tag,
+            self.ledger.next_tag(),
             false,
             b"",
             replies.name.as_bytes(),

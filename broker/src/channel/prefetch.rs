@@ -38,7 +38,8 @@ impl Channel {
             let consumer = session.consumers.get(id)?;
             consumer.is_limited().then_some((*id, consumer.group))
         });
-        self.window.set_limit(limit, consumers, self.unacked.consumers())
+        self.window
+            .set_limit(limit, consumers, self.ledger.unsettled_consumers())
     }
 
     /// The first allowance of a new consumer of the queue with group id `group`; `None` if the channel has no limit.

@@ -5,12 +5,11 @@ use bytes::{Bytes, BytesMut};
 use super::client::Client;
 use super::{Address, Channel, Message};
 use crate::amqp::{Fault, ReplyCode, output};
-use crate::direct_reply::QUEUE;
 use crate::message::Facts;
 use crate::model::glance;
 use crate::session::Refusal;
 use crate::session::publish::{self, Targets};
-use crate::statistics::RoutingOutcome;
+use crate::session::replies::wants_reply;
 
 /// A checked and routed message in an open transaction.
 #[derive(Debug)]
@@ -25,11 +24,7 @@ impl Channel {
     /// reuse.
     pub(super) fn publish(&mut self, client: &mut Client, message: &mut Message) -> Result<(), Fault> {
         let glance = glance(&message.properties)?;
-        if glance
-            .reply_to
-            .as_ref()
-            .is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
-        {
+        if wants_reply(&glance) {
             message.properties = self.with_own_reply_to(&message.properties)?;
         }
         let facts = Facts::read(&message.properties, &glance).map_err(Refusal::from)?;
@@ -49,32 +44,17 @@ impl Channel {
     /// Sends a message to its queues, with a sequence number if confirms are on. Returns it to the client if it is
     /// mandatory and has no queue.
     pub(super) fn send(&mut self, client: &mut Client, message: &Message, facts: &Facts, targets: &Targets) {
-        let queues = u32::try_from(targets.groups.len()).unwrap_or(u32::MAX);
-        let confirm = match &mut self.transaction {
-            Some(transaction) => Some(transaction.expect_answers(queues)),
-            None => self.confirms.as_mut().map(|confirms| confirms.publish(queues)),
-        };
-        let sent = client
-            .session
-            .send(self.id, &message.as_published(facts), targets, confirm);
+        let (queues, mandatory) = (targets.queue_count(), message.address.mandatory);
+        let number = self
+            .transaction
+            .as_mut()
+            .map(|transaction| transaction.expect_answers(queues));
+        let published = message.as_published(facts);
+        let sent = self
+            .ledger
+            .publish(&mut client.session, &published, targets, mandatory, number);
         self.is_fanning_out |= sent.is_waiting;
-        let fate = match sent.is_routed {
-            true => RoutingOutcome::Routed(targets.groups.len()),
-            false if message.address.mandatory => RoutingOutcome::Returned,
-            false => RoutingOutcome::Dropped,
-        };
-        let size = message.parts.iter().map(Bytes::len).sum();
-        let confirm_number = confirm.filter(|_| self.transaction.is_none());
-        let exchange = &message.address.exchange;
-        self.tally.publish(
-            &mut client.session.tally,
-            exchange,
-            &targets.groups,
-            size,
-            fate,
-            confirm_number,
-        );
-        if fate == RoutingOutcome::Returned {
+        if mandatory && !sent.is_routed {
             self.return_to_publisher(client, message);
         }
         if queues == 0 {

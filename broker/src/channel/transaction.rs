@@ -16,8 +16,8 @@ use warren_proto::record::{NumberRange, Outcome as Settlement};
 use super::Channel;
 use super::client::Client;
 use super::publish::Routed;
-use super::unacked::UnackedMessage;
 use crate::amqp::{Fault, Method, ReplyCode};
+use crate::session::UnackedMessage;
 
 /// Memory that a held message takes up in addition to its bytes.
 const OVERHEAD: usize = 256;
@@ -108,7 +108,7 @@ fn not_transactional() -> Fault {
 impl Channel {
     /// tx.select
     pub(super) fn select_transaction(&mut self, client: &mut Client) -> Result<(), Fault> {
-        if self.confirms.is_some() {
+        if self.ledger.is_confirming() {
             let text = "cannot switch from confirm to tx mode";
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
         }
@@ -138,13 +138,7 @@ impl Channel {
         let mut groups = Vec::new();
         for (outcome, _, message) in settlements {
             self.window.settled(message.consumer);
-            if outcome == Settlement::Ack {
-                self.tally.ack(&mut client.session.tally, message.group, message.kind);
-            }
-            if client
-                .session
-                .settle(outcome, message.group, message.seq, message.consumer)
-            {
+            if self.ledger.settle_taken(&mut client.session, outcome, message) {
                 groups.push(message.group);
             }
         }
@@ -167,8 +161,7 @@ impl Channel {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         transaction.take_messages(client);
         let settlements = transaction.settlements.drain(..);
-        self.unacked
-            .restore(settlements.map(|(_, tag, message)| (tag, message)));
+        self.ledger.restore(settlements.map(|(_, tag, message)| (tag, message)));
         client.reply(self.id.number, &Method::TxRollbackOk {});
         Ok(())
     }
@@ -197,8 +190,7 @@ impl Channel {
         if let Some(mut transaction) = self.transaction.take() {
             transaction.take_messages(client);
             let settlements = transaction.settlements.into_iter();
-            self.unacked
-                .restore(settlements.map(|(_, tag, message)| (tag, message)));
+            self.ledger.restore(settlements.map(|(_, tag, message)| (tag, message)));
         }
     }
 }

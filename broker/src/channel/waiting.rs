@@ -76,7 +76,7 @@ impl Channel {
                 message_count: saturating_u32(messages),
             }),
             Answer::Empty(group, kind) => {
-                self.tally.count_get_empty(&mut client.session.tally, group, kind);
+                self.ledger.got_nothing(&mut client.session, group, kind);
                 Some(Method::BasicGetEmpty {})
             }
             Answer::Cancelled { consumer, tag } => {
@@ -97,7 +97,7 @@ impl Channel {
     }
 
     /// Takes the operation that the channel waits for. `None` if it waits for something else or nothing.
-    fn take_operation(&mut self) -> Option<(Operation, Reply)> {
+    pub(super) fn take_operation(&mut self) -> Option<(Operation, Reply)> {
         match self.waiting.take() {
             Some(Waiting::Session(operation, reply)) => Some((operation, reply)),
             waiting => {

@@ -11,6 +11,7 @@ use crate::channel::client::Capabilities;
 use crate::directory::Deleted;
 use crate::queue::client::ChannelId;
 use crate::session::limits::TABLE_VALUES_MAX;
+use crate::session::opening;
 
 /// Class and method id of connection.open, for a fault that is found after it was handled.
 const OPEN: (u16, u16) = (10, 40);
@@ -104,7 +105,7 @@ impl Connection {
     /// virtual host is checked again, and consumers that may no longer read from their queue are cancelled.
     fn update_secret(&mut self) -> Result<(), Fault> {
         let catalog = self.client.session.catalog();
-        handshake::open(&catalog, &self.client.session.user, &self.client.session.vhost)?;
+        opening::check_vhost(&catalog, &self.client.session.user, &self.client.session.vhost)?;
         self.client.reply(0, &Method::ConnectionUpdateSecretOk {});
         let lost = self.client.session.unreadable_consumers();
         for id in lost {
@@ -223,13 +224,13 @@ impl Connection {
         }
         let catalog = self.client.session.catalog();
         let user = self.client.session.user.clone();
-        let vhost = handshake::open(&catalog, &user, vhost)?;
+        let vhost = opening::check_vhost(&catalog, &user, vhost)?;
         self.client.session.vhost = vhost.clone();
         let counted = self.counts.add(vhost.clone(), user.clone());
         let own = counted.count();
-        handshake::check_connection_limits(&catalog, &user, &vhost, own)?;
+        opening::check_connection_limits(&catalog, &user, &vhost, own)?;
         self.counted = Some(counted);
-        if handshake::connections_max(&catalog, &user, &vhost) == (None, None) {
+        if opening::connections_max(&catalog, &user, &vhost) == (None, None) {
             self.opened();
         } else {
             self.phase = Phase::CheckingLimits;
@@ -255,9 +256,9 @@ impl Connection {
         let Some(id) = channel else {
             if self.phase == Phase::CheckingLimits {
                 self.phase = Phase::Open;
-                match handshake::check_connection_limits(&catalog, &user, &self.client.session.vhost, count) {
+                match opening::check_connection_limits(&catalog, &user, &self.client.session.vhost, count) {
                     Ok(()) => self.opened(),
-                    Err(fault) => self.fault(0, fault.of(OPEN)),
+                    Err(refusal) => self.fault(0, Fault::from(refusal).of(OPEN)),
                 }
             }
             return;
@@ -266,12 +267,12 @@ impl Connection {
             return;
         };
         channel.has_channel_count();
-        match handshake::check_channel_limit(&catalog, &user, count) {
+        match opening::check_channel_limit(&catalog, &user, count) {
             Ok(()) => {
                 self.client.reply(id.number, &Method::ChannelOpenOk {});
                 self.resumable.push(id.number);
             }
-            Err(fault) => self.fault(0, fault),
+            Err(refusal) => self.fault(0, refusal.into()),
         }
     }
 
@@ -311,12 +312,9 @@ impl Connection {
 
     /// Closes the connection if it belongs to this deleted user or virtual host.
     pub fn on_deleted(&mut self, deleted: &Deleted) {
-        let text = match deleted {
-            Deleted::User(name) if *name == self.client.session.user => format!("user '{name}' is deleted"),
-            Deleted::Vhost(name) if *name == self.client.session.vhost => format!("vhost '{name}' is deleted"),
-            Deleted::User(_) | Deleted::Vhost(_) => return,
-        };
-        self.on_close(ReplyCode::ConnectionForced, &text);
+        if let Some(text) = self.client.session.deleted_text(deleted) {
+            self.on_close(ReplyCode::ConnectionForced, &text);
+        }
     }
 
     pub(super) fn refuse(&mut self) {

@@ -1,8 +1,9 @@
 //! Ends a session in three steps: its queues apply what they were sent, they are told that the session has ended, and
 //! its exclusive queues are deleted.
 
-use super::{CLOSE_OK_MS, Connection, Effect, Ending, LINGER_MS, Phase};
+use super::{CLOSE_OK_MS, Connection, Effect, Ending, Phase};
 use crate::amqp::Method;
+use crate::session::events::LINGER_MS;
 
 impl Connection {
     /// The client has closed the socket, or it failed.
@@ -50,11 +51,7 @@ impl Connection {
 
     pub(super) fn finish_draining(&mut self) {
         let Ending::Draining { .. } = self.ending else { return };
-        let mut groups: Vec<u64> = self.client.session.queues.groups().collect();
-        groups.sort_unstable();
-        if !groups.is_empty() {
-            self.client.session.effects.push(Effect::EndSession(groups));
-        }
+        self.client.session.leave_queues();
         if self.client.session.owns_exclusive {
             self.client.session.effects.push(Effect::EndExclusive);
             self.ending = Ending::Deleting {

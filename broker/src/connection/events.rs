@@ -1,55 +1,40 @@
 //! Events that do not come from the socket: answers and deliveries of queues, new leaders, deleted queues, and outcomes
 //! of metadata changes.
 
-use warren_proto::record::{Delivery, Events, Outcome as Settlement};
+use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::Connection;
-use crate::amqp::{Fault, ReplyCode};
+use crate::amqp::ReplyCode;
 use crate::direct_reply::AcceptedReply;
 use crate::metadata::Outcome;
 use crate::queue::client::{Accepted, ChannelId, Notice};
+use crate::session::{Refusal, Verdict};
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
     pub fn on_events(&mut self, events: &Events) {
-        let now_ms = self.client.session.now_ms;
-        let mut notices = std::mem::take(&mut self.notices);
-        let Some(client) = self.client.session.queues.known(events.group) else {
-            self.notices = notices;
+        if !self.client.session.begin_events(events, &mut self.notices) {
             return;
-        };
-        client.apply(events, now_ms, &mut notices);
+        }
+        let mut notices = std::mem::take(&mut self.notices);
         self.dispatch(&mut notices);
         let mut unwritten = self.unwritten();
         for delivery in &events.deliveries {
             unwritten.bytes = self.client.output.len();
-            if self.client.session.queues.skip(events, delivery, unwritten) {
-                continue;
-            }
-            match self.client.session.accept(events, delivery) {
-                Accepted::Drop | Accepted::Held => {}
-                Accepted::Return => {
-                    let consumer = delivery.consumer;
-                    self.client
-                        .session
-                        .settle(Settlement::Release, events.group, delivery.seq, consumer);
-                }
+            match self.client.session.accept(events, delivery, unwritten) {
+                Accepted::Drop | Accepted::Held | Accepted::Return => {}
                 Accepted::Deliver => self.deliver(delivery),
                 Accepted::Got(id, ready) => {
                     if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
                         channel.got(&mut self.client, events.group, delivery, ready);
                         self.resumable.push(id.number);
                     } else {
-                        self.client
-                            .session
-                            .settle(Settlement::Release, events.group, delivery.seq, 0);
+                        self.client.session.give_back(events.group, delivery);
                     }
                 }
             }
         }
-        if let Some(client) = self.client.session.queues.known(events.group) {
-            client.finish(events, now_ms, &mut notices);
-        }
+        self.client.session.finish_events(events, &mut notices);
         self.dispatch(&mut notices);
         self.count_unread();
         self.notices = notices;
@@ -76,10 +61,7 @@ impl Connection {
 
     /// A queue has a new leader, or messages to or from the old one may be lost: sends again what it has not applied.
     pub fn on_leader(&mut self, group: u64) {
-        let now_ms = self.client.session.now_ms;
-        if let Some(client) = self.client.session.queues.known(group) {
-            client.rewind(now_ms);
-        }
+        self.client.session.on_leader(group);
     }
 
     /// A queue was deleted.
@@ -88,19 +70,7 @@ impl Connection {
         self.client.session.queues.remove(group, &mut notices);
         self.dispatch(&mut notices);
         self.notices = notices;
-        let mut ended: Vec<u32> = self
-            .client
-            .session
-            .consumers
-            .iter()
-            .filter(|(_, consumer)| consumer.group == group)
-            .map(|(id, _)| *id)
-            .collect();
-        ended.sort_unstable();
-        for id in ended {
-            let Some(consumer) = self.client.session.consumers.remove(&id) else {
-                continue;
-            };
+        for (id, consumer) in self.client.session.remove_consumers_of(group) {
             if let Some(channel) = self.channels.get_mut(&consumer.channel.number) {
                 channel.consumer_ended(&mut self.client, id, &consumer.tag);
             }
@@ -191,28 +161,26 @@ impl Connection {
         }
     }
 
+    fn on_verdict(&mut self, id: ChannelId, range: NumberRange, verdict: Verdict) {
+        if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
+            channel.on_verdict(&mut self.client, range, verdict);
+            self.resume_after_commit(id.number);
+        }
+    }
+
     pub(super) fn dispatch(&mut self, notices: &mut Vec<Notice>) {
         for notice in notices.drain(..) {
             let (id, notice) = match notice {
                 Notice::Confirmed(id, range) => {
-                    if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-                        channel.confirmed(&mut self.client, range);
-                        self.resume_after_commit(id.number);
-                    }
+                    self.on_verdict(id, range, Verdict::Stored);
                     continue;
                 }
                 Notice::Refused(id, range) => {
-                    if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-                        channel.refused(&mut self.client, range);
-                        self.resume_after_commit(id.number);
-                    }
+                    self.on_verdict(id, range, Verdict::Refused);
                     continue;
                 }
                 Notice::Lost(id, range) => {
-                    if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-                        channel.lost(&mut self.client, range);
-                        self.resume_after_commit(id.number);
-                    }
+                    self.on_verdict(id, range, Verdict::Lost);
                     continue;
                 }
                 Notice::ConsumerTimedOut(consumer) => {
@@ -238,8 +206,7 @@ impl Connection {
                     continue;
                 }
                 Notice::Forgotten => {
-                    let fault = Fault::new(ReplyCode::InternalError, "the cluster took this node for dead");
-                    self.fault(0, fault);
+                    self.fault(0, Refusal::forgotten().into());
                     continue;
                 }
                 Notice::Answer(id, ..) | Notice::Ended(id, _) | Notice::Crashed(id, _) | Notice::TimedOut(id, _) => {

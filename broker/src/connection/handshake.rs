@@ -1,17 +1,15 @@
-//! The decisions of the handshake: which mechanisms are offered, who may log in, which limits apply, and whether the
-//! virtual host can be opened.
+//! The decisions of the handshake: which mechanisms are offered, who may log in, and which limits apply.
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use super::counts::LimitUsage;
 use super::{Certificate, Limits};
 use crate::amqp::frame::FRAME_MIN_SIZE;
 use crate::amqp::{Fault, Method, ReplyCode, Table, Value};
 use crate::auth::{Credentials, LoginAttempt, Mechanism, may_connect_from};
 use crate::metadata::Catalog;
-use crate::name::{UserName, VhostName};
+use crate::name::UserName;
 
 /// Client libraries enable features by product and version, so the broker presents itself as the RabbitMQ version that
 /// it is compatible with.
@@ -189,57 +187,4 @@ fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), F
     } else {
         Ok(())
     }
-}
-
-/// Refuses if the number of connections, including the new one, exceeds a limit of the virtual host or the user.
-pub(super) fn check_connection_limits(
-    catalog: &Catalog,
-    user: &str,
-    vhost: &str,
-    count: LimitUsage,
-) -> Result<(), Fault> {
-    let refused = |text| Err(Fault::new(ReplyCode::NotAllowed, text));
-    let (of_vhost, of_user) = connections_max(catalog, user, vhost);
-    if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
-        return refused(format!(
-            "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
-        ));
-    }
-    if let Some(max) = of_user.filter(|max| count.user > *max) {
-        return refused(format!(
-            "connection refused for user '{user}': user connection limit ({max}) is reached"
-        ));
-    }
-    Ok(())
-}
-
-/// The maximum number of connections of the virtual host and of the user.
-pub(super) fn connections_max(catalog: &Catalog, user: &str, vhost: &str) -> (Option<u64>, Option<u64>) {
-    let of_vhost = catalog.vhost(vhost).and_then(|vhost| vhost.limits.connections_max());
-    let of_user = catalog.user(user).and_then(|user| user.limits.connections_max());
-    (of_vhost, of_user)
-}
-
-/// Refuses if the number of channels, including the new one, exceeds the user's limit.
-pub(super) fn check_channel_limit(catalog: &Catalog, user: &str, count: LimitUsage) -> Result<(), Fault> {
-    let max = catalog.user(user).and_then(|user| user.limits.channels_max());
-    match max.filter(|max| count.channels > *max) {
-        None => Ok(()),
-        Some(max) => Err(Fault::new(
-            ReplyCode::NotAllowed,
-            format!("number of channels opened for user '{user}' has reached the maximum allowed user limit of {max}"),
-        )),
-    }
-}
-
-/// Checks that the virtual host of connection.open exists and that the user has permissions there.
-pub(super) fn open(catalog: &Catalog, user: &str, vhost: &str) -> Result<VhostName, Fault> {
-    let refused = |text| Err(Fault::new(ReplyCode::NotAllowed, text));
-    let Some(known) = catalog.vhost(vhost) else {
-        return refused(format!("vhost {vhost} not found"));
-    };
-    if catalog.permission(user, vhost).is_none() {
-        return refused(format!("access to vhost '{vhost}' refused for user '{user}'"));
-    }
-    Ok(known.name.clone())
 }

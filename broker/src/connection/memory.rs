@@ -83,17 +83,12 @@ impl Connection {
     }
 
     pub(super) fn unwritten(&self) -> Unwritten {
-        Unwritten {
-            bytes: self.client.output.len(),
-            max: self.unread_max(),
-            is_node_full: self.unread.is_node_above(1),
-        }
+        Unwritten::new(self.client.output.len(), &self.unread, &self.client.session.limits)
     }
 
     /// With this much output that the client has not read, further deliveries wait in their queues' logs.
     pub(super) fn unread_max(&self) -> usize {
-        let max = self.client.session.limits.unread_bytes_max;
-        self.unread.share().map_or(max, |share| share.min(max))
+        self.unwritten().max
     }
 
     /// Whether the shell should try to write the output before it passes on more deliveries.

@@ -233,11 +233,11 @@ impl Session {
     }
 }
 
-/// Refuses a request that streams do not support. `method` is the AMQP 0-9-1 method, which the text names.
-pub(super) fn refuse_stream(method: &str, queue: &Queue) -> Result<(), Refusal> {
+/// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.
+pub(super) fn refuse_stream(request: &str, queue: &Queue) -> Result<(), Refusal> {
     if queue.kind != Kind::Stream {
         return Ok(());
     }
-    let text = format!("{method} not supported by stream queues {}", queue.resource());
+    let text = format!("{request} not supported by stream queues {}", queue.resource());
     Err(Refusal::new(Reason::NotSupported, text))
 }

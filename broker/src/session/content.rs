@@ -45,7 +45,7 @@ impl<'a> Content<'a> {
         })
     }
 
-    /// The properties, encoded as in an AMQP 0-9-1 content header.
+    /// The encoded properties, see [`crate::model::properties`].
     pub(crate) fn properties(&self) -> &[u8] {
         self.changed.as_deref().unwrap_or(self.stored)
     }

@@ -1,7 +1,7 @@
 //! Sends a large message that was routed to many queues to a few of them at a time.
 //!
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
-//! have not applied yet. Until all copies are sent, the client's socket is not read and further frames of the channel
+//! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
 //! are held.
 
 use std::collections::VecDeque;
@@ -112,7 +112,7 @@ impl Session {
     }
 
     /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
-    /// Returns the channels whose messages were all sent, so that their held frames can be handled.
+    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
     pub(crate) fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);

@@ -98,7 +98,7 @@ pub struct Limits {
     pub unfinished_bytes_max: usize,
     /// The input that all connections of the node hold, with what they have read ahead, and their limit.
     pub buffers: NodeMemory,
-    /// The same for publishes on their way to queues, see `connection/back_pressure.rs`.
+    /// The same for publishes on their way to queues, see `session/back_pressure.rs`.
     pub in_flight: NodeMemory,
     /// The same for output that clients have not read.
     pub unread: NodeMemory,

@@ -19,7 +19,7 @@ use crate::queue::client::ChannelId;
 pub(crate) struct Message<'a> {
     pub(crate) exchange: &'a str,
     pub(crate) routing_key: &'a str,
-    /// Encoded as in an AMQP 0-9-1 content header.
+    /// Encoded, see [`crate::model::properties`].
     pub(crate) properties: &'a Bytes,
     /// The properties that the broker interprets.
     pub(crate) facts: &'a Facts,
@@ -48,6 +48,13 @@ pub(crate) struct Targets {
     requesters: Vec<Token>,
 }
 
+impl Targets {
+    /// Number of queues that have to confirm the message.
+    pub(crate) fn queue_count(&self) -> u32 {
+        u32::try_from(self.groups.len()).unwrap_or(u32::MAX)
+    }
+}
+
 /// The result of sending a message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
@@ -59,6 +66,17 @@ pub(crate) struct Sent {
 }
 
 impl Session {
+    /// Refuses a body of `size` bytes if that is more than the configuration allows.
+    #[inline]
+    pub(crate) fn check_body_size(&self, size: u64) -> Result<(), Refusal> {
+        let max = self.limits.message_size_max;
+        if size <= max {
+            return Ok(());
+        }
+        let text = format!("message size {size} is larger than configured max size {max}");
+        Err(Refusal::new(Reason::PreconditionFailed, text))
+    }
+
     /// Checks the user's permissions and finds the message's queues.
     pub(crate) fn route(&mut self, message: &Message<'_>, glance: &Glance) -> Result<Targets, Refusal> {
         let exchange = message.exchange;
@@ -159,7 +177,7 @@ impl Session {
     }
 
     /// Sends a message to its queues and requesters. Each queue confirms it with the sequence number `confirm`.
-    pub(crate) fn send(
+    pub(super) fn send(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,

@@ -8,7 +8,9 @@ use rustc_hash::FxHashMap;
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, SessionId};
 
+use super::Limits;
 use super::catch_up::PublishCounts;
+use super::memory::HeldMemory;
 use crate::directory::NotSent;
 use crate::queue::client::{Notice, QueueClient, Share};
 
@@ -40,6 +42,16 @@ impl Unwritten {
         max: usize::MAX,
         is_node_full: false,
     };
+
+    /// For an output of `bytes`. `unread` is the client's part of [`Limits::unread`].
+    pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
+        let max = limits.unread_bytes_max;
+        Self {
+            bytes,
+            max: unread.share().map_or(max, |share| share.min(max)),
+            is_node_full: unread.is_node_above(1),
+        }
+    }
 
     fn is_half_full(self) -> bool {
         self.bytes > self.max / 2

@@ -2,8 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Effect, Session};
-use crate::direct_reply::{Reply, Token, is_reply_name};
+use super::{Effect, Reason, Refusal, Session};
+use crate::direct_reply::{QUEUE, Reply, Token, is_reply_name};
+use crate::model::Glance;
 
 /// Whether a requester still consumes replies, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +15,18 @@ pub(crate) enum Requester {
     Gone,
     /// It was connected to another node that seems to be alive. Only that node knows whether it still is.
     Elsewhere,
+}
+
+/// Whether a message asks for a direct reply.
+#[inline]
+pub(crate) fn wants_reply(glance: &Glance) -> bool {
+    let reply_to = glance.reply_to.as_ref();
+    reply_to.is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
+}
+
+/// The refusal for such a message on a channel that does not consume direct replies.
+pub(crate) fn no_reply_consumer() -> Refusal {
+    Refusal::new(Reason::PreconditionFailed, "fast reply consumer does not exist")
 }
 
 /// Whether a message is a direct reply, which goes to a requester and not to queues.

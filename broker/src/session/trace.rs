@@ -60,7 +60,7 @@ impl Traces {
 struct Traced<'a> {
     exchange: &'a str,
     routing_keys: Vec<Value>,
-    /// Encoded as in a content header.
+    /// Encoded, see [`crate::model::properties`].
     properties: &'a Bytes,
     body: &'a [Bytes],
 }

@@ -1,5 +1,5 @@
-//! Publisher confirms of one channel: collects the answers of queues and packs them into as few basic.ack and
-//! basic.nack frames as possible.
+//! Publisher confirms of one channel: collects the answers of queues and packs them into as few acks and
+//! nacks as possible.
 //!
 //! Each publish gets the next sequence number and waits for every queue that it was routed to. It is acked once all
 //! queues have confirmed it, and nacked as soon as one has refused it. Queues that end before they answer do not count,
@@ -10,15 +10,15 @@ use std::collections::VecDeque;
 
 /// A confirm to send to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Confirm {
-    /// basic.ack
+pub(crate) enum Confirm {
+    /// Its queues have the message, or it was unroutable.
     Ack {
         /// The publish's sequence number.
         tag: u64,
         /// Whether it acknowledges all lower numbers too.
         multiple: bool,
     },
-    /// basic.nack
+    /// The message may be missing in one of its queues.
     Nack {
         /// The publish's sequence number.
         tag: u64,
@@ -35,7 +35,7 @@ enum Slot {
     },
     /// All queues have confirmed it, and the client was not told yet.
     Acked,
-    /// The client was told, or a frame for this number alone is about to be sent.
+    /// The client was told, or a confirm for this number alone is about to be sent.
     Done,
 }
 
@@ -131,12 +131,12 @@ impl Confirms {
         self.lowest
     }
 
-    /// Whether [`Confirms::drain`] would return frames.
+    /// Whether [`Confirms::drain`] would return confirms.
     pub(super) fn is_ready(&self) -> bool {
         !self.acked.is_empty() || !self.refused.is_empty()
     }
 
-    /// Adds the frames for everything answered since the last call to `out`. Nacks come first, so that an ack with
+    /// Adds the confirms for everything answered since the last call to `out`. Nacks come first, so that an ack with
     /// `multiple` can cover their numbers.
     pub(super) fn drain(&mut self, out: &mut Vec<Confirm>) {
         self.refused.sort_unstable();

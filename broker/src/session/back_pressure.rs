@@ -4,12 +4,12 @@
 //! message also cannot be paused halfway without holding its memory. So while the node has too many bytes in flight,
 //! connections with more than their share are not read, and large messages wait at their start until there is room.
 
-use crate::session::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS};
-use crate::session::memory::{HeldMemory, NodeMemory};
+use super::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS};
+use super::memory::{HeldMemory, NodeMemory};
 
 /// One connection's part of the node's publishes in flight.
 #[derive(Debug)]
-pub(super) struct BackPressure {
+pub(crate) struct BackPressure {
     in_flight: HeldMemory,
     unapplied_bytes: usize,
     /// When a queue last applied something of this connection, or nothing was unapplied.
@@ -45,7 +45,7 @@ enum LargeMessage {
 }
 
 impl BackPressure {
-    pub(super) fn new(node: NodeMemory) -> Self {
+    pub(crate) fn new(node: NodeMemory) -> Self {
         Self {
             in_flight: HeldMemory::new(node),
             unapplied_bytes: 0,
@@ -55,8 +55,8 @@ impl BackPressure {
         }
     }
 
-    /// The client has sent the content header of a large message.
-    pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
+    /// The client has announced a large message.
+    pub(crate) fn on_large_message(&mut self, size: usize, now_ms: u64) {
         self.large_message = LargeMessage::Waiting {
             size,
             since_ms: now_ms,
@@ -65,7 +65,7 @@ impl BackPressure {
     }
 
     /// Must be called at the end of each turn. `unfinished_bytes` are those of partly received messages.
-    pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
+    pub(crate) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
         if before == 0 || unapplied_bytes < before {
             self.progress_ms = now_ms;
@@ -123,17 +123,17 @@ impl BackPressure {
     }
 
     /// Whether the socket must not be read.
-    pub(super) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.is_paused
     }
 
     /// Whether the node is close to pausing connections.
-    pub(super) fn is_node_busy(&self) -> bool {
+    pub(crate) fn is_node_busy(&self) -> bool {
         self.in_flight.is_node_above_quarter()
     }
 
     /// When [`BackPressure::update`] has to be called even if nothing happens.
-    pub(super) fn next_update_ms(&self) -> Option<u64> {
+    pub(crate) fn next_update_ms(&self) -> Option<u64> {
         match self.large_message {
             LargeMessage::None | LargeMessage::Stalled { .. } => None,
             LargeMessage::Waiting { check_ms, .. } => Some(check_ms),

@@ -13,13 +13,13 @@ const HOLES_MIN: usize = 64;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct UnackedMessage {
+pub(crate) struct UnackedMessage {
     /// Group id of its queue.
-    pub(super) group: u64,
+    pub(crate) group: u64,
     /// Its number in the queue.
     pub(super) seq: u64,
-    /// The consumer's id; 0 for basic.get.
-    pub(super) consumer: u32,
+    /// The consumer's id; 0 for a get.
+    pub(crate) consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
 }
@@ -39,7 +39,7 @@ impl Unacked {
         self.entries.len() - self.holes
     }
 
-    /// The consumer id of each unsettled message, without those from basic.get.
+    /// The consumer id of each unsettled message, without those from a get.
     pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
         let message = self.entries.iter().filter_map(|(_, message)| *message);
         message.map(|message| message.consumer).filter(|consumer| *consumer > 0)

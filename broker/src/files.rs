@@ -29,7 +29,7 @@ pub struct Sockets {
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
     pub http: usize,
-    /// AMQP connections of the HTTP API to its own node. Each takes two files.
+    /// Sessions of the HTTP API. They have no sockets, so the two files that are set aside for each are a margin.
     pub internal: usize,
 }
 

@@ -1,12 +1,12 @@
 //! Accepts clients: connection limit, back-off when the process runs out of descriptors, orderly stop.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::{Arbiter, ArbiterHandle};
-use tokio::net::{TcpListener, TcpStream};
+use actix::ArbiterHandle;
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +24,7 @@ use crate::session::counts::{ConnectionCounts, OtherNodes};
 use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
 
-/// How long the HTTP API waits for a connection to its own node while all are in use.
+/// How long the HTTP API waits for a session while all are in use.
 const INTERNAL_WAIT: Duration = Duration::from_secs(30);
 /// The back-off after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
@@ -73,58 +73,35 @@ impl Service {
     }
 }
 
-/// Opens AMQP connections from this process to itself. Listings do not show these connections, but limits count them.
+/// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits count them.
 #[derive(Clone)]
 pub struct Inside {
     shared: Shared,
-    /// One for each connection.
+    /// One for each session.
     permits: Arc<Semaphore>,
 }
 
 impl Inside {
-    /// Connections of this process to the service.
+    /// For sessions with the same limits as the service's connections.
     pub fn new(service: &Service) -> Self {
-        let connections = Total::default();
-        let service = Service {
-            connections,
-            ..service.clone()
-        };
         Self {
-            shared: service.shared(None),
+            shared: service.clone().shared(None),
             permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
         }
     }
 
-    /// A connection that counts as one from `peer`, served by the current arbiter. The caller keeps the permit as long
-    /// as the socket.
-    pub async fn connect(&self, peer: SocketAddr) -> io::Result<(TcpStream, OwnedSemaphorePermit)> {
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    /// Waits until another session may be opened. The caller keeps the permit as long as it uses the session.
+    pub(crate) async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
         let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await else {
             return Err(io::Error::other(
                 "too many requests are in progress for the node's limit of open files",
             ));
         };
-        let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let client = TcpStream::connect(socket.local_addr()?).await?;
-        let own = client.local_addr()?;
-        // Others on this machine may connect to the port as well.
-        let accepted = loop {
-            let (stream, address) = socket.accept().await?;
-            if address == own {
-                break stream;
-            }
-        };
-        client.set_nodelay(true)?;
-        if !ConnectionActor::start_on(
-            &Arbiter::current(),
-            self.shared.clone(),
-            accepted.into_std()?,
-            peer,
-            None,
-            None,
-        ) {
-            return Err(io::ErrorKind::NotConnected.into());
-        }
-        Ok((client, permit))
+        Ok(permit)
     }
 }
 

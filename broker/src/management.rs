@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  socket ── server ── routes ── access ── a handler ──┬── admin: the operator's commands
-//!                                                      └── client: an AMQP connection from this process to itself
+//!                                                      └── client: a session of the requesting user
 //! ```
 //!
 //! Every node answers for the whole cluster. [`Admin`] queries the other nodes in parallel; if one does not answer in
@@ -20,14 +20,18 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
 
+use self::answer::Answer;
 use self::cache::Cache;
 use self::client::Client;
-use self::request::Call;
+use self::request::{Call, Fields};
+use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
 use crate::admin::{Admin, NodeFacts};
-use crate::amqp::{Fault, Method};
 use crate::config::Config;
 use crate::listener::Inside;
+use crate::model::Table;
+use crate::queue::client::ChannelId;
+use crate::session::{Progress, Refusal, Session};
 
 mod access;
 mod accounts;
@@ -161,15 +165,26 @@ impl Api {
         self.queue_table.forget();
     }
 
-    /// Opens an AMQP connection as the requesting user.
-    async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Fault> {
+    /// The field `arguments` of a declaration or binding.
+    fn arguments(&self, fields: &Fields) -> Result<Table, Answer> {
+        let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;
+        client::check_arguments(&arguments, &self.inside.shared().limits)?;
+        Ok(arguments)
+    }
+
+    /// Opens a session as the requesting user.
+    async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
         Client::open(&self.inside, call, vhost).await
     }
 
-    /// Executes one AMQP method as the requesting user, in the virtual host from the path.
-    async fn ask(&self, call: &Call, method: &Method) -> Result<(), Fault> {
+    /// Executes one request as the requesting user, in the virtual host from the path.
+    async fn ask(
+        &self,
+        call: &Call,
+        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
+    ) -> Result<(), Refusal> {
         let mut client = self.client(call, call.name("vhost")).await?;
-        client.ask(method).await?;
+        client.ask(request).await?;
         client.close().await?;
         self.invalidate_caches().await;
         Ok(())

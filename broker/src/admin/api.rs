@@ -13,7 +13,7 @@ use warren_cluster::NodeId;
 
 use super::local::{Question, Replica};
 use super::protocol::{ChannelRow, ConnectionRow, Listener, Request};
-use super::{Admin, Failure, Inner};
+use super::{Admin, Failure, Inner, shrink};
 use crate::alarms::host;
 use crate::metadata::{Catalog, Change, GROUP, Queue, View};
 use crate::name::VhostName;
@@ -136,6 +136,12 @@ impl Admin {
     pub(crate) fn running(&self) -> Vec<String> {
         let running = self.inner.running();
         running.into_iter().map(|node| self.inner.name_of(node)).collect()
+    }
+
+    /// Whether this node reaches more than half of the cluster, itself included.
+    pub(crate) fn has_majority(&self) -> bool {
+        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
+        shrink::reaches_majority(&nodes, &self.inner.running())
     }
 
     pub(crate) fn cluster_name(&self) -> String {

@@ -19,7 +19,6 @@ use warren_cluster::admission::source_of;
 use super::answer::Answer;
 use super::request::{Call, Login};
 use crate::auth::{Passwords, may_connect_from};
-use crate::config::Secret;
 use crate::metadata::{Catalog, User, View};
 use crate::statistics::Statistics;
 
@@ -209,8 +208,7 @@ impl Logins {
         if known.len() < REMEMBERED_MAX {
             known.insert(digest, Instant::now() + EXEMPTION_TTL);
         }
-        let password = Secret::new(&password);
-        Ok(Login { user, password })
+        Ok(Login { user })
     }
 
     fn digest(&self, peer: IpAddr, name: &str, password: &str) -> [u8; 32] {

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use super::body::Rest;
 use crate::admin::Failure;
-use crate::amqp::{Fault, ReplyCode};
+use crate::amqp::Fault;
+use crate::session::{Reason, Refusal};
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]
@@ -100,15 +101,18 @@ impl Answer {
         Self::error(503, "unavailable", reason)
     }
 
-    /// Converts an AMQP error. `in_full` keeps the reply code and its name in the text, as the publish and get
-    /// endpoints require.
-    pub(super) fn of_fault(fault: &Fault, in_full: bool) -> Self {
-        match fault.code {
-            ReplyCode::AccessRefused | ReplyCode::NotAllowed => Self::not_authorised("Access refused."),
-            ReplyCode::ConnectionForced | ReplyCode::InternalError => Self::unavailable(&fault.text),
-            code if in_full => Self::bad_request(format!("{} {} - {}", code.code(), code.name(), fault.text)),
-            ReplyCode::NotFound => Self::missing(&fault.text),
-            _ => Self::bad_request(&fault.text),
+    /// Converts a session's refusal. `in_full` starts the text with AMQP's reply code and its name, as RabbitMQ's publish
+    /// and get endpoints do.
+    pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
+        match refusal.reason {
+            Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),
+            Reason::InternalError => Self::unavailable(refusal.text),
+            _ if in_full => {
+                let fault = Fault::from(refusal);
+                Self::bad_request(format!("{} {fault}", fault.code.code()))
+            }
+            Reason::NotFound => Self::missing(refusal.text),
+            Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported => Self::bad_request(refusal.text),
         }
     }
 }
@@ -124,8 +128,8 @@ impl From<Failure> for Answer {
     }
 }
 
-impl From<Fault> for Answer {
-    fn from(fault: Fault) -> Self {
-        Self::of_fault(&fault, false)
+impl From<Refusal> for Answer {
+    fn from(refusal: Refusal) -> Self {
+        Self::of_refusal(refusal, false)
     }
 }

@@ -18,12 +18,12 @@ use super::answer::{Answer, Answered};
 use super::client::short;
 use super::request::Call;
 use super::{Api, list, queues};
-use crate::admin::definitions::arguments::{from_json, to_json};
+use crate::admin::definitions::arguments::to_json;
 use crate::admin::protocol::Arguments;
-use crate::amqp::Method;
 use crate::metadata::{Binding, Catalog, Destination};
 use crate::model::Table;
 use crate::name::{ExchangeName, QueueName};
+use crate::session::topology::without_line_breaks;
 
 /// A binding in a list. Every queue is implicitly bound to the default exchange.
 #[derive(Clone, Debug)]
@@ -219,28 +219,20 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
     let vhost = catalog.vhost(call.name("vhost"));
     vhost.ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let fields = call.fields()?;
-    let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;
+    let arguments = api.arguments(&fields)?;
     let routing_key = fields.text("routing_key")?;
     let key = properties_key(routing_key, &arguments);
-    let (destination, source, no_wait) = (destination(&call), short(call.exchange("source"))?, false);
+    let (destination, source) = (destination(&call), short(call.exchange("source"))?);
     let (name, routing_key) = (short(destination.name())?, short(routing_key)?);
-    let bind = match destination {
-        Destination::Queue(_) => Method::QueueBind {
-            queue: name.clone(),
-            exchange: source,
-            routing_key,
-            no_wait,
-            arguments,
-        },
-        Destination::Exchange(_) => Method::ExchangeBind {
-            destination: name.clone(),
-            source,
-            routing_key,
-            no_wait,
-            arguments,
-        },
+    let destination = match destination {
+        Destination::Queue(_) => Destination::Queue(QueueName::from(&*without_line_breaks(&name))),
+        Destination::Exchange(_) => Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name))),
     };
-    api.ask(&call, &bind).await?;
+    let with = (routing_key.as_str(), &arguments);
+    api.ask(&call, |session, channel| {
+        session.bind(channel, &source, destination, with, true)
+    })
+    .await?;
     let location = format!("{}/{}", in_path(&name), in_path(&key));
     Ok(Answer::put(true).with("location", location))
 }
@@ -249,24 +241,12 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
     let Bound::Declared(binding) = named(&api, &call)? else {
         return Err(Answer::not_authorised("Access refused."));
     };
-    let (name, source) = (short(binding.destination.name())?, short(&binding.source)?);
-    let (routing_key, arguments) = (short(&binding.routing_key)?, binding.arguments.unpack());
-    let unbind = match binding.destination {
-        Destination::Queue(_) => Method::QueueUnbind {
-            queue: name,
-            exchange: source,
-            routing_key,
-            arguments,
-        },
-        Destination::Exchange(_) => Method::ExchangeUnbind {
-            destination: name,
-            source,
-            routing_key,
-            no_wait: false,
-            arguments,
-        },
-    };
-    api.ask(&call, &unbind).await?;
+    let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
+    let with = (binding.routing_key.as_str(), &arguments);
+    api.ask(&call, |session, channel| {
+        session.bind(channel, &binding.source, destination, with, false)
+    })
+    .await?;
     Ok(Answer::done())
 }
 

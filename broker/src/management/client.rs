@@ -1,41 +1,49 @@
-//! An AMQP connection from this process to itself, through which the HTTP API executes a user's requests.
+//! The session in which the HTTP API executes a user's requests. Permissions, limits, error texts and statistics are
+//! therefore the same as for any client.
 //!
-//! Permissions, limits and error texts are therefore the same as for any client: the connection logs in with the
-//! request's credentials and appears to come from the request's address.
+//! ```text
+//!  handler ── Client ──▶ State: Session, Ledger ◀── task ◀──▶ queues, the metadata, statistics
+//! ```
+//!
+//! A handler starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
+//! handler, so the session ends in order even if the HTTP client disconnects.
 
-use std::io;
-use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
+use warren_proto::record::Outcome as Settlement;
 
+use self::state::{Reply, State};
+use self::task::Handle;
 use super::request::Call;
-use crate::amqp::frame::{self, Kind, PROTOCOL_HEADER};
-use crate::amqp::{Fault, Header, Method, ReplyCode, put_content, put_method};
+use crate::alarms::Alarms;
 use crate::listener::Inside;
-use crate::model::{Properties, ShortStr, Table, Value};
+use crate::message::Invalid;
+use crate::model::{Properties, ShortStr, Table};
+use crate::queue::client::ChannelId;
+use crate::session::consume::Consume;
+use crate::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags, opening};
 
-/// The only channel.
-const CHANNEL: u16 = 1;
+mod state;
+mod task;
+
 /// The timeout for each reply. A publish that cannot be committed is nacked shortly before it expires.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
+/// The bytes that precede a message's properties in the frame that an AMQP consumer gets.
+const PROPERTIES_OFFSET: usize = 12;
 
-/// The text of the fault for a nacked publish.
-pub(super) const NACKED: &str = "a queue refused the message";
-
-/// The HTTP API's AMQP connection to its own node. Dropping it ends the connection.
+/// A handler's session. It has one channel, with confirms. Dropping it ends the session.
 pub(super) struct Client {
-    stream: TcpStream,
+    handle: Rc<Handle>,
+    alarms: Arc<Alarms>,
     _permit: OwnedSemaphorePermit,
-    input: BytesMut,
-    frame_max: u32,
 }
 
-/// A message from `basic.get` or from a delivery.
+/// A message from a get or from a delivery.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) delivery_tag: u64,
@@ -43,327 +51,229 @@ pub(super) struct Received {
     pub(super) exchange: String,
     pub(super) routing_key: String,
     /// Ready messages that are left.
-    pub(super) message_count: u32,
+    pub(super) message_count: u64,
     pub(super) properties: Properties,
     pub(super) body: Bytes,
 }
 
-/// The outcome of a publish on a channel in confirm mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Confirm {
-    /// `basic.ack`: a majority has the message with this sequence number and, with `multiple`, all earlier ones.
-    Acked { number: u64, multiple: bool },
-    /// `basic.nack`: a queue refused the message.
-    Nacked,
-    /// `basic.return`: the message was unroutable.
-    Returned,
-}
-
-fn lost(error: &io::Error) -> Fault {
-    Fault::new(
-        ReplyCode::InternalError,
-        format!("the node does not serve clients: {error}"),
-    )
-}
-
-/// Converts the reply code and text of a close method. Strips the code's name from the start of the text.
-fn closed(code: u16, text: &ShortStr) -> Fault {
-    let code = ReplyCode::from_code(code).unwrap_or(ReplyCode::InternalError);
-    let prefix = format!("{} - ", code.name());
-    Fault::new(code, text.strip_prefix(prefix.as_str()).unwrap_or(text))
-}
-
-/// Converts a name from the request to an AMQP short string.
-pub(super) fn short(text: &str) -> Result<ShortStr, Fault> {
-    ShortStr::new(text).map_err(|_| {
-        let shown: String = text.chars().take(32).collect();
-        Fault::new(
-            ReplyCode::PreconditionFailed,
-            format!("'{shown}...' is longer than 255 bytes"),
-        )
-    })
-}
-
 impl Client {
-    /// Logs in to the virtual host as the requesting user and opens a channel.
-    pub(super) async fn open(inside: &Inside, call: &Call, vhost: &str) -> Result<Self, Fault> {
+    /// Opens a session of the requesting user. For limits, it counts as one connection with one channel.
+    pub(super) async fn open(inside: &Inside, call: &Call, vhost: &str) -> Result<Self, Refusal> {
         let login = call.login.as_ref();
-        let login = login.ok_or_else(|| Fault::new(ReplyCode::AccessRefused, "nobody is logged in"))?;
-        let peer = SocketAddr::new(call.peer, 0);
-        let (stream, permit) = inside.connect(peer).await.map_err(|error| lost(&error))?;
-        let mut client = Self {
-            stream,
+        let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
+        let permit = inside.admit().await;
+        let permit = permit.map_err(|error| unavailable(format!("the node does not serve clients: {error}")))?;
+        let (shared, user) = (inside.shared(), &login.user.name);
+        let catalog = shared.metadata.view().catalog();
+        let vhost = opening::check_vhost(&catalog, user, vhost)?;
+        let mut counted = shared.counts.add(vhost.clone(), user.clone());
+        opening::check_connection_limits(&catalog, user, &vhost, counted.count())?;
+        opening::check_node_channels(&shared.limits, &shared.counts)?;
+        counted.set_channels(1);
+        if opening::connections_max(&catalog, user, &vhost) != (None, None)
+            || opening::channels_max(&catalog, user).is_some()
+        {
+            let others = shared.other_nodes.count(vhost.clone(), user.clone()).await;
+            let count = counted.count() + others;
+            opening::check_connection_limits(&catalog, user, &vhost, count)?;
+            opening::check_channel_limit(&catalog, user, count)?;
+        }
+        Ok(Self {
+            handle: task::start(shared.clone(), user.clone(), vhost, call.peer, counted),
+            alarms: Arc::clone(&shared.alarms),
             _permit: permit,
-            input: BytesMut::new(),
-            frame_max: frame::FRAME_MIN_SIZE,
-        };
-        client.send(&PROTOCOL_HEADER).await?;
-        client.answer().await?;
-        let capabilities = ["publisher_confirms", "basic.nack", "authentication_failure_close"];
-        let capabilities = capabilities.map(|name| (name.into(), Value::Bool(true)));
-        let product = Value::LongStr(Bytes::from_static(b"HTTP API"));
-        let response = format!("\0{}\0{}", login.user.name, login.password.reveal());
-        let start_ok = Method::ConnectionStartOk {
-            client_properties: Table(vec![
-                ("product".into(), product),
-                ("capabilities".into(), Value::Table(Table(capabilities.into()))),
-            ]),
-            mechanism: "PLAIN".into(),
-            response: response.into(),
-            locale: "en_US".into(),
-        };
-        let (channel_max, frame_max) = match client.call(0, &start_ok).await? {
-            Method::ConnectionTune {
-                channel_max, frame_max, ..
-            } => (channel_max, frame_max),
-            other => return Err(unexpected(&other)),
-        };
-        client.frame_max = frame_max;
-        let tune_ok = Method::ConnectionTuneOk {
-            channel_max,
-            frame_max,
-            heartbeat: 0,
-        };
-        client.put(0, &tune_ok).await?;
-        let virtual_host = short(vhost)?;
-        client.call(0, &Method::ConnectionOpen { virtual_host }).await?;
-        client.call(CHANNEL, &Method::ChannelOpen {}).await?;
-        Ok(client)
+        })
     }
 
-    async fn send(&mut self, bytes: &[u8]) -> Result<(), Fault> {
-        self.stream.write_all(bytes).await.map_err(|error| lost(&error))
-    }
-
-    async fn put(&mut self, channel: u16, method: &Method) -> Result<(), Fault> {
-        let mut frame = BytesMut::new();
-        put_method(&mut frame, channel, method);
-        self.send(&frame).await
-    }
-
-    async fn call(&mut self, channel: u16, method: &Method) -> Result<Method, Fault> {
-        self.put(channel, method).await?;
-        self.answer().await
-    }
-
-    /// Sends a method on the channel and waits for its answer.
-    pub(super) async fn ask(&mut self, method: &Method) -> Result<Method, Fault> {
-        self.call(CHANNEL, method).await
-    }
-
-    async fn frame(&mut self) -> Result<frame::Frame, Fault> {
-        let read = async {
-            loop {
-                let frame = frame::decode(&mut self.input, self.frame_max.max(frame::FRAME_MIN_SIZE));
-                match frame.map_err(|error| Fault::new(ReplyCode::InternalError, error.to_string()))? {
-                    Some(frame) if frame.kind != Kind::Heartbeat => return Ok(frame),
-                    Some(_) => {}
-                    None => match self.stream.read_buf(&mut self.input).await {
-                        Ok(0) => return Err(lost(&io::ErrorKind::UnexpectedEof.into())),
-                        Ok(_) => {}
-                        Err(error) => return Err(lost(&error)),
-                    },
-                }
-            }
-        };
-        let late = || Fault::new(ReplyCode::InternalError, "the cluster does not answer in time");
-        timeout(REPLY_TIMEOUT, read).await.unwrap_or_else(|_| Err(late()))
-    }
-
-    /// Reads the next method. `channel.close` and `connection.close` are returned as errors.
-    async fn answer(&mut self) -> Result<Method, Fault> {
-        loop {
-            let frame = self.frame().await?;
-            let method = Method::decode(&frame.payload);
-            match method.map_err(|error| Fault::new(ReplyCode::InternalError, error.to_string()))? {
-                Method::ChannelClose {
-                    reply_code, reply_text, ..
-                }
-                | Method::ConnectionClose {
-                    reply_code, reply_text, ..
-                } => {
-                    return Err(closed(reply_code, &reply_text));
-                }
-                Method::ConnectionBlocked { .. } | Method::ConnectionUnblocked {} => {}
-                other => return Ok(other),
-            }
+    /// Makes a request to the session and waits for its answer.
+    pub(super) async fn ask(
+        &mut self,
+        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
+    ) -> Result<Answer, Refusal> {
+        self.update(|state| state.start(request))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Answer(answer) => Ok(answer),
+            Reply::Message(_) => Err(unavailable("the queue answered with an unexpected message")),
         }
     }
 
-    /// The properties and the body that follow a method.
-    async fn content(&mut self) -> Result<(Properties, Bytes), Fault> {
-        let broken = |error: crate::model::encoding::Error| Fault::new(ReplyCode::InternalError, error.to_string());
-        let frame = self.frame().await?;
-        let header = Header::decode(&frame.payload).map_err(broken)?;
-        let properties = Properties::decode(&header.properties).map_err(broken)?;
-        let mut body = BytesMut::new();
-        while (body.len() as u64) < header.body_size {
-            body.extend_from_slice(&self.frame().await?.payload);
+    /// Takes the next message; `None` if there is none.
+    pub(super) async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
+        self.update(|state| state.start(|session, channel| session.get(channel, queue, no_ack)))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Message(received) => Ok(Some(*received)),
+            Reply::Answer(_) => Ok(None),
         }
-        Ok((properties, body.freeze()))
     }
 
-    /// Publishes a message and waits for its confirm. Returns whether it was routed to a queue.
+    /// Publishes a message once there is room for it and no alarm, and returns whether it was routed. It is only safe
+    /// when [`Client::confirm`] says so. Sequence numbers start at 1.
     pub(super) async fn publish(
         &mut self,
         exchange: &str,
         routing_key: &str,
         properties: &Properties,
-        body: Bytes,
-    ) -> Result<bool, Fault> {
-        self.enable_confirms().await?;
-        self.publish_only(exchange, routing_key, properties, &body).await?;
-        let mut is_routed = true;
-        loop {
-            match self.confirm().await? {
-                Confirm::Returned => is_routed = false,
-                Confirm::Acked { .. } => return Ok(is_routed),
-                Confirm::Nacked => {
-                    return Err(Fault::new(ReplyCode::PreconditionFailed, NACKED));
-                }
-            }
-        }
-    }
-
-    /// Enables publisher confirms. Sequence numbers start at 1.
-    pub(super) async fn enable_confirms(&mut self) -> Result<(), Fault> {
-        self.ask(&Method::ConfirmSelect { no_wait: false }).await.map(drop)
-    }
-
-    /// Publishes a mandatory message without waiting. [`Client::confirm`] returns the outcome.
-    pub(super) async fn publish_only(
-        &mut self,
-        exchange: &str,
-        routing_key: &str,
-        properties: &Properties,
         body: &Bytes,
-    ) -> Result<(), Fault> {
-        let publish = Method::BasicPublish {
-            exchange: short(exchange)?,
-            routing_key: short(routing_key)?,
-            mandatory: true,
-            immediate: false,
+    ) -> Result<bool, Refusal> {
+        let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
+        self.update(|state| state.announce(body.len()))?;
+        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(()))
+            .await?;
+        self.update(|state| state.publish(&exchange, &routing_key, &properties.to_bytes(), body))
+    }
+
+    /// Waits for the next confirm.
+    pub(super) async fn confirm(&mut self) -> Result<Confirm, Refusal> {
+        self.wait(State::take_confirm).await
+    }
+
+    /// The next confirm, if it has arrived.
+    pub(super) fn try_confirm(&mut self) -> Result<Option<Confirm>, Refusal> {
+        self.handle.with(State::take_confirm)
+    }
+
+    /// Starts a consumer whose messages have to be settled. It has no prefetch limit: the queue sends more as
+    /// [`Client::delivery`] is called.
+    pub(super) async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
+        let consume = Consume {
+            no_ack: false,
+            exclusive: false,
+            prefetch: 0,
+            arguments: Table::new(),
         };
-        let mut frames = BytesMut::new();
-        put_method(&mut frames, CHANNEL, &publish);
-        put_content(&mut frames, CHANNEL, &properties.to_bytes(), body, self.frame_max);
-        self.send(&frames).await
+        let attach = self.ask(|session, channel| {
+            let consumer = session.check_consumer(queue, consume)?;
+            Ok(Progress::Pending(session.attach(channel, tag, consumer, 0, None)))
+        });
+        attach.await.map(drop)
     }
 
-    /// Waits for the next ack, nack or return.
-    pub(super) async fn confirm(&mut self) -> Result<Confirm, Fault> {
-        match self.answer().await? {
-            Method::BasicReturn { .. } => {
-                self.content().await?;
-                Ok(Confirm::Returned)
+    /// Waits for the consumer's next delivery; `None` if none arrives in time.
+    pub(super) async fn delivery(&mut self, within: Duration) -> Result<Option<Received>, Refusal> {
+        self.wait_within(within, State::take_delivery).await?.transpose()
+    }
+
+    /// Settles deliveries without waiting for their queue.
+    pub(super) fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
+        self.update(|state| state.settle(tags, outcome))
+    }
+
+    /// Ends the consumer, requeues all unsettled messages, and closes. Closing alone would count as a failed delivery of
+    /// each; this does not.
+    pub(super) async fn requeue_and_close(self) -> Result<(), Refusal> {
+        self.update(|state| {
+            state.requeue_all();
+            Ok(())
+        })?;
+        self.wait(|state| state.is_drained().then_some(())).await?;
+        self.close().await
+    }
+
+    /// Ends the session. Waits for a limited time until the queues have applied everything that it has sent.
+    pub(super) async fn close(self) -> Result<(), Refusal> {
+        self.update(|state| {
+            state.end();
+            Ok(())
+        })?;
+        self.wait(|state| state.is_over().then_some(())).await
+    }
+
+    /// Changes the state, unless the session has failed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
+        self.handle.wake_task.notify_one();
+        self.handle.with(|state| {
+            state.check_failure()?;
+            change(state)
+        })?
+    }
+
+    async fn wait<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
+        let found = self.wait_within(REPLY_TIMEOUT, poll).await?;
+        found.ok_or_else(|| unavailable("the cluster does not answer in time"))
+    }
+
+    /// Calls `poll` now and after each turn of the task, until it returns something or the session fails.
+    async fn wait_within<T>(
+        &self,
+        within: Duration,
+        mut poll: impl FnMut(&mut State) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        // A handler that never has to wait must still let the task and other requests run.
+        tokio::task::coop::consume_budget().await;
+        let deadline = Instant::now() + within;
+        loop {
+            if let Some(found) = self.handle.with(&mut poll)? {
+                self.handle.wake_task.notify_one();
+                return Ok(Some(found));
             }
-            Method::BasicAck { delivery_tag, multiple } => Ok(Confirm::Acked {
-                number: delivery_tag,
-                multiple,
-            }),
-            Method::BasicNack { .. } => Ok(Confirm::Nacked),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Whether input is available now or arrives before the timeout `within`.
-    pub(super) async fn has_input(&self, within: Duration) -> bool {
-        !self.input.is_empty() || timeout(within, self.stream.peek(&mut [0])).await.is_ok()
-    }
-
-    /// Waits for the consumer's next delivery.
-    pub(super) async fn delivery(&mut self) -> Result<Received, Fault> {
-        match self.answer().await? {
-            Method::BasicDeliver {
-                delivery_tag,
-                redelivered,
-                exchange,
-                routing_key,
-                ..
-            } => {
-                let (properties, body) = self.content().await?;
-                Ok(Received {
-                    delivery_tag,
-                    redelivered,
-                    exchange: exchange.into(),
-                    routing_key: routing_key.into(),
-                    message_count: 0,
-                    properties,
-                    body,
-                })
+            self.handle.with(|state| state.check_failure())??;
+            if timeout_at(deadline, self.handle.wake_handler.notified()).await.is_err() {
+                return Ok(None);
             }
-            Method::BasicCancel { .. } => Err(Fault::new(ReplyCode::NotFound, "the queue was deleted")),
-            other => Err(unexpected(&other)),
         }
-    }
-
-    /// Removes these deliveries from their queue.
-    pub(super) async fn acknowledge(&mut self, deliveries: impl IntoIterator<Item = u64>) -> Result<(), Fault> {
-        let mut frames = BytesMut::new();
-        for delivery_tag in deliveries {
-            let multiple = false;
-            put_method(&mut frames, CHANNEL, &Method::BasicAck { delivery_tag, multiple });
-        }
-        self.send(&frames).await
-    }
-
-    /// Takes the next message; `None` if there is none.
-    pub(super) async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Fault> {
-        let queue = short(queue)?;
-        match self.ask(&Method::BasicGet { queue, no_ack }).await? {
-            Method::BasicGetOk {
-                delivery_tag,
-                redelivered,
-                exchange,
-                routing_key,
-                message_count,
-            } => {
-                let (properties, body) = self.content().await?;
-                Ok(Some(Received {
-                    delivery_tag,
-                    redelivered,
-                    exchange: exchange.into(),
-                    routing_key: routing_key.into(),
-                    message_count,
-                    properties,
-                    body,
-                }))
-            }
-            Method::BasicGetEmpty {} => Ok(None),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Sends a method that has no answer.
-    pub(super) async fn tell(&mut self, method: &Method) -> Result<(), Fault> {
-        self.put(CHANNEL, method).await
-    }
-
-    /// Closes gracefully. On success, the broker has processed everything sent before.
-    pub(super) async fn close(mut self) -> Result<(), Fault> {
-        let close = |is_channel: bool| {
-            let (reply_code, reply_text, class_id, method_id) = (200, "Goodbye".into(), 0, 0);
-            match is_channel {
-                true => Method::ChannelClose {
-                    reply_code,
-                    reply_text,
-                    class_id,
-                    method_id,
-                },
-                false => Method::ConnectionClose {
-                    reply_code,
-                    reply_text,
-                    class_id,
-                    method_id,
-                },
-            }
-        };
-        self.ask(&close(true)).await?;
-        self.call(0, &close(false)).await?;
-        Ok(())
     }
 }
 
-fn unexpected(method: &Method) -> Fault {
-    Fault::new(ReplyCode::InternalError, format!("unexpected {}", method.name()))
+impl Drop for Client {
+    fn drop(&mut self) {
+        // This only fails after a panic, and then the task ends the session too.
+        drop(self.handle.with(State::end));
+        self.handle.wake_task.notify_one();
+    }
+}
+
+fn unavailable(text: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::InternalError, text)
+}
+
+/// Refuses a name or property that is too long to be stored.
+pub(super) fn short(text: &str) -> Result<ShortStr, Refusal> {
+    ShortStr::new(text).map_err(|_| {
+        let shown: String = text.chars().take(32).collect();
+        Refusal::new(
+            Reason::PreconditionFailed,
+            format!("'{shown}...' is longer than 255 bytes"),
+        )
+    })
+}
+
+/// Refuses arguments that are too large, or nested too deep to be read back once they are stored.
+pub(super) fn check_arguments(arguments: &Table, limits: &Limits) -> Result<(), Refusal> {
+    let encoded = arguments.to_bytes();
+    check_encoded_len("arguments", encoded.len(), limits)?;
+    Table::decode(&encoded).map_err(Invalid::from)?;
+    Ok(())
+}
+
+/// Refuses what an AMQP client could neither send nor receive, because it does not fit into one frame.
+fn check_encoded_len(what: &str, len: usize, limits: &Limits) -> Result<(), Refusal> {
+    let max = (limits.frame_max as usize).saturating_sub(PROPERTIES_OFFSET);
+    if len <= max {
+        return Ok(());
+    }
+    let text = format!("the {what} have {len} bytes, and frame_max allows {max}");
+    Err(Refusal::new(Reason::PreconditionFailed, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Value;
+    use crate::model::table::DEPTH_MAX;
+
+    fn with_one(value: impl Into<Value>) -> Table {
+        let mut table = Table::new();
+        table.insert("a", value);
+        table
+    }
+
+    #[test]
+    fn arguments_are_bounded_in_size_and_depth() {
+        let is_accepted = |table: Table| check_arguments(&table, &Limits::default()).is_ok();
+        assert!(is_accepted(with_one("x".repeat(100_000))));
+        assert!(!is_accepted(with_one("x".repeat(200_000))));
+        let nested = |depth: usize| (1..depth).fold(Table::new(), |inner, _| with_one(inner));
+        assert!(is_accepted(nested(DEPTH_MAX)));
+        assert!(!is_accepted(nested(DEPTH_MAX + 1)));
+    }
 }

@@ -10,9 +10,9 @@ use super::client::short;
 use super::objects::{fields, or_null};
 use super::request::Call;
 use super::{Api, figures, list, queues};
-use crate::admin::definitions::arguments::{from_json, to_json};
-use crate::amqp::Method;
+use crate::admin::definitions::arguments::to_json;
 use crate::metadata::Exchange;
+use crate::session::topology::NewExchange;
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
@@ -62,17 +62,17 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         "" => "direct",
         kind => kind,
     };
-    let declare = Method::ExchangeDeclare {
-        exchange: short(name)?,
-        kind: short(kind)?,
-        passive: false,
+    let (name, kind, arguments) = (short(name)?, short(kind)?, api.arguments(&fields)?);
+    let new = NewExchange {
+        name: &name,
+        kind: &kind,
         durable: fields.flag("durable")?,
         auto_delete: fields.flag("auto_delete")?,
         internal: fields.flag("internal")?,
-        no_wait: false,
-        arguments: from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?,
+        arguments: &arguments,
     };
-    api.ask(&call, &declare).await?;
+    api.ask(&call, |session, channel| session.declare_exchange(channel, &new))
+        .await?;
     Ok(Answer::put(is_new))
 }
 
@@ -82,11 +82,10 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     catalog
         .exchange(call.name("vhost"), name)
         .ok_or_else(Answer::not_found)?;
-    let delete = Method::ExchangeDelete {
-        exchange: short(name)?,
-        if_unused: call.is_set("if-unused"),
-        no_wait: false,
-    };
-    api.ask(&call, &delete).await?;
+    let if_unused = call.is_set("if-unused");
+    api.ask(&call, |session, channel| {
+        session.delete_exchange(channel, name, if_unused)
+    })
+    .await?;
     Ok(Answer::done())
 }

@@ -6,23 +6,23 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use warren_proto::record::Outcome as Settlement;
 
 use super::Api;
 use super::answer::{Answer, Answered};
-use super::client::{Client, NACKED, Received, short};
-use super::outage::has_majority;
+use super::client::{Received, short};
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
-use crate::amqp::{Fault, Method};
 use crate::model::{Properties, ShortStr};
+use crate::session::{Confirm, Reason, Refusal, Tags};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
 /// The size limit for their bodies. The response ends with the message that exceeds it.
 const BYTES_MAX: usize = 64 << 20;
 
-fn in_full(fault: Fault) -> Answer {
-    Answer::of_fault(&fault, true)
+fn in_full(refusal: Refusal) -> Answer {
+    Answer::of_refusal(refusal, true)
 }
 
 pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
@@ -51,15 +51,16 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     let routing_key = fields.text("routing_key")?;
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let routed = client
-        .publish(exchange, routing_key, &properties, body)
+        .publish(exchange, routing_key, &properties, &body)
         .await
-        .map_err(|fault| {
-            if fault.text == NACKED && !has_majority(&api) {
-                Answer::unavailable("the message was not confirmed")
-            } else {
-                in_full(fault)
-            }
-        })?;
+        .map_err(in_full)?;
+    if let Confirm::Nack { .. } = client.confirm().await.map_err(in_full)? {
+        return Err(if api.admin.has_majority() {
+            in_full(Refusal::new(Reason::PreconditionFailed, "a queue refused the message"))
+        } else {
+            Answer::unavailable("the message was not confirmed")
+        });
+    }
     client.close().await.map_err(in_full)?;
     api.invalidate_caches().await;
     Ok(Answer::json(&json!({"routed": routed})))
@@ -140,39 +141,13 @@ impl AckMode {
         }
     }
 
-    async fn settle(self, client: &mut Client, last: u64) -> Result<(), Fault> {
-        let (delivery_tag, multiple) = (last, true);
+    /// `None` if the queue removes each message as it is fetched.
+    fn settlement(self) -> Option<Settlement> {
         match self {
-            Self::Return => {
-                client
-                    .tell(&Method::BasicNack {
-                        delivery_tag,
-                        multiple,
-                        requeue: true,
-                    })
-                    .await
-            }
-            Self::Forget => Ok(()),
-            Self::Discard => {
-                client
-                    .tell(&Method::BasicNack {
-                        delivery_tag,
-                        multiple,
-                        requeue: false,
-                    })
-                    .await
-            }
-            Self::Fail => {
-                for delivery_tag in 1..=last {
-                    client
-                        .tell(&Method::BasicReject {
-                            delivery_tag,
-                            requeue: true,
-                        })
-                        .await?;
-                }
-                Ok(())
-            }
+            Self::Return => Some(Settlement::Release),
+            Self::Forget => None,
+            Self::Fail => Some(Settlement::Reject),
+            Self::Discard => Some(Settlement::Discard),
         }
     }
 }
@@ -199,19 +174,18 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         _ => return Err(Answer::bad_request("Unsupported encoding. Please use auto or base64.")),
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let (mut messages, mut last, mut len) = (Vec::new(), 0, 0);
+    let (mut messages, mut len) = (Vec::new(), 0);
     for _ in 0..count {
         let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
         let Some(got) = got else { break };
-        last = got.delivery_tag;
         len += got.body.len();
         messages.push(message(&got, is_text, truncate));
         if len > BYTES_MAX {
             break;
         }
     }
-    if last > 0 {
-        ack_mode.settle(&mut client, last).await.map_err(in_full)?;
+    if let Some(outcome) = ack_mode.settlement() {
+        client.settle(Tags::All, outcome).map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
     api.invalidate_caches().await;

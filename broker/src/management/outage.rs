@@ -24,7 +24,7 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
     if body["error"] != "unavailable" || missing.is_empty() {
         return Err(answer);
     }
-    let consequence = if has_majority(&api) {
+    let consequence = if api.admin.has_majority() {
         ""
     } else {
         ", so it has no majority"
@@ -32,11 +32,6 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
     Err(Answer::unavailable(format!(
         "{reason}; this node cannot reach {missing}{consequence}"
     )))
-}
-
-/// Whether this node reaches more than half of the cluster, itself included.
-pub(super) fn has_majority(api: &Api) -> bool {
-    2 * unreachable(api).len() < api.admin.nodes().len()
 }
 
 fn unreachable(api: &Api) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go through AMQP.
+//! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go through a session.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::join;
 use serde_json::{Value, json};
+use warren_proto::queue::Delete;
 
 use self::row::{Format, Row};
 use super::access::may_see;
@@ -18,11 +19,10 @@ use super::list::{self, Key};
 use super::objects::fields;
 use super::request::Call;
 use super::{Api, Replicas, access, connections};
-use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
 use crate::admin::protocol::Request;
-use crate::amqp::Method;
 use crate::metadata::{Catalog, Queue};
+use crate::session::topology::{NewQueue, without_line_breaks};
 
 mod row;
 
@@ -199,17 +199,19 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         return Err(Answer::bad_request(format!("Node {node} is not a cluster member")));
     }
     let is_new = catalog.queue(vhost, name).is_none();
-    let declare = Method::QueueDeclare {
-        queue: short(name)?,
-        passive: false,
+    short(name)?;
+    let (new_name, arguments) = (without_line_breaks(name), api.arguments(&fields)?);
+    let new = NewQueue {
+        name: &new_name,
         durable: fields.flag("durable")?,
         exclusive: false,
         auto_delete: fields.flag("auto_delete")?,
-        no_wait: false,
-        arguments: from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?,
+        arguments: &arguments,
     };
     let mut client = api.client(&call, vhost).await?;
-    client.ask(&declare).await?;
+    client
+        .ask(|session, channel| session.declare_queue(channel, &new, true))
+        .await?;
     client.close().await?;
     if is_new && !node.is_empty() {
         let request = Request::TransferLeadership {
@@ -234,19 +236,20 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
-    let delete = Method::QueueDelete {
-        queue: short(&queue.name)?,
+    let delete = Delete {
         if_unused: call.is_set("if-unused"),
         if_empty: call.is_set("if-empty"),
-        no_wait: false,
     };
-    api.ask(&call, &delete).await?;
+    api.ask(&call, |session, channel| {
+        session.delete_queue(channel, &queue.name, delete)
+    })
+    .await?;
     Ok(Answer::done())
 }
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
-    let queue = short(&queue.name)?;
-    api.ask(&call, &Method::QueuePurge { queue, no_wait: false }).await?;
+    api.ask(&call, |session, channel| session.purge(channel, queue.name.clone()))
+        .await?;
     Ok(Answer::done())
 }

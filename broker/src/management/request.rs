@@ -11,7 +11,6 @@ use serde_json::{Map, Value};
 
 use super::answer::Answer;
 use super::body::ChunkSink;
-use crate::config::Secret;
 use crate::metadata::User;
 
 /// An HTTP request as handlers see it: path, query and body.
@@ -33,7 +32,6 @@ pub(super) struct Call {
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) user: Arc<User>,
-    pub(super) password: Secret,
 }
 
 impl Call {

@@ -310,6 +310,17 @@ impl SessionTally {
         if self.traffic == traffic && self.send_pend == send_pend && self.channels_closed == 0 {
             return None;
         }
+        Some(self.take_report(who, traffic, send_pend, channels))
+    }
+
+    /// Builds a report, whether or not anything has changed.
+    pub(crate) fn take_report(
+        &mut self,
+        who: (&UserName, &VhostName),
+        traffic: Traffic,
+        send_pend: u64,
+        channels: impl FnOnce(&mut SessionQuota) -> Vec<ChannelReport>,
+    ) -> SessionReport {
         self.traffic = traffic;
         self.send_pend = send_pend;
         let channels = channels(&mut self.quota);
@@ -319,7 +330,7 @@ impl SessionTally {
         for channel in &channels {
             tally.replace(&Tally::default(), &channel.tally);
         }
-        Some(SessionReport {
+        SessionReport {
             user: who.0.clone(),
             vhost: who.1.clone(),
             send_pend,
@@ -333,7 +344,7 @@ impl SessionTally {
             channels_closed: std::mem::take(&mut self.channels_closed),
             queues_declared: std::mem::take(&mut self.queues_declared),
             logins: std::mem::take(&mut self.logins),
-        })
+        }
     }
 }
 

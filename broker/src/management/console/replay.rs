@@ -16,18 +16,19 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep_until};
+use warren_proto::record::Outcome as Settlement;
 
 use crate::admin::browse::{Contents, words};
 use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
-use crate::amqp::{Fault, Method, ReplyCode};
 use crate::clock;
 use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
-use crate::management::client::{Client, Confirm, Received, short};
+use crate::management::client::{Client, Received};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
 use crate::metadata::Access;
 use crate::model::{Properties, Table};
+use crate::session::{self, Confirm, Reason, Refusal, Tags};
 
 /// The limit for unconfirmed copies.
 const UNCONFIRMED_MAX: usize = 256;
@@ -189,30 +190,12 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     }
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut client = api.client(&call, &vhost).await?;
-    let declare = Method::QueueDeclare {
-        queue: short(&name)?,
-        passive: true,
-        durable: false,
-        exclusive: false,
-        auto_delete: false,
-        no_wait: false,
-        arguments: Table::new(),
-    };
-    let Method::QueueDeclareOk { message_count, .. } = client.ask(&declare).await? else {
+    let counts = client.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
+    let session::Answer::Queue { ready, .. } = counts.await? else {
         return Err(Answer::unavailable("the queue did not answer"));
     };
-    let mut target = api.client(&call, &vhost).await?;
-    target.enable_confirms().await?;
-    let consume = Method::BasicConsume {
-        queue: short(&name)?,
-        consumer_tag: CONSUMER_TAG.into(),
-        no_local: false,
-        no_ack: false,
-        exclusive: false,
-        no_wait: false,
-        arguments: Table::new(),
-    };
-    client.ask(&consume).await?;
+    let target = api.client(&call, &vhost).await?;
+    client.consume(&name, CONSUMER_TAG).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
         node: api.admin.own_name().to_owned(),
@@ -223,7 +206,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
             Target::Queue(name) => name.clone(),
             Target::Nowhere => "nowhere".to_owned(),
         },
-        total: message_count.into(),
+        total: ready,
         started_at: clock::wall_ms(),
         request: fields.0,
         ..ReplayRow::default()
@@ -257,7 +240,7 @@ struct Replay {
     plan: Plan,
     row: ReplayRow,
     noted: Instant,
-    /// The consuming connection. It is read only while the confirm window has room, so the backlog stays in the queue.
+    /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
     source: Client,
     target: Client,
     /// Maps the publish sequence number of each unconfirmed copy to the original's delivery tag.
@@ -268,7 +251,7 @@ struct Replay {
 }
 
 impl Replay {
-    async fn run(&mut self) -> Result<(), Fault> {
+    async fn run(&mut self) -> Result<(), Refusal> {
         let mut next = Instant::now();
         while self.row.looked_at < self.row.total && !self.plan.is_done() {
             if self.kept == KEPT_MAX {
@@ -276,12 +259,11 @@ impl Replay {
                 self.row.state = ReplayState::Stopped;
                 break;
             }
-            if !self.source.has_input(IDLE).await {
+            let Some(got) = self.source.delivery(IDLE).await? else {
                 self.row.reason = "The queue delivered no more messages".to_owned();
                 self.row.state = ReplayState::Stopped;
                 break;
-            }
-            let got = self.source.delivery().await?;
+            };
             self.row.looked_at += 1;
             if self.plan.takes(&got) {
                 if let Some(pace) = self.plan.pace {
@@ -294,11 +276,7 @@ impl Replay {
             } else {
                 self.kept += 1;
             }
-            while self.unconfirmed.len() >= UNCONFIRMED_MAX
-                || (!self.unconfirmed.is_empty() && self.target.has_input(Duration::ZERO).await)
-            {
-                self.settle().await?;
-            }
+            self.settle_until(UNCONFIRMED_MAX - 1).await?;
             if self.noted.elapsed() > PROGRESS {
                 self.noted = Instant::now();
                 if !self.api.admin.note_replay(&self.row) {
@@ -307,17 +285,14 @@ impl Replay {
                 }
             }
         }
-        while !self.unconfirmed.is_empty() {
-            self.settle().await?;
-        }
-        Ok(())
+        self.settle_until(0).await
     }
 
-    async fn pass_on(&mut self, got: Received) -> Result<(), Fault> {
+    async fn pass_on(&mut self, got: Received) -> Result<(), Refusal> {
         let queue = self.plan.queue_for(&got);
         if self.plan.target == Target::Nowhere {
             self.row.moved += 1;
-            return self.source.acknowledge([got.delivery_tag]).await;
+            return self.source.settle(Tags::One(got.delivery_tag), Settlement::Ack);
         }
         if self.api.admin.view().queue(&self.row.vhost, &queue).is_none() {
             // The message stays in the source queue.
@@ -329,59 +304,64 @@ impl Replay {
             self.kept += 1;
             return Ok(());
         }
+        let properties = copied(&got.properties, &self.user);
+        // An unroutable copy is confirmed too, so its original must not wait for that confirm.
+        if !self.target.publish("", &queue, &properties, &got.body).await? {
+            return Err(Refusal::new(
+                Reason::PreconditionFailed,
+                "The target was deleted meanwhile",
+            ));
+        }
         self.published += 1;
         self.unconfirmed.insert(self.published, got.delivery_tag);
-        let properties = copied(&got.properties, &self.user);
-        self.target.publish_only("", &queue, &properties, &got.body).await
+        Ok(())
     }
 
-    /// Waits for the next confirm and acks the originals of the confirmed copies.
-    async fn settle(&mut self) -> Result<(), Fault> {
-        let refused = |text: &str| Err(Fault::new(ReplyCode::PreconditionFailed, text));
-        let safe: Vec<u64> = match self.target.confirm().await? {
-            Confirm::Acked { number, multiple: true } => {
-                let later = self.unconfirmed.split_off(&(number + 1));
+    /// Handles the confirms that have arrived, and waits for more until at most `unconfirmed_max` copies lack theirs.
+    async fn settle_until(&mut self, unconfirmed_max: usize) -> Result<(), Refusal> {
+        while let Some(confirm) = self.target.try_confirm()? {
+            self.settle(confirm)?;
+        }
+        while self.unconfirmed.len() > unconfirmed_max {
+            let confirm = self.target.confirm().await?;
+            self.settle(confirm)?;
+        }
+        Ok(())
+    }
+
+    /// Acks the originals of the confirmed copies.
+    fn settle(&mut self, confirm: Confirm) -> Result<(), Refusal> {
+        let safe: Vec<u64> = match confirm {
+            Confirm::Ack { tag, multiple: true } => {
+                let later = self.unconfirmed.split_off(&(tag + 1));
                 std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
             }
-            Confirm::Acked { number, .. } => self.unconfirmed.remove(&number).into_iter().collect(),
-            Confirm::Nacked => return refused("The target refuses messages: it may be full"),
-            Confirm::Returned => return refused("The target was deleted meanwhile"),
+            Confirm::Ack { tag, .. } => self.unconfirmed.remove(&tag).into_iter().collect(),
+            Confirm::Nack { .. } => {
+                let text = "The target refuses messages: it may be full";
+                return Err(Refusal::new(Reason::PreconditionFailed, text));
+            }
         };
         self.row.moved += safe.len() as u64;
-        self.source.acknowledge(safe).await
+        for delivery_tag in safe {
+            self.source.settle(Tags::One(delivery_tag), Settlement::Ack)?;
+        }
+        Ok(())
     }
 
     /// Returns the final progress report.
-    async fn end(mut self, outcome: Result<(), Fault>) -> ReplayRow {
-        if let Err(fault) = outcome {
-            self.row.reason = fault.text;
+    async fn end(mut self, outcome: Result<(), Refusal>) -> ReplayRow {
+        if let Err(refusal) = outcome {
+            self.row.reason = refusal.text;
             self.row.state = ReplayState::Failed;
         } else if self.row.state == ReplayState::Running {
             self.row.state = ReplayState::Done;
         }
-        // If this fails, the connection is gone and the queue has requeued the messages itself.
-        drop(release(self.source).await);
+        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them over
+        // the queue's delivery limit. If this fails, the session has ended and the queue requeues them itself.
+        drop(self.source.requeue_and_close().await);
         self.row
     }
-}
-
-/// Requeues the messages that were not moved. Closing the channel alone would count as a failed delivery of each, and
-/// repeated replays would push them over the queue's delivery limit. A nack does not count.
-async fn release(mut source: Client) -> Result<(), Fault> {
-    let cancel = Method::BasicCancel {
-        consumer_tag: CONSUMER_TAG.into(),
-        no_wait: false,
-    };
-    source.tell(&cancel).await?;
-    // Skips the deliveries in flight, up to and including basic.cancel-ok.
-    while source.delivery().await.is_ok() {}
-    let nack_all = Method::BasicNack {
-        delivery_tag: 0,
-        multiple: true,
-        requeue: true,
-    };
-    source.tell(&nack_all).await?;
-    source.close().await
 }
 
 /// The replays of virtual hosts that the user may see.

@@ -1,5 +1,5 @@
 //! Checks the source text for what the compiler does not check: which module may use which, who may know the store,
-//! whether the cores are pure, and whether every file is compiled.
+//! whether the cores are pure, whether the session is free of protocols, and whether every file is compiled.
 //!
 //! A module is a file or folder directly below `src`. Tests may use everything.
 
@@ -58,6 +58,12 @@ const SHELLS: [&str; 2] = ["metadata/client", "metadata/orphans"];
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
 const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
 
+/// The modules, each with its submodules, that must not contain [`OF_AMQP`].
+const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
+
+/// The codec's module, and its types in case another module re-exports them.
+const OF_AMQP: [&str; 6] = ["amqp", "Fault", "Frame", "Header", "Method", "ReplyCode"];
+
 /// The source text of each file, without comments and tests, by its path below `src` without the extension.
 fn sources() -> BTreeMap<String, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
@@ -103,8 +109,11 @@ fn is_within(file: &str, module: &str) -> bool {
 
 /// The identifiers of [`IMPURE`] that a text contains as whole words.
 fn impure_names(text: &str) -> BTreeSet<&str> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| IMPURE.contains(word)).collect()
+    words(text).filter(|word| IMPURE.contains(word)).collect()
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
 }
 
 fn code(path: &Path) -> String {
@@ -254,6 +263,23 @@ fn cores_name_no_runtime_store_or_clock() {
         }
     }
     assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));
+}
+
+#[test]
+fn the_session_knows_no_protocol() {
+    let sources = sources();
+    let mut wrong = BTreeSet::new();
+    for module in PROTOCOL_FREE {
+        assert!(sources.contains_key(module), "there is no module {module}");
+        for (file, text) in sources.iter().filter(|(file, _)| is_within(file, module)) {
+            let named = words(text).filter(|word| OF_AMQP.contains(word));
+            wrong.extend(named.map(|word| format!("{file}.rs names {word}")));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "{wrong:?}: translate that in `channel` or `connection`"
+    );
 }
 
 #[test]

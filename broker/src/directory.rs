@@ -500,15 +500,9 @@ impl Directory {
     }
 
     /// Records the group's leader for an epoch. `None` only advances the epoch.
-    pub fn leader_is(&self, group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: Option<NodeId>) {
-        self.leader_reported(group, Some(recovery_epoch), term, leader);
-    }
-
-    /// The same for a report from a build that may omit the recovery epoch. It defaults to the latest one known here.
-    pub fn leader_reported(&self, group: GroupId, recovery_epoch: Option<u64>, term: u64, leader: Option<NodeId>) {
+    pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
         let mut groups = self.groups();
         let Some(entry) = groups.get_mut(&group) else { return };
-        let leader_epoch = (recovery_epoch.unwrap_or(entry.leader_epoch.0), term);
         if leader_epoch < entry.leader_epoch
             || (leader_epoch == entry.leader_epoch && (leader.is_none() || leader == entry.leader))
         {
@@ -756,7 +750,7 @@ pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: No
         group,
         term,
         leader,
-        recovery_epoch: Some(recovery_epoch),
+        recovery_epoch,
     })
 }
 

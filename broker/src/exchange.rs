@@ -90,21 +90,6 @@ impl Kind {
         }
     }
 
-    /// The first entry version that supports this type.
-    pub fn since(self) -> u16 {
-        match self {
-            Self::LocalRandom | Self::RecentHistory | Self::JmsTopic => 5,
-            Self::Direct
-            | Self::Fanout
-            | Self::Topic
-            | Self::Headers
-            | Self::ConsistentHash
-            | Self::ModulusHash
-            | Self::Random
-            | Self::Delayed => warren_cluster::version::FIRST,
-        }
-    }
-
     /// Whether exchanges of this type store messages, in a hidden queue of their own.
     pub fn keeps_messages(self) -> bool {
         matches!(self, Self::Delayed | Self::RecentHistory)

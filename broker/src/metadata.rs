@@ -25,8 +25,8 @@ use warren_cluster::{GroupId, NodeId};
 pub use self::apply::IDS_MAX;
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
 pub use self::change::{
-    ARGON2ID_SINCE, AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost,
-    Parameter, Request, SetPermissions, SetTopicPermission,
+    AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Parameter, Request,
+    SetPermissions, SetTopicPermission,
 };
 pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_declare, check_queue_name,

@@ -41,8 +41,7 @@ impl NodeInbox {
         match kind {
             Kind::LeaderIs(is) => {
                 let leader = (is.leader != 0).then_some(is.leader);
-                self.directory
-                    .leader_reported(is.group, is.recovery_epoch, is.term, leader);
+                self.directory.leader_is(is.group, (is.recovery_epoch, is.term), leader);
             }
             Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
             Kind::ReplicaQuery(query) => self.directory.deliver(query.group, Inbound::ReplicaQuery(from)),

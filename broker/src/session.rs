@@ -39,7 +39,7 @@ use crate::direct_reply::{RegistryHandle, Reply, Token};
 use crate::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use crate::name::{UserName, VhostName};
 use crate::queue::client::{Accepted, Asked, ChannelId};
-use crate::queue::machine::{ALLOWANCES_SINCE, READ_AHEAD_SINCE, UNWRITTEN_BYTES_MAX};
+use crate::queue::machine::UNWRITTEN_BYTES_MAX;
 use crate::statistics::SessionTally;
 
 pub use self::limits::Limits;
@@ -293,18 +293,6 @@ impl Session {
     pub(crate) fn catalog(&mut self) -> Arc<Catalog> {
         let view = &self.view;
         Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
-    }
-
-    /// Whether every node supports dividing a channel-wide prefetch limit among consumers. False during a rolling
-    /// upgrade from a version that does not.
-    pub(crate) fn supports_allowances(&mut self) -> bool {
-        self.catalog().version() >= ALLOWANCES_SINCE
-    }
-
-    /// Whether every node lets sessions read ahead of a consumer's prefetch limit. False during a rolling upgrade from a
-    /// version that does not.
-    fn supports_read_ahead(&mut self) -> bool {
-        self.catalog().version() >= READ_AHEAD_SINCE
     }
 
     /// `prefix` followed by 22 random characters of the URL-safe base64 alphabet.

@@ -180,8 +180,8 @@ impl<M: Machine> GroupCore<M> {
             Some(state) if !state.removed => state,
             known => {
                 let state = match known {
-                    // The tombstone predates a forced recovery, which voids its promises. But an older build may not
-                    // have recorded the epoch, so the replica only votes once it has caught up.
+                    // The tombstone predates a forced recovery, which voids its promises. To be safe, the
+                    // replica only votes once it has caught up.
                     Some(state) if state.recovery_epoch < options.recovery_epoch => ReplicaState {
                         term: state.term,
                         vote: state.vote,

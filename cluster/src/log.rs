@@ -258,6 +258,17 @@ pub enum Error {
         /// The entry.
         index: u64,
     },
+    /// The store was written by a build from before the first release.
+    #[error(
+        "the data directory {path} has format version {found}, which this build cannot read: export the definitions \
+         with the build that wrote it, and import them into a new cluster"
+    )]
+    OlderFormat {
+        /// The directory.
+        path: PathBuf,
+        /// Its version.
+        found: u32,
+    },
     /// The store was written by a later version.
     #[error("the data directory {path} has format version {found}; this version reads up to {supported}")]
     NewerFormat {

@@ -7,6 +7,7 @@ use crate::group::{Error, forced_recovery};
 use crate::log::rocks::RocksStore;
 use crate::log::{self, Identity, LogStore, ReplicaState};
 use crate::machine::Machine;
+use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
 /// An opened data directory. No other process can use it meanwhile.
@@ -32,7 +33,7 @@ impl Replicas {
         let Some(state) = self.state(group)? else {
             return Ok(false);
         };
-        forced_recovery::replay(&self.store, group, &state, machine)?;
+        forced_recovery::replay(&self.store, group, &state, machine, &Versions::default())?;
         Ok(true)
     }
 

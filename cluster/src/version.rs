@@ -8,10 +8,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// The entry version of the first build. All later builds support it.
+/// The entry version of the first release. All later builds support it.
 pub const FIRST: u16 = 1;
 /// The newest entry version that this build supports.
-pub const LATEST: u16 = 8;
+pub const LATEST: u16 = 1;
+/// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such
+/// entries like those of [`LATEST`].
+pub const NEXT: u16 = LATEST + 1;
 
 /// The version that this node supports, and the one that its cluster has agreed on. Clones share the state.
 #[derive(Clone)]
@@ -26,7 +29,7 @@ impl Versions {
     /// For a node that supports versions up to `supported`. The agreed version starts at [`FIRST`].
     pub fn new(supported: u16) -> Self {
         Self(Arc::new(Inner {
-            supported: supported.clamp(FIRST, LATEST),
+            supported: supported.max(FIRST),
             agreed: AtomicU16::new(FIRST),
         }))
     }

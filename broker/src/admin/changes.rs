@@ -9,10 +9,8 @@ use super::one_shot::ask_queue;
 use super::protocol::{DeletedRow, Request, status};
 use super::settings::check_queue_type;
 use super::{Failure, Inner, Rows, json};
-use crate::auth::{Algorithm, PasswordHash, Passwords};
-use crate::metadata::{
-    ARGON2ID_SINCE, AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions,
-};
+use crate::auth::{PasswordHash, Passwords};
+use crate::metadata::{AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions};
 
 impl Inner {
     pub(super) async fn change(&self, request: Request) -> Rows {
@@ -126,16 +124,7 @@ impl Inner {
 
     /// The hash of a new password.
     pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
-        Passwords::hash(self.password_hashing(), password.as_bytes().to_vec()).await
-    }
-
-    /// The algorithm for new passwords.
-    pub(super) fn password_hashing(&self) -> Algorithm {
-        match self.facts.password_hashing {
-            // Nodes of an older build could not check it.
-            Algorithm::Argon2id if self.view.catalog().version() < ARGON2ID_SINCE => Algorithm::Sha256,
-            algorithm => algorithm,
-        }
+        Passwords::hash(self.facts.password_hashing, password.as_bytes().to_vec()).await
     }
 
     /// Converts the request to a metadata change and submits it.

@@ -109,7 +109,7 @@ impl Inner {
         };
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.facts.group_size, self.facts.default_queue_type);
-        let password_hashing = self.password_hashing();
+        let password_hashing = self.facts.password_hashing;
         // Planning hashes and verifies plaintext passwords, which would block a worker for too long.
         let planning = tokio::task::spawn_blocking(move || {
             let target = Target {

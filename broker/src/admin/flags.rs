@@ -1,5 +1,7 @@
 //! Feature flags: the versions of log entries, and those of RabbitMQ's flags whose features Warren has.
 
+use warren_cluster::version;
+
 use super::protocol::{FeatureFlag, status};
 use super::{Failure, Inner, Rows};
 
@@ -117,7 +119,7 @@ impl Inner {
             doc_url: String::new(),
         };
         let agreed = self.view.catalog().version();
-        let own = (warren_cluster::version::FIRST + 1..=warren_cluster::version::LATEST).map(|version| {
+        let own = (version::FIRST + 1..=self.newest_version()).map(|version| {
             let name = format!("entries_v{version}");
             flag(
                 name,
@@ -131,6 +133,13 @@ impl Inner {
         let mut flags: Vec<FeatureFlag> = own.chain(known).collect();
         flags.sort_by(|one, other| one.name.cmp(&other.name));
         flags
+    }
+
+    /// The newest entry version that this build or any node supports.
+    fn newest_version(&self) -> u16 {
+        let catalog = self.view.catalog();
+        let supported = catalog.nodes().map(|(_, node)| node.version);
+        supported.fold(version::LATEST, u16::max)
     }
 
     /// The cluster raises its entry version automatically as soon as it can, so a disabled flag cannot be enabled yet.
@@ -149,8 +158,8 @@ impl Inner {
             return Ok(Vec::new());
         };
         let catalog = self.view.catalog();
-        let nodes = catalog.nodes();
-        let behind = nodes.filter(|(_, node)| !node.live || node.version < warren_cluster::version::LATEST);
+        let (nodes, newest) = (catalog.nodes(), self.newest_version());
+        let behind = nodes.filter(|(_, node)| !node.live || node.version < newest);
         let behind: Vec<_> = behind.map(|(id, _)| self.name_of(id)).collect();
         let text = format!(
             "{} is enabled once every node runs and supports it; those that do not: {}",

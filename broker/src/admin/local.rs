@@ -53,7 +53,6 @@ pub(super) enum Question {
     Browse {
         group: u64,
         scan: Scan,
-        #[serde(rename = "look")]
         projection: Projection,
     },
     /// The rows of [`Ask`].
@@ -64,8 +63,7 @@ pub(super) enum Question {
     Count { vhost: String, user: String },
 }
 
-/// One replica as its node sees it. The renamed fields have the names of earlier builds, because nodes of different
-/// builds exchange this.
+/// One replica as its node sees it. Nodes of different builds exchange this, so the field names must not change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Replica {
@@ -77,13 +75,10 @@ pub(crate) struct Replica {
     /// The group's learners, as known to this replica.
     pub(crate) learners: Vec<u64>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
-    #[serde(rename = "is_fresh")]
     pub(crate) may_have_lost_log: bool,
     /// The epoch of the latest forced recovery that this replica knows of.
-    #[serde(rename = "reformed")]
     pub(crate) recovery_epoch: u64,
     /// Voters that could take over leadership immediately. Only the leader reports them.
-    #[serde(rename = "able")]
     pub(crate) caught_up_voters: Vec<u64>,
     pub(crate) term: Option<u64>,
     pub(crate) last_index: Option<u64>,

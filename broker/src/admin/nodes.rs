@@ -66,17 +66,6 @@ impl Inner {
                 ));
             }
         }
-        if let Err(early) = catalog.check_join()
-            && !is_rejoining
-        {
-            let away = catalog.nodes().filter(|(_, known)| !known.live);
-            let away: Vec<&str> = away.map(|(_, known)| known.name.as_str()).collect();
-            let text = match away.is_empty() {
-                true => early.to_string(),
-                false => format!("{early}; start or forget those that do not run: {}", away.join(", ")),
-            };
-            return Err(Failure::new(status::TEMPORARY, text));
-        }
         if group.recovery_epoch > recovery_epoch_of(catalog.cluster_id()) {
             let text = "the cluster is about to go on without its majority, and does not know yet who is part of it";
             return Err(Failure::new(status::TEMPORARY, text));
@@ -87,8 +76,7 @@ impl Inner {
         }
         let is_there = |known: &std::sync::Arc<crate::metadata::Node>| known.address == address;
         // This node's view of a returning member may be stale: committing the join shows whether it was forgotten.
-        let is_sure = is_needed || is_rejoining && catalog.check_join().is_err();
-        if !is_sure || !catalog.node(node).is_some_and(is_there) {
+        if !is_needed || !catalog.node(node).is_some_and(is_there) {
             self.submit(Change::JoinNode {
                 node,
                 name: name.clone(),
@@ -146,9 +134,6 @@ impl Inner {
                 "Warren on node {name} must be stopped before it can be removed"
             ));
         }
-        catalog
-            .check_forget(node)
-            .map_err(|refusal| Failure::new(status::SOFTWARE, refusal.to_string()))?;
         let group = self.describe_group().await;
         if group.is_some_and(|group| group.is_pair && group.voters.contains(&node)) {
             // On this error, the command-line tool asks the stopped node to leave by itself.
@@ -290,7 +275,7 @@ impl Inner {
             obeyed: replicas
                 .iter()
                 .find(|replica| replica.node == own)
-                .map(|here| here.recovery_epoch),
+                .map_or(0, |here| here.recovery_epoch),
         })
         .await
     }

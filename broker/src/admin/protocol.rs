@@ -418,17 +418,14 @@ pub struct MemberRow {
     pub address: String,
 }
 
-/// What a node that has joined needs to know. The renamed fields have the names of earlier builds, because nodes of
-/// different builds exchange this, and store it.
+/// What a node that has joined needs to know. Nodes exchange and store this, so the field names must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinedRow {
     pub cluster_id: String,
     /// The epoch of the command that added the node; `u64::MAX` if the node was part of the cluster before.
-    #[serde(rename = "era")]
     pub placement_epoch: u64,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
-    #[serde(rename = "reformed")]
     pub recovery_epoch: u64,
     pub members: Vec<MemberRow>,
 }

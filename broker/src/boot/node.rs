@@ -11,7 +11,7 @@ use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer};
-use warren_cluster::version::Versions;
+use warren_cluster::version::{self, Versions};
 
 use super::data::Data;
 use super::serving::Member;
@@ -139,6 +139,8 @@ impl Node {
         let own = config.cluster.advertised_address(&name).to_string();
         let others = Others::of(config, &data);
         let versions = match config.cluster.version_max {
+            // Tests of rolling upgrades let this build stand in for the next one.
+            0 if std::env::var_os("WARREN_TEST_NEXT_VERSION").is_some() => Versions::new(version::NEXT),
             0 => Versions::default(),
             most => Versions::new(most),
         };

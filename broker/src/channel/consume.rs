@@ -46,12 +46,8 @@ impl Channel {
             true => self.first_allowance(client, id, consumer.queue.group),
             false => None,
         };
-        let prefetch = match allowance {
-            Some(_) => self.prefetch,
-            None => self.window.legacy_prefetch(self.prefetch),
-        };
         self.consumers.insert(tag.clone(), id);
-        let operation = client.session.attach(self.id, &tag, consumer, prefetch, allowance);
+        let operation = client.session.attach(self.id, &tag, consumer, self.prefetch, allowance);
         let reply = Reply::with(Method::BasicConsumeOk { consumer_tag: tag }, consume.no_wait);
         self.proceed(client, Progress::Pending(operation), reply);
         Ok(())

@@ -15,7 +15,7 @@ impl Channel {
         if !global {
             // Applies to each consumer that starts later.
             self.prefetch = count;
-        } else if client.session.supports_allowances() {
+        } else {
             for consumer in self.set_limit(&client.session, count) {
                 self.allow(client, consumer, None);
             }
@@ -24,10 +24,6 @@ impl Channel {
                 self.waiting = Some(Waiting::Prefetch);
                 return;
             }
-        } else {
-            // Some node is too old for a shared limit. Then the limit applies to each consumer that starts later, in
-            // addition to its own limit, as in RabbitMQ 4.3.
-            self.window.set_legacy_limit(count);
         }
         client.reply(self.id.number, &Method::BasicQosOk {});
     }
@@ -43,11 +39,9 @@ impl Channel {
 
     /// The first allowance of a new consumer of the queue with group id `group`; `None` if the channel has no limit.
     pub(super) fn first_allowance(&mut self, client: &mut Client, id: u32, group: u64) -> Option<u32> {
-        if !self.window.is_on() || !client.session.supports_allowances() {
+        if !self.window.is_on() {
             return None;
         }
-        // Includes consumers that started before all nodes supported allowances.
-        self.set_limit(&client.session, self.window.limit());
         let allowance = self.window.add_consumer(id, group);
         self.schedule_rebalance(client);
         Some(allowance)

@@ -76,21 +76,6 @@ impl Window {
         self.limit
     }
 
-    /// The prefetch limit of a new consumer while some node does not support allowances: the lower one of its own limit
-    /// `prefetch` and the channel's. 0: no limit.
-    pub(super) fn legacy_prefetch(&self, prefetch: u16) -> u16 {
-        match (prefetch, self.limit) {
-            (0, limit) => limit,
-            (prefetch, 0) => prefetch,
-            (prefetch, limit) => prefetch.min(limit),
-        }
-    }
-
-    /// Sets the limit for [`Window::legacy_prefetch`] alone.
-    pub(super) fn set_legacy_limit(&mut self, limit: u16) {
-        self.limit = limit;
-    }
-
     /// Sets the limit. If there was none before, `consumers` are the existing consumers with the group ids of their
     /// queues, and `unacked` has the consumer id of each unsettled message. Returns the consumers that are no longer
     /// limited.

@@ -107,11 +107,6 @@ fn an_abandoned_leader_is_ignored_whatever_its_term() {
     directory.leader_is(7, (4, 6), Some(3));
     directory.leader_is(7, (0, 10), Some(2));
     assert_eq!(led_by(&directory), Some(3));
-    // A report from an older build, without the recovery epoch.
-    directory.leader_reported(7, None, 5, Some(2));
-    assert_eq!(led_by(&directory), Some(3));
-    directory.leader_reported(7, None, 7, Some(2));
-    assert_eq!(led_by(&directory), Some(2));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::edit::{Edit, VHOST_IDS};
 use super::facts::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::limits::Limits;
 use super::permission::Permission;
-use super::policy::{Dialect, Policy};
+use super::policy::Policy;
 use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, moves, nodes};
 use crate::exchange;
 
@@ -37,14 +37,7 @@ pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, mut payload: &[u8], out:
                 agreed: meta.version,
             }),
             Ok(mut change) => {
-                if meta.version >= nodes::OMIT_FORGOTTEN_SINCE {
-                    nodes::omit_forgotten(catalog, &mut change);
-                }
-                if let Change::ForceQueueRecovery { obeyed, .. } = &mut change
-                    && meta.version < nodes::EPOCH_CHECK_SINCE
-                {
-                    *obeyed = None;
-                }
+                nodes::omit_forgotten(catalog, &mut change);
                 let first = used;
                 used += match change {
                     Change::Bootstrap(_) | Change::AddVhost(_) => VHOST_IDS,
@@ -260,16 +253,13 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             );
         }
         Change::RaiseVersion { version, nodes } => {
-            // Compare incarnations, not the nodes' versions: snapshots of older builds lack the versions, so replicas
-            // may disagree on them.
+            // A node that has restarted since the proposal may run an older build now.
             let known = edit.catalog.nodes.values().map(|node| node.run);
             if !known.eq(nodes) {
                 return Err(Refusal::NodesChanged);
             }
-            let before = edit.catalog.version();
-            if version > before {
+            if version > edit.catalog.version() {
                 edit.catalog.version = version;
-                edit.recompile_policies(before);
                 edit.reconfigure_queues();
             }
         }
@@ -306,8 +296,7 @@ fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
         Change::SetPolicy(set) => {
             edit.catalog.space(&set.vhost)?;
             let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
-            let dialect = Dialect::of(edit.catalog.version());
-            edit.put_policy(&vhost, operator, &name, Some(Policy::new(set, dialect)));
+            edit.put_policy(&vhost, operator, &name, Some(Policy::new(set)));
         }
         Change::ClearPolicy { vhost, name, operator } => {
             let space = edit.catalog.space(&vhost)?;

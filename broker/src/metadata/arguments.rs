@@ -3,8 +3,6 @@
 //! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an invalid one as
 //! absent, so that all builds apply a log in the same way.
 
-use warren_cluster::version;
-
 use self::Kinds::{All, C, CQ, Q, S};
 use super::facts::Resource;
 use super::refusal::Refusal;
@@ -30,14 +28,6 @@ impl Kind {
             Self::Classic => "rabbit_classic_queue",
             Self::Quorum => "rabbit_quorum_queue",
             Self::Stream => "rabbit_stream_queue",
-        }
-    }
-
-    /// The entry version that introduced this queue type.
-    pub fn since(self) -> u16 {
-        match self {
-            Self::Classic | Self::Quorum => version::FIRST,
-            Self::Stream => STREAMS_SINCE,
         }
     }
 
@@ -167,9 +157,6 @@ pub struct Arguments {
     /// A stream's segment size.
     pub segment_bytes: Option<u64>,
 }
-
-/// The entry version that introduced streams.
-const STREAMS_SINCE: u16 = 2;
 
 /// The default delivery limit of quorum queues.
 pub const DELIVERY_LIMIT_DEFAULT: u32 = 20;
@@ -461,8 +448,7 @@ fn one_of(value: &Value, table: &Table, known: &[&str], term: &str) -> Result<()
     }
 }
 
-/// The dead-letter routing key of an argument or a policy; `None` if it is too long for a message. Only older builds
-/// accepted such keys. Messages of those queues are dead-lettered with their original keys.
+/// The dead-letter routing key of an argument or a policy; `None` if it is too long for a message.
 pub(super) fn routing_key(text: &str) -> Option<RoutingKey> {
     (text.len() <= LEN_MAX).then(|| text.into())
 }

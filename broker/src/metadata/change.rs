@@ -3,24 +3,14 @@
 use warren_cluster::{GroupId, NodeId, version};
 use warren_proto::record::SessionId;
 
-use super::arguments::Kind;
 use super::facts::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
-use super::nodes;
 use super::policy::SetPolicy;
 use crate::amqp::Table;
-use crate::auth::{Algorithm, PasswordHash};
-use crate::exchange;
+use crate::auth::PasswordHash;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 pub(super) mod codec;
-
-/// The entry version that introduced deletion protection for vhosts.
-const PROTECTED_SINCE: u16 = 3;
-/// The entry version that introduced [`Change::SkipEntry`].
-const SKIPPED_SINCE: u16 = 6;
-/// The entry version that introduced [`Algorithm::Argon2id`] password hashes.
-pub const ARGON2ID_SINCE: u16 = 8;
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq)]
@@ -123,9 +113,9 @@ pub enum Change {
     ForceQueueRecovery {
         group: GroupId,
         survivors: Vec<NodeId>,
-        /// The recovery epoch of the survivors' replicas; older builds do not send it. If the queue is in another
-        /// epoch, a later forced recovery has abandoned these replicas, and the change is refused.
-        obeyed: Option<u64>,
+        /// The recovery epoch of the survivors' replicas. If the queue is in another epoch, a later forced recovery
+        /// has abandoned these replicas, and the change is refused.
+        obeyed: u64,
     },
     /// The node is no longer part of the cluster, for good. Refused while queues have replicas there.
     NodeForgotten {
@@ -169,26 +159,10 @@ pub enum Change {
 
 impl Change {
     /// The entry version that introduced this change. The change is refused until the cluster has agreed on that
-    /// version, because some node might not understand it.
+    /// version, because some node might not understand it. A new field or value, such as a new exchange type, gets an
+    /// arm with a guard.
     pub fn since(&self) -> u16 {
         match self {
-            Self::DeclareQueue(declare) => Kind::of(&declare.arguments).since(),
-            Self::DeclareExchange(declare) => {
-                let kind = declare.kind.parse::<exchange::Kind>();
-                let kinds = kind.map(|kind| [kind, kind.matching(&declare.arguments)]);
-                kinds.map_or(version::FIRST, |[own, matching]| own.since().max(matching.since()))
-            }
-            Self::AddVhost(describe) | Self::SetVhost(describe) if describe.is_protected => PROTECTED_SINCE,
-            Self::SkipEntry { .. } => SKIPPED_SINCE,
-            Self::AddUser(AddUser { password, .. }) | Self::ChangePassword { password, .. }
-                if password.as_ref().map(PasswordHash::algorithm) == Some(Algorithm::Argon2id) =>
-            {
-                ARGON2ID_SINCE
-            }
-            Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
-            // Removing lost nodes cannot wait for them to be upgraded. `NodeForgotten` is gated by
-            // `Catalog::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
-            Self::NodeForgotten { .. } | Self::ForceRecovery { .. } => version::FIRST,
             // No wildcard: a new change must state its version.
             Self::Bootstrap(_)
             | Self::AddVhost(_)
@@ -200,16 +174,23 @@ impl Change {
             | Self::DeleteUser { .. }
             | Self::SetPermissions(_)
             | Self::ClearPermissions { .. }
+            | Self::DeclareExchange(_)
             | Self::DeleteExchange(_)
+            | Self::DeclareQueue(_)
             | Self::DeleteQueue { .. }
             | Self::PlaceQueue { .. }
             | Self::QueueMoved { .. }
+            | Self::SkipEntry { .. }
             | Self::DrainNode { .. }
             | Self::Bind(_)
             | Self::Unbind(_)
             | Self::NodeUp { .. }
             | Self::RaiseVersion { .. }
             | Self::NodeDown { .. }
+            | Self::JoinNode { .. }
+            | Self::ForceRecovery { .. }
+            | Self::ForceQueueRecovery { .. }
+            | Self::NodeForgotten { .. }
             | Self::SessionEnded { .. }
             | Self::SetPolicy(_)
             | Self::ClearPolicy { .. }

@@ -9,7 +9,7 @@ use super::arguments::{Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
 use super::facts::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
-use super::policy::{Dialect, Policy};
+use super::policy::Policy;
 use super::view::{BindingKey, Catalog, Load, Space};
 use super::{Effect, memory};
 use crate::amqp::table::PackedTable;
@@ -140,33 +140,12 @@ impl Edit<'_> {
         self.routes_changed();
     }
 
-    /// Recompiles and reapplies all policies if raising the entry version from `before` changed the pattern dialect.
-    pub(super) fn recompile_policies(&mut self, before: u16) {
-        let dialect = Dialect::of(self.catalog.version());
-        if dialect == Dialect::of(before) {
-            return;
-        }
-        let vhosts = self.catalog.vhosts.values().filter(|space| !space.policies.is_empty());
-        let vhosts: Vec<VhostName> = vhosts.map(|space| space.vhost.name.clone()).collect();
-        for vhost in vhosts {
-            if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
-                let policies = space.policies.iter();
-                let again = |(key, policy): (&(bool, String), &Arc<Policy>)| {
-                    (key.clone(), Arc::new(Policy::new(policy.set.clone(), dialect)))
-                };
-                space.policies = policies.map(again).collect();
-            }
-            self.apply_policies(&vhost);
-        }
-    }
-
     /// Sends the settings again to every queue that was reconfigured or whose settings differ from its arguments. A new
     /// entry version can carry more settings, and builds differ in how they interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
         let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
         let queues = self.catalog.groups.values();
-        let is_told = |queue: &Queue| queue.configured == self.id;
-        let queues = queues.filter(|queue| !queue.is_hidden() && !is_told(queue));
+        let queues = queues.filter(|queue| !queue.is_hidden());
         let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
         for known in queues.cloned().collect::<Vec<_>>() {
             let queue = self.replace_queue(Queue {

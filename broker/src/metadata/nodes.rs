@@ -23,16 +23,6 @@ use super::refusal::Refusal;
 use super::view::Catalog;
 use super::{Effect, moves};
 
-/// The entry version that introduced joining and forgetting nodes.
-pub(super) const VERSION: u16 = 2;
-
-/// From this entry version on, a placement omits nodes that were forgotten after it was proposed. A replica would never
-/// start there.
-pub(super) const OMIT_FORGOTTEN_SINCE: u16 = 4;
-
-/// From this entry version on, a queue cannot be recovered from replicas that an earlier forced recovery abandoned.
-pub(super) const EPOCH_CHECK_SINCE: u16 = 4;
-
 /// The maximum number of survivors in a forced recovery. With two, the one with the more recent log wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
@@ -114,7 +104,8 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
     Ok(())
 }
 
-/// Removes nodes that were forgotten meanwhile from a proposed placement. If none remains, the change will be refused.
+/// Removes nodes that were forgotten meanwhile from a proposed placement, because a replica would never start there.
+/// If none remains, the change will be refused.
 pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     let (replicas, leader) = match change {
         Change::DeclareQueue(DeclareQueue {
@@ -227,7 +218,7 @@ pub(super) fn force_recovery(
             };
             moves::place_queue(edit, queue.group, there, leader)?;
         } else {
-            force_queue_recovery(&mut edit, queue.group, &there, None)?;
+            force_queue_recovery(&mut edit, queue.group, &there, queue.recovery_epoch())?;
         }
     }
     edit.catalog.cluster_id = cluster_id;
@@ -252,7 +243,7 @@ pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,
     survivors: &[NodeId],
-    obeyed: Option<u64>,
+    obeyed: u64,
 ) -> Result<(), Refusal> {
     let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
@@ -262,7 +253,7 @@ pub(super) fn force_queue_recovery(
     if survivors.is_empty() || survivors.len() > SURVIVORS_MAX || distinct.len() < survivors.len() || !are_there {
         return Err(Refusal::Malformed("one or two of the queue's replicas"));
     }
-    if obeyed.is_some_and(|obeyed| obeyed != queue.recovery_epoch()) {
+    if obeyed != queue.recovery_epoch() {
         return Err(Refusal::GivenUp(queue.resource()));
     }
     let placement = Placement::Replicated {

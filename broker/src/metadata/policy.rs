@@ -20,11 +20,9 @@ use crate::amqp::Table;
 use crate::name::{ExchangeName, VhostName};
 use crate::pattern::Pattern;
 
-mod dialect;
 mod keys;
 mod merge;
 
-pub(super) use self::dialect::Dialect;
 pub use self::keys::{check_definition, is_operator_key, is_without_effect};
 
 /// The keys and values of a policy, as JSON has them.
@@ -122,24 +120,29 @@ impl SetPolicy {
 #[derive(Clone)]
 pub struct Policy {
     pub set: SetPolicy,
-    compiled: dialect::Compiled,
+    /// `None` if the pattern is invalid. Then the policy matches nothing.
+    compiled: Option<Pattern>,
 }
 
 impl Policy {
     /// Takes any pattern, so that a log written by another build always applies; see [`SetPolicy::check`].
-    pub(super) fn new(set: SetPolicy, dialect: Dialect) -> Self {
-        let compiled = dialect.compile(&set.pattern);
+    pub(super) fn new(set: SetPolicy) -> Self {
+        let compiled = Pattern::new(&set.pattern).ok();
         Self { set, compiled }
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.compiled.as_ref().is_some_and(|pattern| pattern.matches(name))
     }
 
     fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         self.set.apply_to.takes_queue(kind)
             && !self.set.definition.keys().any(|key| keys::is_unsupported(key, kind))
-            && self.compiled.matches(name)
+            && self.matches(name)
     }
 
     fn matches_exchange(&self, name: &str) -> bool {
-        self.set.apply_to.takes_exchange() && self.compiled.matches(name)
+        self.set.apply_to.takes_exchange() && self.matches(name)
     }
 }
 

@@ -15,7 +15,7 @@ use super::edit::Edit;
 use super::facts::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
 use super::limits::Limits;
 use super::permission::{Access, Permission};
-use super::policy::{Dialect, Policy, SetPolicy};
+use super::policy::{Policy, SetPolicy};
 use super::refusal::Refusal;
 use super::requests::AppliedRequests;
 use super::view::{Catalog, Space};
@@ -399,10 +399,9 @@ fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
         }
         row::Row::Policy(row) => {
             let set: SetPolicy = row.try_into()?;
-            let dialect = Dialect::of(edit.catalog.version());
             let space = edit.catalog.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;
             let key = (set.operator, set.name.clone());
-            space.policies.insert(key, Arc::new(Policy::new(set, dialect)));
+            space.policies.insert(key, Arc::new(Policy::new(set)));
         }
         row::Row::Permissions(row) => {
             let SetPermissions {

@@ -295,6 +295,35 @@ fn permissions_are_searched_for_in_names() {
 }
 
 #[test]
+fn policy_patterns_are_pcre_and_match_bytes() {
+    let mut node = Node::bootstrapped();
+    for name in ["oak", "oak.dead", "höhle"] {
+        node.apply(&Change::DeclareQueue(declare(name)));
+    }
+    for (name, pattern, max) in [
+        ("bytes", "^h..hle$", 3),
+        ("characters", "^h.hle$", 4),
+        ("fern", r"^(?!.*\.dead$)o", 5),
+    ] {
+        node.apply(&Change::SetPolicy(SetPolicy {
+            vhost: "/".into(),
+            name: name.into(),
+            operator: false,
+            pattern: pattern.into(),
+            apply_to: ApplyTo::All,
+            priority: 0,
+            definition: serde_json::from_value(serde_json::json!({"max-length": max})).expect("an object"),
+        }));
+    }
+    let limits = |node: &Node| {
+        let of = |name| node.catalog().queue("/", name).expect("declared").settings.len_max;
+        [of("oak"), of("oak.dead"), of("höhle")]
+    };
+    assert_eq!(limits(&node), [Some(5), None, Some(3)], "as RabbitMQ does");
+    assert_eq!(limits(&node.restored()), limits(&node));
+}
+
+#[test]
 fn a_protected_vhost_cannot_be_deleted() {
     let mut node = Node::bootstrapped();
     let describe = |is_protected| DescribeVhost {
@@ -302,14 +331,8 @@ fn a_protected_vhost_cannot_be_deleted() {
         is_protected,
         ..DescribeVhost::default()
     };
-    assert_eq!(Change::SetVhost(describe(false)).since(), version::FIRST);
-    assert_eq!(Change::SetVhost(describe(true)).since(), 3);
     let delete = Change::DeleteVhost { name: "v".into() };
     node.apply(&Change::AddVhost(describe(false)));
-    node.apply(&Change::RaiseVersion {
-        version: version::LATEST,
-        nodes: vec![run(1, 1)],
-    });
     node.apply(&Change::SetVhost(describe(true)));
     assert_eq!(node.refused(&delete), Refusal::VhostProtected);
     let mut node = node.restored();

@@ -527,27 +527,6 @@ impl Catalog {
         self.nodes.get(&node)
     }
 
-    /// Checks that the cluster's entry version supports joining.
-    pub fn check_join(&self) -> Result<(), Refusal> {
-        let (since, agreed) = (super::nodes::VERSION, self.version());
-        if agreed < since {
-            return Err(Refusal::NotYet { since, agreed });
-        }
-        Ok(())
-    }
-
-    /// Checks that all other live nodes support forgetting a node. The agreed version alone does not decide, because
-    /// `gone` may be the node that holds it back.
-    pub fn check_forget(&self, gone: NodeId) -> Result<(), Refusal> {
-        let others = self.nodes.iter().filter(|(node, known)| **node != gone && known.live);
-        let least = others.map(|(_, known)| known.version).min().unwrap_or(version::FIRST);
-        let (since, agreed) = (super::nodes::VERSION, least.max(self.version()));
-        if agreed < since {
-            return Err(Refusal::NotYet { since, agreed });
-        }
-        Ok(())
-    }
-
     /// The id of the latest command that added or removed a node; 0: there was none.
     pub fn membership_epoch(&self) -> u64 {
         let joined = self.nodes.values().map(|node| node.joined);

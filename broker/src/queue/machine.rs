@@ -78,19 +78,6 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
-/// The first entry version with the command [`Command::NodeUnreachable`].
-pub const NODE_UNREACHABLE_SINCE: u16 = 3;
-/// The first entry version in which a consumer can have an allowance: a share of its channel's prefetch limit.
-pub const ALLOWANCES_SINCE: u16 = 5;
-/// The first entry version in which a consumer's session can read ahead of the prefetch limit.
-pub const READ_AHEAD_SINCE: u16 = 7;
-/// The first entry version in which [`UNWRITTEN_BYTES_MAX`] applies.
-const BYTES_LIMITED_SINCE: u16 = 6;
-/// The first entry version from which on a new leader counts as a use of the queue, so that it does not expire because
-/// it could not be used.
-const TERMS_SINCE: u16 = 6;
-/// The first entry version in which an entry removes at most [`EXPIRED_MAX`] expired messages.
-const EXPIRED_IN_STEPS_SINCE: u16 = 8;
 /// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
 /// same thread have their turn. Queues with length limits or deduplication remove all of them at once.
 const EXPIRED_MAX: usize = 10_000;
@@ -325,7 +312,7 @@ pub struct QueueMachine {
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
     last_used_ms: u64,
-    /// The term of the last entry, from version 6 on; 0: not known.
+    /// The term of the last entry; 0 before the first one.
     term: u64,
     /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no delivery has a
     /// timeout.
@@ -389,17 +376,17 @@ impl QueueMachine {
         let had_expired_left = self.attribute_index.has_due(self.now_ms);
         self.now_ms = meta.time_ms;
         self.version = self.version.max(meta.version);
-        if self.version >= TERMS_SINCE && self.term != meta.term {
+        if self.term != meta.term {
             if self.term > 0 {
                 // Nobody could use the queue while it had no leader.
                 self.record_use();
             }
             self.term = meta.term;
         }
-        self.expired_left = if self.version >= EXPIRED_IN_STEPS_SINCE && !self.config.depends_on_ready() {
-            EXPIRED_MAX
-        } else {
+        self.expired_left = if self.config.depends_on_ready() {
             usize::MAX
+        } else {
+            EXPIRED_MAX
         };
         self.advance_time(out);
         if had_expired_left {
@@ -590,7 +577,7 @@ impl QueueMachine {
                     self.report_ended_consumers(&ended, out);
                     self.end_sessions(&ended, out);
                 }
-                Some(Ok(Command::NodeUnreachable { node, incarnation })) if self.version >= NODE_UNREACHABLE_SINCE => {
+                Some(Ok(Command::NodeUnreachable { node, incarnation })) => {
                     let unreachable = self.sessions_of(node, incarnation);
                     self.disconnect(unreachable, out);
                 }

@@ -19,7 +19,7 @@ use warren_proto::record::{self, Command, SessionId, batches, system};
 use super::Deadline;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
-use super::machine::{Effect, LogRef, NODE_UNREACHABLE_SINCE, QueueMachine};
+use super::machine::{Effect, LogRef, QueueMachine};
 use super::outbox::Outbox;
 use super::pending::{Demand, PendingBatches};
 use super::placement::{PlacementPlan, TransferReason};
@@ -653,11 +653,9 @@ impl QueueReplica {
         }
     }
 
-    /// How long the queue waits for an unreachable node. `None` if it waits forever, or if not all replicas support
-    /// this command yet.
+    /// How long the queue waits for an unreachable node. `None` if it waits forever.
     fn disconnected_timeout_ms(&self) -> Option<u64> {
-        let is_known = self.io.versions.agreed() >= NODE_UNREACHABLE_SINCE;
-        self.queue.settings.disconnected_timeout_ms.filter(|_| is_known)
+        self.queue.settings.disconnected_timeout_ms
     }
 
     /// Finds the nodes that are unreachable, for a new leader.

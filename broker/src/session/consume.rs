@@ -115,7 +115,7 @@ impl Session {
         self.consumers
             .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
         self.ask(queue.group, channel, Asked::Attach(id), &Command::Attach(attach));
-        if may_read_ahead && self.supports_read_ahead() {
+        if may_read_ahead {
             let client = self.queues.client(queue.group);
             client.permit_read_ahead(id, u32::from(prefetch));
         }
@@ -143,9 +143,6 @@ impl Session {
     /// Keeps a consumer from getting more messages until [`Session::ask_to_cancel`] ends it. In between, the client's
     /// messages can return to the queue, and the next consumer gets them in order.
     pub(crate) fn ask_to_stop(&mut self, channel: ChannelId, group: u64, consumer: u32) {
-        if !self.supports_allowances() {
-            return self.ask_to_cancel(channel, group, consumer, false);
-        }
         let allow = Command::Allow(queue::Allow {
             consumer,
             allowance: Some(0),

@@ -6,11 +6,10 @@
 //! ```text
 //! envelope = head_len:u32 head payload*      little-endian
 //! head     = fence raft's Message; the data of a normal entry that has a payload is payload_len:u32
-//! fence    = recovery_epoch:u64, as a protobuf field that raft's Message does not have
+//! fence    = recovery_epoch:u64
 //! ```
 //!
-//! The fence is the sender's recovery epoch, or 0 if its group had no forced recovery. Older builds neither send nor
-//! read it.
+//! The fence is the sender's recovery epoch, or 0 if its group had no forced recovery.
 //!
 //! The payloads follow in the order of their entries. Entries of other types, and those without a payload, are inline
 //! in the head. An empty head, which no Raft message has, is followed by a log report (see [`super::log_loss`]):
@@ -109,18 +108,16 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     })
 }
 
-/// The protobuf tag of the fence: field 1000, fixed64. raft's Message has no such field.
-const FENCE_TAG: [u8; 2] = [0xc1, 0x3e];
 /// Bytes of the fence.
-const FENCE_LEN: usize = FENCE_TAG.len() + 8;
+const FENCE_LEN: usize = 8;
 
 /// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices of the envelope.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) message: Message,
     pub(super) payloads: Vec<(EntryId, Bytes)>,
-    /// The sender's recovery epoch; `None` if an older build sent the message.
-    pub(super) recovery_epoch: Option<u64>,
+    /// The sender's recovery epoch.
+    pub(super) recovery_epoch: u64,
 }
 
 /// Encodes `message` with the sender's `recovery_epoch`. `payload` looks up the payload for each placeholder.
@@ -138,7 +135,6 @@ pub(super) fn encode<E>(
     let head_len = FENCE_LEN + message.encoded_len();
     let mut out = BytesMut::with_capacity(4 + head_len + payloads.iter().map(Bytes::len).sum::<usize>());
     out.put_u32_le(u32::try_from(head_len).expect("a message without its payloads is short"));
-    out.put_slice(&FENCE_TAG);
     out.put_u64_le(recovery_epoch);
     message.encode(&mut out).expect("a BytesMut grows as needed");
     for payload in payloads {
@@ -154,11 +150,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
         return None;
     }
     let mut head = bytes.split_to(head_len);
-    let mut recovery_epoch = None;
-    if head.starts_with(&FENCE_TAG) {
-        head.advance(FENCE_TAG.len());
-        recovery_epoch = Some(head.try_get_u64_le().ok()?);
-    }
+    let recovery_epoch = head.try_get_u64_le().ok()?;
     let message = Message::decode(head).ok()?;
     // The accessors of raft-rs panic on an unknown message type or entry type.
     let known = |entry: &Entry| EntryType::from_i32(entry.entry_type).is_some();
@@ -228,27 +220,9 @@ mod tests {
         let decoded = Decoded {
             message,
             payloads,
-            recovery_epoch: Some(7),
+            recovery_epoch: 7,
         };
         assert_eq!(decode(encoded()), Some(decoded));
-    }
-
-    #[test]
-    fn older_builds_neither_send_the_fence_nor_mind_it() {
-        let encoded = encoded();
-        let head_len = (&encoded[..4]).get_u32_le() as usize;
-        let head = &encoded[4..4 + head_len];
-        assert_eq!(
-            Message::decode(head).ok(),
-            Some(message().0),
-            "a field that it does not know"
-        );
-        let mut older = BytesMut::new();
-        older.put_u32_le((head_len - FENCE_LEN) as u32);
-        older.put_slice(&head[FENCE_LEN..]);
-        older.put_slice(&encoded[4 + head_len..]);
-        let decoded = decode(older.freeze()).expect("it is whole");
-        assert_eq!((decoded.message, decoded.recovery_epoch), (message().0, None));
     }
 
     #[test]

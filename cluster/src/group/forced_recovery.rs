@@ -27,14 +27,10 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().state.recovery_epoch
     }
 
-    /// Whether to accept a message with that recovery epoch, which is `None` from an older build.
-    pub(super) fn accepts_recovery_epoch(&mut self, from: NodeId, recovery_epoch: Option<u64>) -> bool {
+    /// Whether to accept a message with that recovery epoch.
+    pub(super) fn accepts_recovery_epoch(&mut self, from: NodeId, recovery_epoch: u64) -> bool {
         let own = self.recovery_epoch();
-        let passes = match recovery_epoch {
-            Some(theirs) if theirs < own => false,
-            Some(theirs) if theirs > own => self.await_existing_group(theirs),
-            _ => true,
-        };
+        let passes = recovery_epoch == own || (recovery_epoch > own && self.await_existing_group(recovery_epoch));
         if !passes {
             tracing::debug!(
                 group = self.group,
@@ -132,9 +128,9 @@ pub fn replay<M: Machine>(
     group: GroupId,
     state: &ReplicaState,
     machine: &mut M,
+    versions: &Versions,
 ) -> Result<u64, Error> {
-    let versions = Versions::default();
-    restore(store, group, state, machine, &versions)?;
+    restore(store, group, state, machine, versions)?;
     let last = store.last_index(group, state.generation)?.unwrap_or(0);
     let mut effects = Vec::new();
     for index in state.snapshot_index + 1..=last {
@@ -149,7 +145,7 @@ pub fn replay<M: Machine>(
         else {
             continue;
         };
-        check_version(group, index, version, &versions)?;
+        check_version(group, index, version, versions)?;
         let meta = Meta {
             index,
             term: entry.term,

@@ -42,7 +42,7 @@ use crate::machine::Machine;
 /// The version that marks internal entries, which are not applied to the machine.
 pub(super) const INTERNAL_VERSION: u16 = 0;
 /// The tag of a readmission entry. It is followed by `node:u64 incarnation:u64 recovery_epoch:u64`, little-endian, and
-/// the members as raft's ConfState. Older builds neither write nor read the fields after the incarnation.
+/// the members as raft's ConfState.
 const READMIT: u8 = 1;
 /// The number of the write that ends the log-loss state. It cannot collide with `Ready` numbers, which count from 1.
 pub(super) const CLEARED: u64 = u64::MAX;
@@ -492,7 +492,7 @@ impl<M: Machine> GroupCore<M> {
             self.raw.mut_store().state.learners.clone_from(&self.learners);
             self.log_loss.state_changed = true;
         }
-        // A leader of an older build omits the members. The replica then waits for another leader to readmit it.
+        // The members of an earlier recovery epoch are ignored. The replica then waits for another readmission.
         let knows_members = !self.members.is_empty() || !self.learners.is_empty();
         if (node, incarnation) == (self.node, self.options.incarnation) && self.may_have_lost_log() && knows_members {
             tracing::info!(group = self.group, "the replica has caught up and votes again");

@@ -28,7 +28,9 @@ use crate::GroupId;
 mod upkeep;
 
 /// Grows when an older build could no longer read what this one writes.
-pub const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 2;
+/// The oldest format that this build reads. Unreleased builds wrote format 1, whose entries have other encodings.
+const FORMAT_VERSION_MIN: u32 = 2;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.
@@ -70,7 +72,8 @@ impl RocksStore {
     ///
     /// # Errors
     /// Each names the directory and says what is wrong with it: [`Error::Unusable`], [`Error::Locked`],
-    /// [`Error::Foreign`], [`Error::WrongIdentity`], [`Error::NewerFormat`], [`Error::Damaged`].
+    /// [`Error::Foreign`], [`Error::WrongIdentity`], [`Error::OlderFormat`], [`Error::NewerFormat`],
+    /// [`Error::Damaged`].
     pub fn open(path: impl AsRef<Path>, identity: &Identity) -> Result<Self, Error> {
         Self::open_with_memory(path, identity, u64::MAX)
     }
@@ -133,6 +136,12 @@ impl RocksStore {
         let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
         // Every format version starts this record with the version number.
         let version = record.try_get_u32_le().map_err(|_| damaged())?;
+        if version < FORMAT_VERSION_MIN {
+            return Err(Error::OlderFormat {
+                path: path(),
+                found: version,
+            });
+        }
         if version > FORMAT_VERSION {
             return Err(Error::NewerFormat {
                 path: path(),

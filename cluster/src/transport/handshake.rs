@@ -13,10 +13,10 @@ pub(super) use self::stream::{HandshakeError, accept, call, first_message};
 use super::{Identity, Introduction, Relation, Secret};
 use crate::NodeId;
 use crate::liveness::Stale;
-use crate::version::{self, Versions};
+use crate::version::Versions;
 
-/// The only version of the protocol so far.
-pub(super) const PROTOCOL: u32 = 1;
+/// Both ends must speak the same version, so a rolling upgrade cannot change it. Only unreleased builds speak 1.
+pub(super) const PROTOCOL: u32 = 2;
 /// The name that an operator's tool sends in its hello.
 pub(super) const TOOL: &str = "warrenctl";
 
@@ -361,7 +361,7 @@ pub(super) fn check_relation(identity: &Identity, theirs: &Authenticated) -> Res
 
 /// Refuses a node that does not support the entry version that the cluster has agreed on.
 fn check_version(theirs: &Hello, versions: &Versions) -> Result<(), Refusal> {
-    let supported = u16::try_from(theirs.version).unwrap_or(u16::MAX).max(version::FIRST);
+    let supported = u16::try_from(theirs.version).unwrap_or(u16::MAX);
     match versions.agreed() {
         agreed if supported < agreed => Err(Refusal::TooOld(theirs.name.clone(), supported, agreed)),
         _ => Ok(()),

@@ -2,7 +2,7 @@
 //!
 //! Two nodes with the same cluster name and secret need not belong to the same cluster. One may have lost its disk and
 //! know of no cluster, may have bootstrapped a second cluster, or may have been left out of a forced recovery. So each
-//! end sends its view and compares it with the other's. Fields that an older build does not send are not compared.
+//! end sends its view and compares it with the other's. Fields that one end does not know yet are not compared.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -41,19 +41,6 @@ pub(crate) fn await_members(cluster: &Cluster) {
     }
 }
 
-/// Waits until the nodes agree on a version that supports joins; that needs every node to be up.
-#[track_caller]
-fn await_version(cluster: &Cluster) {
-    await_some("the nodes have agreed on the latest version", PATIENCE, || {
-        let rows = cluster.rows(0, &["cluster_status"])?;
-        let mut flags = rows[0]["feature_flags"].as_array().into_iter().flatten();
-        match flags.all(|flag| flag["state"] == "enabled") {
-            true => Ok(()),
-            false => Err(rows[0]["feature_flags"].to_string()),
-        }
-    });
-}
-
 #[test]
 fn a_fourth_node_joins_under_load_and_carries_queues() {
     let mut cluster = cluster_with(&QUEUES);
@@ -105,7 +92,6 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
         "Warren on node warren3 must be stopped before it can be removed",
     );
     refused(&cluster, 0, &["forget_cluster_node", "warren9"], "not in the cluster");
-    await_version(&cluster);
     cluster.kill(2);
     load.await_confirms(PROGRESS, PATIENCE);
     // Join the new node first, so that the dead node's replicas move to it.

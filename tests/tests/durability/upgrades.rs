@@ -1,30 +1,31 @@
-//! Rolling upgrade of the log entry version, under load.
+//! Rolling upgrade of the log entry version, under load. The same program stands in for the next build.
 
-use serde_json::Value;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 use crate::load::{Load, declare};
 
 const QUEUE: &str = "upgrades";
 const PROGRESS: u64 = 200;
-/// Options that make a node behave like the previous build.
-const BEFORE: [(&str, &str); 1] = [("WARREN_CLUSTER_VERSION_MAX", "1")];
+/// Makes a node support the next entry version.
+const NEXT_BUILD: (&str, &str) = ("WARREN_TEST_NEXT_VERSION", "1");
+/// Keeps a node at the first entry version, whatever it supports.
+const PINNED: (&str, &str) = ("WARREN_CLUSTER_VERSION_MAX", "1");
 /// The exit status of a node that is too old for its cluster.
 const LEFT_BEHIND: i32 = 76;
 
 /// Whether a node reports that the cluster has switched to the newer entry version.
 fn went_over(cluster: &Cluster, node: usize) -> Result<bool, String> {
     let flags = cluster.rows(node, &["list_feature_flags"])?;
-    let is_later = |flag: &&Value| flag["name"] == "entries_v2";
-    let flag = flags.iter().find(is_later).ok_or_else(|| format!("{flags:?}"))?;
-    Ok(flag["state"] == "enabled")
+    Ok(flags
+        .iter()
+        .any(|flag| flag["name"] == "entries_v2" && flag["state"] == "enabled"))
 }
 
 #[test]
 fn a_cluster_is_upgraded_node_by_node_under_load() {
     let mut cluster = Cluster::prepare(&[]);
     for node in 0..NODES {
-        cluster.spawn_with(node, &BEFORE);
+        cluster.spawn(node);
     }
     cluster.await_healthy();
     declare(&cluster, &[(QUEUE, "quorum")]);
@@ -41,7 +42,8 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         }
         assert!(cluster.stop(node).success());
         load.await_confirms(PROGRESS, PATIENCE);
-        cluster.start_node(node);
+        cluster.spawn_with(node, &[NEXT_BUILD]);
+        cluster.await_ready(node);
     }
     for node in 0..NODES {
         await_some("the cluster goes over", PATIENCE, || match went_over(&cluster, node)? {
@@ -58,7 +60,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
     // From now on an older build is refused, or exits on its own if it already knows of the upgrade.
     assert!(cluster.stop(0).success());
     let before = cluster.log(0).len();
-    cluster.spawn_with(0, &BEFORE);
+    cluster.spawn(0);
     await_some("it is told why", PATIENCE, || {
         let log = cluster.log(0).split_off(before);
         let texts = [
@@ -76,7 +78,8 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         Some(status) => assert_eq!(status.code(), Some(LEFT_BEHIND)),
     }
     load.await_confirms(PROGRESS, PATIENCE);
-    cluster.start_node(0);
+    cluster.spawn_with(0, &[NEXT_BUILD]);
+    cluster.await_ready(0);
     cluster.await_healthy();
     load.conclude("upgraded", &cluster, &[QUEUE]);
     cluster.finish();
@@ -85,9 +88,9 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
 #[test]
 fn one_node_that_holds_back_holds_all_back() {
     let mut cluster = Cluster::prepare(&[]);
-    cluster.spawn_with(0, &BEFORE);
-    cluster.spawn(1);
-    cluster.spawn(2);
+    cluster.spawn_with(0, &[NEXT_BUILD, PINNED]);
+    cluster.spawn_with(1, &[NEXT_BUILD]);
+    cluster.spawn_with(2, &[NEXT_BUILD]);
     cluster.await_healthy();
     declare(&cluster, &[(QUEUE, "quorum")]);
     let load = Load::start(&cluster, &[QUEUE], 2);
@@ -110,7 +113,7 @@ fn one_node_that_holds_back_holds_all_back() {
     }
     // A node can still be rolled back to the previous build.
     assert!(cluster.stop(1).success());
-    cluster.spawn_with(1, &BEFORE);
+    cluster.spawn(1);
     cluster.await_healthy();
     load.await_confirms(PROGRESS, PATIENCE);
     load.conclude("held back", &cluster, &[QUEUE]);

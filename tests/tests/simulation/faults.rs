@@ -433,10 +433,20 @@ impl World {
         self.say_out(at);
     }
 
+    /// The recovery epoch of a node's replica of the group, if it runs.
+    fn recovery_epoch_at(&self, node: NodeId, group: u64) -> Option<u64> {
+        let run = self.nodes.get(&node)?.run.as_ref()?;
+        if group == warren_broker::metadata::GROUP {
+            return Some(run.metadata.core().recovery_epoch());
+        }
+        Some(run.replica(group)?.core().recovery_epoch())
+    }
+
     /// Applies the active mutation to an outgoing envelope.
     pub(crate) fn mutated(
         &mut self,
         from: NodeId,
+        to: NodeId,
         envelope: warren_cluster::transport::Envelope,
     ) -> warren_cluster::transport::Envelope {
         use bytes::{BufMut as _, BytesMut};
@@ -484,23 +494,25 @@ impl World {
                 }
             }
             (Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence, Port::RAFT) => {
-                // The message's length and the message; the payloads of its entries follow.
+                // A length, the sender's recovery epoch and the message; the payloads of its entries follow.
                 let (len, rest) = envelope.payload.split_at(4);
                 let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
                 let (head, payloads) = rest.split_at(len);
                 if len == 0 {
                     return envelope;
                 }
+                let (epoch, head) = head.split_at(8);
+                let mut epoch = epoch.try_into().map_or(0, u64::from_le_bytes);
                 if let Ok(mut message) = Message::decode(head) {
                     match (mutation, message.get_msg_type()) {
                         (Mutation::GrantsVotes, MessageType::MsgRequestVoteResponse) => message.reject = false,
                         (Mutation::AcksEarly, MessageType::MsgAppendResponse) if !message.reject => message.index += 1,
-                        // Decoding and re-encoding the message strips its fence.
-                        (Mutation::DoesNotFence, _) => {}
+                        (Mutation::DoesNotFence, _) => epoch = self.recovery_epoch_at(to, envelope.to).unwrap_or(epoch),
                         _ => return envelope,
                     }
                     let mut payload = BytesMut::new();
-                    payload.put_u32_le(message.encoded_len() as u32);
+                    payload.put_u32_le(8 + message.encoded_len() as u32);
+                    payload.put_u64_le(epoch);
                     payload.extend_from_slice(&message.encode_to_vec());
                     payload.extend_from_slice(payloads);
                     return Envelope {

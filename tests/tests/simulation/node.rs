@@ -34,7 +34,7 @@ use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{Error, Options as GroupOptions};
 use warren_cluster::liveness::{self, Liveness};
 use warren_cluster::transport::{Peer, Transport};
-use warren_cluster::version::Versions;
+use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
@@ -210,7 +210,8 @@ impl NodeRun {
             node: id,
             incarnation,
             data_dir_id: node.directory,
-            versions: Versions::default(),
+            // So that the cluster raises its entry version while faults happen.
+            versions: Versions::new(version::NEXT),
             store: node.store.clone(),
             writer: disk.clone(),
             transport,

@@ -18,6 +18,7 @@ use warren_broker::replicas::metadata::Recovery;
 use warren_cluster::group::Role;
 use warren_cluster::group::forced_recovery::{recovery_writes, replay};
 use warren_cluster::log::LogStore as _;
+use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
 
 use super::client::Purpose;
@@ -214,7 +215,7 @@ impl World {
                 .filter(|state| !state.may_have_lost_log && !state.removed);
             let Some(state) = state else { break };
             let mut machine = MetadataMachine::new();
-            replay(&*store, GROUP, &state, &mut machine).expect("a healthy store");
+            replay(&*store, GROUP, &state, &mut machine, &Versions::new(version::NEXT)).expect("a healthy store");
             let catalog = machine.catalog();
             let voters = catalog.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
             let knows = left.iter().all(|other| catalog.node(*other).is_some());
@@ -393,7 +394,7 @@ impl World {
         let change = Change::ForceQueueRecovery {
             group,
             survivors: vec![own],
-            obeyed: Some(obeyed),
+            obeyed,
         };
         self.ask(own, change);
     }

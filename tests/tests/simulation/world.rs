@@ -777,9 +777,9 @@ impl World {
         // A queue that was declared before all nodes had joined may have two replicas.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
-        // Joining and forgetting nodes need an agreed entry version that supports them.
+        // A raised entry version shows that every node has announced itself.
         let mut runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let is_agreed = runs.any(|run| run.catalog().version() == version::LATEST);
+        let is_agreed = runs.any(|run| run.catalog().version() == version::NEXT);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();
@@ -837,8 +837,8 @@ impl World {
             [only] => id = only,
             _ => return,
         }
-        // Declaring a stream needs an agreed entry version, and agreeing on one needs every node.
-        let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == warren_cluster::version::LATEST;
+        // Every node must have announced itself, which a raised entry version shows.
+        let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == version::NEXT;
         if !self.ready_nodes().iter().any(have_agreed) {
             return;
         }

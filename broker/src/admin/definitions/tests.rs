@@ -44,10 +44,6 @@ impl World {
             version: warren_cluster::version::LATEST,
             sessions_from: 0,
         });
-        world.apply(&Change::RaiseVersion {
-            version: warren_cluster::version::LATEST,
-            nodes: vec![HOME],
-        });
         world
     }
 

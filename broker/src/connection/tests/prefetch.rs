@@ -1,10 +1,7 @@
 //! basic.qos with `global`, between a connection and its queues.
 
-use warren_cluster::version;
-
-use super::harness::{Broker, RUN, Received, consume, declare, short};
+use super::harness::{Broker, Received, consume, declare, short};
 use crate::amqp::Method;
-use crate::metadata::Change;
 
 fn global_qos(prefetch_count: u16) -> Method {
     Method::BasicQos {
@@ -19,16 +16,6 @@ fn ack(delivery_tag: u64) -> Method {
         delivery_tag,
         multiple: false,
     }
-}
-
-/// A broker whose nodes all support a shared prefetch limit.
-fn upgraded() -> Broker {
-    let mut broker = Broker::new();
-    broker.change(Change::RaiseVersion {
-        version: version::LATEST,
-        nodes: vec![RUN],
-    });
-    broker
 }
 
 /// A client with a shared prefetch limit and one consumer on each of these queues, which have the given number of
@@ -64,7 +51,7 @@ fn delivered(broker: &mut Broker, at: usize) -> Vec<(u64, String)> {
 
 #[test]
 fn a_new_limit_applies_to_existing_consumers_at_once() {
-    let mut broker = upgraded();
+    let mut broker = Broker::new();
     let at = worker(&mut broker, 2, &[("q", 9)]);
     assert_eq!(delivered(&mut broker, at).len(), 2);
     for (limit, more) in [(3, 1), (1, 0), (4, 1), (0, 5)] {
@@ -80,7 +67,7 @@ fn a_new_limit_applies_to_existing_consumers_at_once() {
 
 #[test]
 fn a_lower_limit_is_answered_once_the_queue_has_applied_it() {
-    let mut broker = upgraded();
+    let mut broker = Broker::new();
     let at = worker(&mut broker, 4, &[("q", 2)]);
     delivered(&mut broker, at);
     broker.wire.is_full = true;
@@ -101,7 +88,7 @@ fn a_lower_limit_is_answered_once_the_queue_has_applied_it() {
 #[test]
 fn consumers_share_a_limit_even_if_messages_are_lost() {
     for loses in [false, true] {
-        let mut broker = upgraded();
+        let mut broker = Broker::new();
         let at = worker(&mut broker, 3, &[("a", 20), ("b", 0), ("c", 20)]);
         let mut held = Vec::new();
         let mut done = 0;
@@ -127,7 +114,7 @@ fn consumers_share_a_limit_even_if_messages_are_lost() {
 
 #[test]
 fn messages_above_the_limit_stay_in_the_queue() {
-    let mut broker = upgraded();
+    let mut broker = Broker::new();
     let busy = worker(&mut broker, 1, &[("first", 1), ("second", 0)]);
     assert_eq!(delivered(&mut broker, busy).len(), 1);
     let idle = broker.channel();
@@ -145,20 +132,4 @@ fn messages_above_the_limit_stay_in_the_queue() {
     assert_eq!(broker.stats("second").ready, 1);
     broker.send(busy, 1, &ack(1));
     assert_eq!(delivered(&mut broker, busy), [(2, "second".to_owned())]);
-}
-
-#[test]
-fn during_an_upgrade_the_limit_applies_to_each_consumer() {
-    let mut broker = Broker::new();
-    let at = worker(&mut broker, 2, &[("a", 5), ("b", 5)]);
-    assert_eq!(delivered(&mut broker, at).len(), 4);
-    assert_eq!(broker.call(at, 1, &global_qos(3)), [Method::BasicQosOk {}]);
-    // All nodes support the shared limit now.
-    broker.change(Change::RaiseVersion {
-        version: version::LATEST,
-        nodes: vec![RUN],
-    });
-    assert_eq!(broker.call(at, 1, &global_qos(3)), [Method::BasicQosOk {}]);
-    (1..=4).for_each(|tag| broker.send(at, 1, &ack(tag)));
-    assert_eq!(delivered(&mut broker, at).len(), 3);
 }

@@ -124,7 +124,7 @@ impl Change {
             Wire::ForceQueueRecovery(wire) => Self::ForceQueueRecovery {
                 group: wire.group,
                 survivors: wire.survivors,
-                obeyed: wire.obeyed,
+                obeyed: wire.obeyed.unwrap_or(0),
             },
             Wire::NodeForgotten(wire) => Self::NodeForgotten { node: wire.node },
             Wire::SessionEnded(wire) => Self::SessionEnded {
@@ -291,7 +291,7 @@ impl Change {
             } => Wire::ForceQueueRecovery(proto::ForceQueueRecovery {
                 group: *group,
                 survivors: survivors.clone(),
-                obeyed: *obeyed,
+                obeyed: Some(*obeyed),
             }),
             Self::NodeForgotten { node } => Wire::NodeForgotten(proto::NodeForgotten { node: *node }),
             Self::SessionEnded { session } => Wire::SessionEnded(proto::SessionEnded {

@@ -24,7 +24,7 @@ fn set(name: &str, value: Value) -> SetPolicy {
 }
 
 fn applied(user: Value, operator: Value) -> EffectivePolicies {
-    let policy = |value: Value| (!value.is_null()).then(|| Arc::new(Policy::new(set("p", value), Dialect::Pcre)));
+    let policy = |value: Value| (!value.is_null()).then(|| Arc::new(Policy::new(set("p", value))));
     EffectivePolicies {
         user: policy(user),
         operator: policy(operator),
@@ -232,7 +232,7 @@ fn one_policy_applies_of_each_kind() {
             pattern: pattern.into(),
             ..set(name, value)
         };
-        Arc::new(Policy::new(set, Dialect::Pcre))
+        Arc::new(Policy::new(set))
     })
     .collect();
     let name = |applied: EffectivePolicies| applied.user.map(|policy| policy.set.name.clone());

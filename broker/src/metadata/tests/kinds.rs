@@ -19,18 +19,9 @@ fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Tab
     shown.collect()
 }
 
-fn agreed(version: u16) -> Node {
-    let mut node = Node::bootstrapped();
-    node.apply(&Change::RaiseVersion {
-        version,
-        nodes: vec![run(1, 1)],
-    });
-    node
-}
-
 #[test]
 fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
-    let mut node = agreed(version::LATEST);
+    let mut node = Node::bootstrapped();
     node.apply(&Change::DeclareExchange(exchange("near", "x-local-random")));
     let led_by = |leader| Placement::on(vec![1, 2, 3], leader);
     for (name, leader) in [("a", 1), ("b", 1), ("c", 2)] {
@@ -85,7 +76,7 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
 
 #[test]
 fn an_exchange_with_a_history_keeps_what_it_takes() {
-    let mut node = agreed(version::LATEST);
+    let mut node = Node::bootstrapped();
     let declare_history = |len: Option<Value>| {
         let len = len.map(|len| ("x-recent-history-length".into(), len));
         DeclareExchange {
@@ -129,33 +120,4 @@ fn an_exchange_with_a_history_keeps_what_it_takes() {
         if_unused: false,
     }));
     assert_eq!(node.catalog().all_queues().count(), 1);
-}
-
-#[test]
-fn older_nodes_would_not_know_these_types() {
-    let mut node = agreed(4);
-    for kind in ["x-local-random", "x-recent-history"] {
-        let declare = exchange("x", kind);
-        assert_eq!(Change::DeclareExchange(declare).since(), 5);
-    }
-    let mut delayed = exchange("x", "x-delayed-message");
-    delayed
-        .arguments
-        .insert("x-delayed-type", Value::from("x-local-random"));
-    let payload = Change::DeclareExchange(delayed).encode(Request::default());
-    let before = Meta {
-        index: node.index + 1,
-        version: 4,
-        ..Meta::default()
-    };
-    let mut effects = Vec::new();
-    node.machine.apply(&before, &payload, &mut effects);
-    let refused = matches!(
-        effects.as_slice(),
-        [Effect::Answer {
-            outcome: Outcome::Refused(Refusal::NotYet { since: 5, agreed: 4 }),
-            ..
-        }]
-    );
-    assert!(refused, "{effects:?}");
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::metadata::SURVIVORS_MAX;
-use crate::metadata::nodes::VERSION;
 
 fn join(node: u64, name: &str, address: &str, directory: u64) -> Change {
     Change::JoinNode {
@@ -19,7 +18,7 @@ fn up(node: u64, incarnation: u64, name: &str, address: &str, directory: u64) ->
         name: name.into(),
         address: address.into(),
         directory,
-        version: VERSION,
+        version: version::LATEST,
         sessions_from: 0,
     }
 }
@@ -132,16 +131,6 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     assert!(matches!(node.refused(&place(&[3])), Refusal::Malformed(_)));
     let nowhere = Change::DeclareQueue(on(&[3]));
     assert!(matches!(node.refused(&nowhere), Refusal::Malformed(_)));
-    // Entries of older versions still place replicas there, as older builds did.
-    let before = Meta {
-        index: 1_000,
-        term: 1,
-        time_ms: 1,
-        version: 3,
-    };
-    let payload = Change::DeclareQueue(on(&[3, 2])).encode(Request::default());
-    node.machine.apply(&before, &payload, &mut Vec::new());
-    assert_eq!(node.catalog().queue("/", "32").expect("declared").replicas(), [3, 2]);
     // With another directory it is another node.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&place(&[2, 3]));
@@ -296,9 +285,9 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         survivors: survivors.to_vec(),
         obeyed,
     };
-    let obeyed = Some(left.recovery_epoch());
+    let obeyed = left.recovery_epoch();
     assert!(matches!(node.refused(&alone(&[1], obeyed)), Refusal::Malformed(_)));
-    assert!(matches!(node.refused(&alone(&[5], Some(0))), Refusal::GivenUp(_)));
+    assert!(matches!(node.refused(&alone(&[5], 0)), Refusal::GivenUp(_)));
     node.apply(&alone(&[5], obeyed));
     let alone = node.catalog().queue("/", "234").expect("it is there").clone();
     assert_eq!((alone.replicas(), alone.founders()), (&[5][..], &[5][..]));

@@ -10,6 +10,14 @@ fn configured(effects: &[Effect]) -> Vec<&Effect> {
 #[test]
 fn a_version_is_agreed_on_once_every_node_supports_it() {
     let mut node = Node::bootstrapped();
+    node.apply(&Change::NodeUp {
+        run: run(1, 1),
+        name: "one".into(),
+        address: String::new(),
+        directory: 0,
+        version: version::NEXT,
+        sessions_from: 0,
+    });
     let up = |incarnation, version| Change::NodeUp {
         run: run(2, incarnation),
         name: "two".into(),
@@ -19,13 +27,13 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         sessions_from: 0,
     };
     let raise = |nodes: &[NodeIncarnation]| Change::RaiseVersion {
-        version: version::LATEST,
+        version: version::NEXT,
         nodes: nodes.to_vec(),
     };
     node.apply(&up(1, version::FIRST));
     assert_eq!(node.catalog().supported(&[1]), version::FIRST, "the second is known");
-    node.apply(&up(2, version::LATEST));
-    assert_eq!(node.catalog().supported(&[1, 2]), version::LATEST);
+    node.apply(&up(2, version::NEXT));
+    assert_eq!(node.catalog().supported(&[1, 2]), version::NEXT);
     assert_eq!(
         node.catalog().supported(&[1, 2, 3]),
         version::FIRST,
@@ -37,7 +45,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         version::FIRST,
         "the second may return as another build"
     );
-    node.apply(&up(3, version::LATEST));
+    node.apply(&up(3, version::NEXT));
 
     // Proposed before the second node restarted.
     for nodes in [&[run(1, 1), run(2, 2)][..], &[run(1, 1)], &[]] {
@@ -58,15 +66,15 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     let before = node.catalog().queue("/", "limited").expect("declared").configured;
     assert!(before > 0);
     let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
-    assert_eq!(node.catalog().version(), version::LATEST);
+    assert_eq!(node.catalog().version(), version::NEXT);
     let [Effect::QueueConfigured(queue)] = &configured(&effects)[..] else {
-        panic!("older builds passed over a part of the settings of one queue: {effects:?}");
+        panic!("only the queue with a policy gets its settings again: {effects:?}");
     };
     assert_eq!(&*queue.name, "limited");
     assert!(queue.configured > before, "it is told anew");
     let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
     assert!(configured(&effects).is_empty(), "only once");
-    assert_eq!(node.restored().catalog().version(), version::LATEST);
+    assert_eq!(node.restored().catalog().version(), version::NEXT);
 
     assert!(matches!(node.refused(&up(4, version::FIRST)), Refusal::TooOld { .. }));
     let known = node.catalog().nodes().find(|(id, _)| *id == 2).expect("it was there");
@@ -96,64 +104,4 @@ fn what_older_nodes_would_not_know_is_refused() {
         "{effects:?}"
     );
     assert!(node.catalog().queue("/", "q").is_none());
-    let stream = DeclareQueue {
-        arguments: [("x-queue-type".into(), Value::from("stream"))].into_iter().collect(),
-        ..declare("q")
-    };
-    let payload = Change::DeclareQueue(stream).encode(Request::default());
-    let first = Meta {
-        index: 101,
-        version: version::FIRST,
-        ..before
-    };
-    effects.clear();
-    node.machine.apply(&first, &payload, &mut effects);
-    let Some(Effect::Answer {
-        outcome: Outcome::Refused(refusal),
-        ..
-    }) = effects.first()
-    else {
-        panic!("{effects:?}");
-    };
-    assert_eq!(refusal, &Refusal::NotYet { since: 2, agreed: 1 });
-}
-
-#[test]
-fn patterns_are_read_as_the_agreed_version_means_them() {
-    let mut node = Node::bootstrapped();
-    for name in ["oak", "oak.dead", "höhle"] {
-        node.apply(&Change::DeclareQueue(declare(name)));
-    }
-    for (name, pattern, max) in [
-        ("bytes", "^h..hle$", 3),
-        ("characters", "^h.hle$", 4),
-        ("fern", r"^(?!.*\.dead$)o", 5),
-    ] {
-        node.apply(&Change::SetPolicy(SetPolicy {
-            vhost: "/".into(),
-            name: name.into(),
-            operator: false,
-            pattern: pattern.into(),
-            apply_to: ApplyTo::All,
-            priority: 0,
-            definition: serde_json::from_value(serde_json::json!({"max-length": max})).expect("an object"),
-        }));
-    }
-    let limits = |node: &Node| {
-        let of = |name| node.catalog().queue("/", name).expect("declared").settings.len_max;
-        [of("oak"), of("oak.dead"), of("höhle")]
-    };
-    assert_eq!(limits(&node), [None, None, Some(4)], "as builds before did");
-    assert_eq!(limits(&node.restored()), limits(&node));
-
-    let raise = |version| Change::RaiseVersion {
-        version,
-        nodes: vec![run(1, 1)],
-    };
-    node.apply(&raise(4));
-    assert_eq!(limits(&node), [None, None, Some(4)]);
-    let effects = node.apply(&raise(version::LATEST));
-    assert_eq!(limits(&node), [Some(5), None, Some(3)], "as RabbitMQ does");
-    assert_eq!(configured(&effects).len(), 2, "each queue is told once: {effects:?}");
-    assert_eq!(limits(&node.restored()), limits(&node));
 }

@@ -11,7 +11,7 @@ use warren_proto::record::{Command, Outcome, SessionId, Stored};
 use super::attribute_index::AttributeIndex;
 use super::block_map::BlockMap;
 use super::ready::Message;
-use super::{ALLOWANCES_SINCE, Effect, QueueMachine, READ_AHEAD_SINCE, Unacked};
+use super::{Effect, QueueMachine, Unacked};
 
 impl QueueMachine {
     /// Removes sessions and their consumers, and requeues their unacked messages. Each of these deliveries counts as
@@ -141,8 +141,6 @@ impl QueueMachine {
     }
 
     pub(super) fn set_allowance(&mut self, slot: u32, seq: u64, allow: &queue::Allow, out: &mut Vec<Effect>) {
-        // Older builds cannot apply this command, so the machine's version rises: they must not restore its snapshots.
-        self.version = self.version.max(ALLOWANCES_SINCE);
         if let Some(&consumer) = self.sessions[slot].consumers.get(&allow.consumer) {
             self.consumers.set_allowance(consumer, allow.allowance);
         }
@@ -156,8 +154,6 @@ impl QueueMachine {
     }
 
     pub(super) fn read_ahead(&mut self, slot: u32, seq: u64, read_ahead: &queue::ReadAhead, out: &mut Vec<Effect>) {
-        // As for allowances: older builds must not restore the snapshots.
-        self.version = self.version.max(READ_AHEAD_SINCE);
         if let Some(&consumer) = self.sessions[slot].consumers.get(&read_ahead.consumer) {
             let is_limited = self.config.len_max.is_some() || self.config.bytes_max.is_some();
             let messages = if is_limited { 0 } else { read_ahead.messages };

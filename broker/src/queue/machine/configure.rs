@@ -11,11 +11,6 @@ use warren_proto::queue::{self as proto, Configure};
 
 use super::{Config, DelayedRetry, Overflow, QueueMachine};
 
-/// The first entry version in which this command can change the retry delay. Builds that only know earlier versions
-/// ignore that field, so newer builds must ignore it as well until the cluster has agreed on this version. Then all
-/// leaders send the settings again.
-const DELAYED_RETRY_SINCE: u16 = 2;
-
 impl DelayedRetry {
     fn to_proto(self) -> proto::DelayedRetry {
         proto::DelayedRetry {
@@ -116,22 +111,10 @@ impl QueueMachine {
 
     /// Replaces the settings, unless `configure` is not newer than the current ones.
     pub(super) fn configure(&mut self, configure: &Configure) {
-        if self.ended {
+        if self.ended || configure.version <= self.config_version {
             return;
         }
-        if configure.version <= self.config_version {
-            // The same version can arrive again after the cluster has agreed on `DELAYED_RETRY_SINCE`. Its retry delay
-            // was ignored the first time, so it takes effect now.
-            let again = configure.version == self.config_version && self.config_version > 0;
-            if again && self.version >= DELAYED_RETRY_SINCE {
-                self.config.delayed_retry = self.config.changed_by(configure).delayed_retry;
-            }
-            return;
-        }
-        let mut config = self.config.changed_by(configure);
-        if self.version < DELAYED_RETRY_SINCE {
-            config.delayed_retry = self.config.delayed_retry;
-        }
+        let config = self.config.changed_by(configure);
         let (old, new) = (self.config.bytes_max.is_some(), config.bytes_max.is_some());
         if old != new {
             self.recount_sizes(new);

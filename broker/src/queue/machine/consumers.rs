@@ -221,7 +221,7 @@ impl Consumers {
     }
 
     /// The consumer that should be the single active one: highest priority first, then the order of attachment.
-    pub(super) fn preferred_active(&self) -> Option<u32> {
+    fn preferred_active(&self) -> Option<u32> {
         if self.active_consumers == ActiveConsumers::All {
             return None;
         }

@@ -8,9 +8,7 @@ use super::dead_letters::DeadLetters;
 use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
-use super::{
-    BYTES_LIMITED_SINCE, Config, DeadLetter, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
-};
+use super::{Config, DeadLetter, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked};
 use crate::message::deduplication_key;
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
@@ -505,12 +503,7 @@ impl QueueMachine {
             else {
                 return;
             };
-            let len = if self.version >= BYTES_LIMITED_SINCE {
-                log_ref.len
-            } else {
-                0
-            };
-            let (slot, consumer) = self.consumers.deliver(len).expect("a consumer has credit");
+            let (slot, consumer) = self.consumers.deliver(log_ref.len).expect("a consumer has credit");
             let (session, delivery, timeout_ms) = (consumer.session, consumer.last_id, consumer.attach.timeout_ms);
             self.local_totals.delivered_no_ack += u64::from(consumer.attach.no_ack);
             if !consumer.attach.no_ack && self.local_totals.taken_back > self.local_totals.delivered_again {

@@ -2,7 +2,7 @@
 //! produce the same bytes. All integers are little-endian.
 //!
 //! ```text
-//! snapshot = format:u16 (version:u16 time_ms:u64)? ended:u8 next_seq:u64 total:u64*10
+//! snapshot = format:u16 version:u16 time_ms:u64 ended:u8 next_seq:u64 total:u64*10
 //!            ended_sessions:u32 session* ready
 //!            sessions:u32 (session last_seq:u64)*                                  ascending
 //!            consumers:u32 (session:u32 cancelled:u8 last_id:u64 written:u64
@@ -19,8 +19,7 @@
 //! ```
 //!
 //! Sessions and consumers are referred to by their position in these lists. Consumer 0xffff_ffff stands for basic.get.
-//! Chunks end at arbitrary bytes. Format 1 had no sections and no tombstones. Format 3 is used once the machine has
-//! applied an entry of a version above the first; it contains the version and the time of the last entry.
+//! Chunks end at arbitrary bytes. The version and the time are those of the last applied entry.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -34,11 +33,7 @@ use super::{Config, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Session, Totals, U
 
 mod sections;
 
-const FORMAT: u16 = 3;
-/// The format for a machine that has only applied entries of the first version.
-const FORMAT_PLAIN: u16 = 2;
-/// The oldest format that can be restored.
-const FORMAT_FIRST: u16 = 1;
+const FORMAT: u16 = 1;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.
@@ -279,13 +274,9 @@ impl QueueMachine {
             chunks: Vec::new(),
             tail: Vec::new(),
         };
-        if self.version > version::FIRST {
-            out.bytes(&FORMAT.to_le_bytes());
-            out.bytes(&self.version.to_le_bytes());
-            out.u64(self.now_ms);
-        } else {
-            out.bytes(&FORMAT_PLAIN.to_le_bytes());
-        }
+        out.bytes(&FORMAT.to_le_bytes());
+        out.bytes(&self.version.to_le_bytes());
+        out.u64(self.now_ms);
         out.u8(u8::from(self.ended));
         let base = self.ready.levels().next().map(|(_, level)| level);
         out.u64(base.map_or(1, Level::next_seq));
@@ -345,19 +336,24 @@ impl QueueMachine {
             rest: &[],
         };
         let format = u16::from_le_bytes(reader.array()?);
-        if !(FORMAT_FIRST..=FORMAT).contains(&format) {
+        if format != FORMAT {
             return Err(Error::Format(format));
         }
-        let mut machine = Self::new(config);
-        if format > FORMAT_PLAIN {
-            machine.version = u16::from_le_bytes(reader.array()?);
-            machine.now_ms = reader.u64()?;
-            if machine.version > version::LATEST {
-                return Err(Error::Version(machine.version));
-            }
+        let version = u16::from_le_bytes(reader.array()?);
+        match Self::read_state(config, version, reader) {
+            // What a newer build has added is not damage. If the state can be read, the group checks its version.
+            Err(_) if version > version::LATEST => Err(Error::Version(version)),
+            result => result,
         }
+    }
+
+    /// Reads everything after the version.
+    fn read_state(config: Config, version: u16, mut reader: Reader<'_>) -> Result<Self> {
+        let mut machine = Self::new(config);
+        machine.version = version;
+        machine.now_ms = reader.u64()?;
         machine.ended = reader.flag()?;
-        machine.read_ready(&mut reader, format)?;
+        machine.read_ready(&mut reader)?;
         let sessions = machine.read_sessions(&mut reader)?;
         let consumers = machine.read_consumers(&mut reader, &sessions)?;
         machine.read_unacked(&mut reader, &sessions, &consumers)?;
@@ -369,14 +365,7 @@ impl QueueMachine {
                     .ok_or(Error::Invalid("rotation"))?,
             );
         }
-        let mut active = None;
-        if format > FORMAT_FIRST {
-            active = machine.read_sections(&mut reader, &sessions, &consumers)?;
-        } else if let Some(first) = machine.consumers.preferred_active() {
-            // Format 1 did not contain the single active consumer, so it is chosen again.
-            active = Some(first);
-            rotation.retain(|slot| *slot == first);
-        }
+        let active = machine.read_sections(&mut reader, &sessions, &consumers)?;
         if !reader.at_end() {
             return Err(Error::Invalid("end"));
         }
@@ -394,7 +383,7 @@ impl QueueMachine {
         Ok(machine)
     }
 
-    fn read_ready(&mut self, reader: &mut Reader<'_>, format: u16) -> Result<()> {
+    fn read_ready(&mut self, reader: &mut Reader<'_>) -> Result<()> {
         let next_seq = reader.u64()?;
         let mut totals = [0; 10];
         for total in &mut totals {
@@ -409,17 +398,11 @@ impl QueueMachine {
             self.ended_sessions.push_back(reader.session()?);
         }
         let default_priority = self.config.default_priority();
-        self.read_level(reader, default_priority, next_seq, format > FORMAT_FIRST)
+        self.read_level(reader, default_priority, next_seq)
     }
 
     /// Reads the ready messages of one priority.
-    fn read_level(
-        &mut self,
-        reader: &mut Reader<'_>,
-        priority: u8,
-        next_seq: u64,
-        may_have_tombstones: bool,
-    ) -> Result<()> {
+    fn read_level(&mut self, reader: &mut Reader<'_>, priority: u8, next_seq: u64) -> Result<()> {
         const INVALID: Error = Error::Invalid("entry");
         let mut left = reader.u64()?;
         let dense_first = next_seq.checked_sub(left).ok_or(Error::Invalid("numbers"))?;
@@ -437,7 +420,7 @@ impl QueueMachine {
                 return Err(INVALID);
             }
             left = left.checked_sub(u64::from(messages)).ok_or(INVALID)?;
-            if may_have_tombstones && index == 0 {
+            if index == 0 {
                 tombstones_max = tombstones_max.checked_sub(messages as usize).ok_or(INVALID)?;
                 for _ in 0..messages {
                     if follows_tombstone || !self.ready.restore_tombstone(priority) {

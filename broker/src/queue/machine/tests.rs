@@ -8,7 +8,6 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_proto::queue::Configure;
 use warren_proto::record::{BatchWriter, Outcome, Publish};
 
 use super::consumers::{Consumer, UNWRITTEN_MAX};
@@ -24,37 +23,20 @@ fn meta(index: u64) -> Meta {
 }
 
 #[test]
-fn the_retry_delay_can_change_only_from_its_entry_version_on() {
-    let delay = DelayedRetry {
-        failed: true,
-        returned: false,
-        min_ms: 1,
-        max_ms: 2,
+fn a_snapshot_of_a_newer_build_reports_its_version() {
+    let mut machine = QueueMachine::new(Config::default());
+    let newer = Meta {
+        version: version::NEXT,
+        ..meta(1)
     };
-    let config = |delayed_retry| Config {
-        kind: Kind::Quorum,
-        delayed_retry,
-        ..Config::default()
-    };
-    let configured = |version, change: Configure| {
-        let mut machine = QueueMachine::new(config(Some(delay)));
-        let meta = Meta { version, ..meta(1) };
-        let payload = warren_proto::record::system(&Command::Configure(change));
-        machine.apply(&meta, &payload, &mut Vec::new());
-        assert_eq!(machine.config_version(), 1);
-        let restored = QueueMachine::restore(config(Some(delay)), &machine.snapshot()).expect("its own snapshot");
-        assert_eq!(restored.config, machine.config);
-        machine.config.delayed_retry
-    };
-    let none = config(None).to_proto(1);
-    assert_eq!(configured(version::LATEST, none), None);
-    assert_eq!(configured(version::FIRST, none), Some(delay));
-    // A command of an older build, which does not have this field.
-    let without_field = Configure {
-        delayed_retry: None,
-        ..none
-    };
-    assert_eq!(configured(version::LATEST, without_field), Some(delay));
+    machine.apply(&newer, &[], &mut Vec::new());
+    let mut chunks = machine.snapshot();
+    let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
+    assert_eq!(restored.stamp().version, version::NEXT);
+    // A section that this build does not know.
+    chunks.push(Bytes::from_static(&[200]));
+    let error = QueueMachine::restore(Config::default(), &chunks).err();
+    assert_eq!(error, Some(RestoreError::Version(version::NEXT)));
 }
 
 /// Compares the statistics for operators with a simple computation.

@@ -104,7 +104,7 @@ impl MetadataReplica {
     /// peer has announced.
     pub(super) fn publish_membership(&mut self) {
         let catalog = self.setup.client.view().catalog();
-        // Nodes of older builds do not tell a node that rejoins the epoch. The cluster id contains it.
+        // A replica that started without data may not know the recovery epoch yet. The cluster id contains it.
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
         let core = self.shell.core();

@@ -27,14 +27,9 @@ impl MetadataReplica {
     pub(super) fn raise_version(&mut self) {
         let core = self.shell.core();
         let catalog = core.machine().catalog();
-        let own = catalog.node(self.setup.announce.0.node);
-        if own.is_some_and(|own| own.live && own.version != self.setup.io.versions.supported()) {
-            // A snapshot from an older build does not contain what this node supports.
-            self.announce();
-            return;
-        }
         let members: Vec<NodeId> = core.members().iter().chain(core.learners()).copied().collect();
-        let version = catalog.supported(&members);
+        // After a rollback, the catalog lists this node's previous build until its announcement is applied.
+        let version = catalog.supported(&members).min(self.setup.io.versions.supported());
         if self.role == Role::Leader && version > catalog.version() {
             let nodes = catalog.nodes().map(|(_, node)| node.run).collect();
             self.setup.client.submit_later(Change::RaiseVersion { version, nodes });

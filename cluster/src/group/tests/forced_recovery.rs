@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::group::forced_recovery;
+use crate::version::Versions;
 
 const ERA: u64 = 1 << 40;
 
@@ -144,7 +145,8 @@ fn a_forced_recovery_is_applied_only_once() {
         .expect("it was written");
     let store = world.replicas[&2].store.clone();
     let mut tape = Tape::default();
-    let last = forced_recovery::replay(&*store, GROUP, &state, &mut tape).expect("a healthy store");
+    let last =
+        forced_recovery::replay(&*store, GROUP, &state, &mut tape, &Versions::default()).expect("a healthy store");
     assert!(
         last > 0 && tape.payloads == [2, 4],
         "what does not run is read to its end"

@@ -292,6 +292,24 @@ fn an_open_store_is_refused() {
 }
 
 #[test]
+fn the_format_of_unreleased_builds_is_refused() {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    let mut record = encode_identity(&identity("rabbits", "a"));
+    record[0] = 1;
+    store
+        .db
+        .put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record))
+        .expect("a write");
+    drop(store);
+    let expected = Error::OlderFormat {
+        path: directory.0.clone(),
+        found: 1,
+    };
+    assert_eq!(refusal(&directory), expected);
+}
+
+#[test]
 fn a_later_format_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::transport::{Membership, MembershipView};
+use crate::version;
 
 fn identity(name: &str, node: NodeId, secret: &'static str) -> Identity {
     Identity {
@@ -155,7 +156,7 @@ fn a_forgotten_node_is_told_only_after_it_has_authenticated() {
 
 #[test]
 fn a_node_without_the_agreed_version_is_refused() {
-    let versions = Versions::default();
+    let versions = Versions::new(version::NEXT);
     let n2 = Identity {
         versions: versions.clone(),
         ..identity("n2", 2, "s")
@@ -165,8 +166,8 @@ fn a_node_without_the_agreed_version_is_refused() {
         ..identity("n1", 1, "s")
     };
     assert!(both(&old, &n2).is_ok() && both(&n2, &old).is_ok());
-    versions.agree(version::LATEST);
-    let refusal = Err(Refusal::TooOld("n1".to_owned(), version::FIRST, version::LATEST));
+    versions.agree(version::NEXT);
+    let refusal = Err(Refusal::TooOld("n1".to_owned(), version::FIRST, version::NEXT));
     assert_eq!(both(&old, &n2), refusal);
     assert_eq!(both(&n2, &old), refusal);
     // The version check does not apply to an operator's tool.
@@ -246,8 +247,8 @@ fn malformed_hellos_are_refused() {
         assert_eq!(refusal.to_string(), text);
     };
     check(
-        changed(&good, |hello| hello.protocol = 2),
-        "\"n1\" speaks version 2 of the protocol, not 1",
+        changed(&good, |hello| hello.protocol = 1),
+        "\"n1\" speaks version 1 of the protocol, not 2",
     );
     check(
         changed(&good, |hello| hello.challenge = Bytes::from_static(b"short")),
@@ -307,7 +308,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
         (proven.introduction.lists_us, proven.introduction.recovery_epoch),
         (Some(false), Some(0))
     );
-    // A node of an older build, or one that knows of no cluster, omits these fields.
+    // A node that knows of no cluster omits these fields.
     let (caller, _) = both(&empty, &other).expect("it is known by name");
     assert_eq!(
         (caller.introduction.lists_us, caller.introduction.recovery_epoch),

@@ -266,7 +266,7 @@ impl QueueMachine {
                 return Err(Error::Invalid("level"));
             }
             let next_seq = reader.u64()?;
-            self.read_level(reader, priority, next_seq, true)?;
+            self.read_level(reader, priority, next_seq)?;
         }
         Ok(())
     }

@@ -306,8 +306,6 @@ impl Model {
                 self.record_use();
             }
             self.config = config.clone();
-        } else if version == self.version && version > 0 && !self.ended {
-            self.config.delayed_retry = config.delayed_retry;
         }
         self.deliver_ready();
     }

@@ -14,7 +14,9 @@
 //! - A binding's source and destination both exist. Deleting either deletes the binding.
 //! - A group id or exchange id is never reused, so nothing can mistake a redeclared queue for the old one.
 //! - A refused change leaves the state untouched.
-//! - Every node handles every effect. Only [`Effect::Answer`] is addressed to a single incarnation of a node.
+//! - Every node handles every effect. Only [`Effect::Answer`] and [`Effect::OutcomeUnknown`] are addressed to a single
+//!   incarnation of a node.
+//! - A retried request is not performed again, and is answered with success only if it was performed.
 
 use std::sync::Arc;
 
@@ -50,6 +52,7 @@ pub mod arguments;
 mod change;
 mod checks;
 pub mod client;
+mod codec;
 mod edit;
 mod facts;
 mod limits;
@@ -85,6 +88,8 @@ pub enum Effect {
         request: Request,
         outcome: Outcome,
     },
+    /// The request is a duplicate whose outcome is no longer known. The requester must stop retrying it.
+    OutcomeUnknown(Request),
     VhostDeleted(VhostName),
     UserDeleted(UserName),
     ExchangeDeclared(Arc<Exchange>),
@@ -141,7 +146,7 @@ impl Machine for MetadataMachine {
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        self.catalog = snapshot::read(chunks).map_err(|error| RestoreError::Damaged(error.to_string()))?;
+        self.catalog = snapshot::read(chunks)?;
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! All formats that nodes exchange or store.
+//! The binary formats that nodes exchange or store.
 //!
 //! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may gain fields, but
 //! existing fields never change.
@@ -28,17 +28,6 @@ pub mod queue {
         reason = "generated code"
     )]
     tonic::include_proto!("warren.queue");
-}
-
-/// Generated from `schema/metadata.proto`: commands and snapshots of the metadata state machine.
-pub mod metadata {
-    #![allow(
-        clippy::all,
-        clippy::allow_attributes_without_reason,
-        unreachable_pub,
-        reason = "generated code"
-    )]
-    tonic::include_proto!("warren.metadata");
 }
 
 /// Generated from `schema/node.proto`: other messages between nodes.

@@ -30,7 +30,7 @@ use crate::queue;
 
 /// A client's connection to one node. Never reused: `incarnation` tells apart the connections of earlier processes of
 /// that node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SessionId {
     /// The node that the client is connected to.
     pub node: u64,

@@ -167,7 +167,10 @@ impl Staged {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {
-            Refusal::NotYet { .. } => Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry))),
+            // A repeated refusal does not tell whether it is one of the harmless ones below.
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
+                Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
+            }
             Refusal::QueueLimit { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
             // The object was created concurrently; keep it.
             _ if self.may_exist => Ok(()),

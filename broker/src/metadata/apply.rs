@@ -2,19 +2,16 @@
 
 use std::sync::Arc;
 
-use bytes::Buf as _;
-use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::machine::Meta;
-use warren_proto::metadata as proto;
 
-use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, Request, SetPermissions};
+use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
 use super::facts::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::limits::Limits;
 use super::permission::Permission;
 use super::policy::Policy;
-use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, moves, nodes};
+use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, codec, moves, nodes};
 use crate::exchange;
 
 /// An id is the entry's index followed by a counter of this many bits.
@@ -23,42 +20,33 @@ const ID_BITS: u32 = 16;
 /// The most ids, and so commands, that one entry can hold. Further commands are refused.
 pub const IDS_MAX: u64 = 1 << ID_BITS;
 
-pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, mut payload: &[u8], out: &mut Vec<Effect>) {
+pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
     let mut used = 0;
-    while payload.has_remaining() {
-        // A command that does not decode was not written by this broker, so the rest cannot be trusted either.
-        let Ok(command) = proto::Command::decode_length_delimited(&mut payload) else {
-            return;
+    for (request, change) in codec::commands(payload) {
+        let id = (meta.index << ID_BITS) | used;
+        used += match change {
+            Ok(Change::Bootstrap(_) | Change::AddVhost(_)) => VHOST_IDS,
+            _ => 1,
         };
-        let request: Request = command.request.unwrap_or_default().into();
-        let outcome = match Change::decode(command.change) {
-            Ok(change) if change.since() > meta.version => Err(Refusal::NotYet {
-                since: change.since(),
-                agreed: meta.version,
-            }),
-            Ok(mut change) => {
-                nodes::omit_forgotten(catalog, &mut change);
-                let first = used;
-                used += match change {
-                    Change::Bootstrap(_) | Change::AddVhost(_) => VHOST_IDS,
-                    _ => 1,
-                };
-                if used > IDS_MAX {
-                    Err(Refusal::Malformed("too many commands in one entry"))
-                } else if catalog.requests.first_time(request) {
-                    perform(
-                        Edit {
-                            catalog,
-                            out,
-                            id: (meta.index << ID_BITS) | first,
-                        },
-                        change,
-                    )
-                } else {
-                    repeated(catalog, &change)
+        let outcome = if catalog.requests.first_time(request) {
+            let outcome = match change {
+                Ok(change) if change.since() > meta.version => Err(Refusal::NotYet {
+                    since: change.since(),
+                    agreed: meta.version,
+                }),
+                Ok(_) if used > IDS_MAX => Err(Refusal::Malformed("too many commands in one entry")),
+                Ok(mut change) => {
+                    nodes::omit_forgotten(catalog, &mut change);
+                    perform(Edit { catalog, out, id }, change)
                 }
-            }
-            Err(refusal) => Err(refusal),
+                Err(refusal) => Err(refusal),
+            };
+            outcome.inspect_err(|refusal| catalog.requests.refuse(request, refusal))
+        } else if let Some(first) = catalog.requests.first_outcome(request) {
+            first.and(change).and_then(|change| repeated(catalog, &change))
+        } else {
+            out.push(Effect::OutcomeUnknown(request));
+            continue;
         };
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
         out.push(Effect::Answer { request, outcome });
@@ -93,21 +81,14 @@ impl Catalog {
     }
 }
 
-/// The reply to a duplicate request, sent because the requester missed the first reply. The change is not performed
-/// again, because that could undo later changes by others.
-///
-/// The first reply is not stored. Declarations and bindings are idempotent, so they are checked against the current
-/// state. Other changes are answered with `Done` even if they were refused: the state does not tell, for example,
-/// whether a user exists because of this request or existed before it.
+/// The reply to a duplicate of a request that was performed. The change is not performed again, because that could undo
+/// later changes by others. A declared queue is looked up again, since it may have been deleted or replaced.
 fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
     if let Change::DeclareQueue(declare) = change {
         let queue = catalog.check_queue_declare(declare)?;
         return queue
             .map(Outcome::Queue)
             .ok_or_else(|| Refusal::NoQueue(Resource::queue(&declare.vhost, &declare.name)));
-    }
-    if matches!(change, Change::DeclareExchange(_) | Change::Bind(_)) {
-        catalog.dry_run(std::iter::once(change)).map_err(|refused| refused.1)?;
     }
     Ok(Outcome::Done)
 }
@@ -285,14 +266,6 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             obeyed,
         } => nodes::force_queue_recovery(&mut edit, group, &survivors, obeyed)?,
         Change::SessionEnded { session } => edit.remove_exclusive(session),
-        other => settings(edit, other)?,
-    }
-    Ok(Outcome::Done)
-}
-
-/// Performs changes of policies, limits, topic permissions and parameters.
-fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
-    match change {
         Change::SetPolicy(set) => {
             edit.catalog.space(&set.vhost)?;
             let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
@@ -339,10 +312,8 @@ fn settings(mut edit: Edit<'_>, change: Change) -> Result<(), Refusal> {
             let known = edit.catalog.parameters.remove(&(vhost, component, name));
             known.ok_or(Refusal::NoParameter)?;
         }
-        // Done by the caller.
-        _ => {}
     }
-    Ok(())
+    Ok(Outcome::Done)
 }
 
 fn vhost(describe: DescribeVhost) -> Vhost {

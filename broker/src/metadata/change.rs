@@ -1,5 +1,6 @@
-//! The commands of the metadata machine, and their encoding in the log.
+//! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
 
+use serde::{Deserialize, Serialize};
 use warren_cluster::{GroupId, NodeId, version};
 use warren_proto::record::SessionId;
 
@@ -10,10 +11,8 @@ use crate::amqp::Table;
 use crate::auth::PasswordHash;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
-pub(super) mod codec;
-
 /// A change of the metadata. Proposed anywhere, applied everywhere.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Has no effect on a cluster that has been bootstrapped.
     Bootstrap(Bootstrap),
@@ -27,6 +26,7 @@ pub enum Change {
     AddUser(AddUser),
     ChangePassword {
         name: UserName,
+        #[serde(with = "super::codec::password")]
         password: Option<PasswordHash>,
     },
     SetTags {
@@ -204,7 +204,7 @@ impl Change {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
     pub cluster_id: String,
     pub vhost: VhostName,
@@ -212,7 +212,7 @@ pub struct Bootstrap {
     pub user: AddUser,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeVhost {
     pub name: VhostName,
     pub description: String,
@@ -223,15 +223,16 @@ pub struct DescribeVhost {
     pub is_protected: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddUser {
     pub name: UserName,
     /// `None`: no login with a password.
+    #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
     pub tags: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPermissions {
     pub user: UserName,
     pub vhost: VhostName,
@@ -241,7 +242,7 @@ pub struct SetPermissions {
 }
 
 /// The routing keys that a user may use when publishing or binding to a topic exchange.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetTopicPermission {
     pub user: UserName,
     pub vhost: VhostName,
@@ -251,7 +252,7 @@ pub struct SetTopicPermission {
 }
 
 /// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parameter {
     pub vhost: VhostName,
     pub component: String,
@@ -260,7 +261,7 @@ pub struct Parameter {
     pub value: String,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareExchange {
     pub vhost: VhostName,
     pub name: ExchangeName,
@@ -269,19 +270,20 @@ pub struct DeclareExchange {
     pub durable: bool,
     pub auto_delete: bool,
     pub internal: bool,
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the exchange is new.
     pub delays: Option<Placement>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteExchange {
     pub vhost: VhostName,
     pub name: ExchangeName,
     pub if_unused: bool,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareQueue {
     pub vhost: VhostName,
     /// For a server-named queue, the proposer has already generated the name.
@@ -292,6 +294,7 @@ pub struct DeclareQueue {
     /// The declaring session, if the queue is exclusive.
     pub exclusive_owner: Option<SessionId>,
     /// With `x-queue-type` filled in where the vhost has a default; absent means classic.
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// Only looked at if the queue is new. See [`DeclareQueue::is_transient`] for which kind it must be.
     pub placement: Placement,
@@ -304,19 +307,20 @@ impl DeclareQueue {
     }
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Bind {
     pub vhost: VhostName,
     pub source: ExchangeName,
     pub destination: Destination,
     pub routing_key: RoutingKey,
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The requesting session, for the access check of exclusive queues. [`SessionId::SYSTEM`] has no access to them.
     pub session: SessionId,
 }
 
 /// Identifies a request. Every node applies the command, but only this incarnation of this node waits for the reply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Request {
     pub node: NodeId,
     pub incarnation: u64,

@@ -1,8 +1,11 @@
 //! The objects of the metadata: plain data, shared by reference and never changed in place.
+//!
+//! Those that derive `Serialize` are stored as they are: see `codec.rs`.
 
 use std::{fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
+use serde::{Deserialize, Serialize};
 use warren_cluster::{GroupId, NodeId};
 use warren_proto::record::SessionId;
 
@@ -20,14 +23,14 @@ use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// One incarnation of one node. A node's incarnation numbers increase and are never reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
 }
 
 /// Where a queue's state lives.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
     /// A Raft group.
     Replicated {
@@ -381,7 +384,7 @@ impl fmt::Debug for Exchange {
 }
 
 /// The receiving end of a binding, by name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Destination {
     Queue(QueueName),
     Exchange(ExchangeName),
@@ -419,7 +422,7 @@ pub struct Binding {
 }
 
 /// A vhost's own attributes. The view lists its contents.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vhost {
     pub name: VhostName,
     pub description: String,
@@ -432,10 +435,11 @@ pub struct Vhost {
 }
 
 /// A user account.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub name: UserName,
     /// Absent: no login with a password.
+    #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
     /// Rights outside AMQP: `administrator`, `monitoring`, `impersonator`, ...
     pub tags: Vec<String>,
@@ -460,7 +464,7 @@ impl User {
 }
 
 /// A node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// Its latest incarnation.
     pub run: NodeIncarnation,
@@ -486,7 +490,7 @@ pub struct Node {
 }
 
 /// A node that was removed for good.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgotten {
     pub name: String,
     /// Data directories with ids up to this one are forgotten. The node may rejoin with a newer one.

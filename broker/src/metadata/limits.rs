@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::refusal::Refusal;
 
 /// The names of a vhost's limits.
@@ -14,7 +16,7 @@ const MAX_CHANNELS: &str = "max-channels";
 const MAX_QUEUES: &str = "max-queues";
 
 /// Limits by name. A negative value means no limit; 0 allows nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits(pub BTreeMap<String, i64>);
 
 impl Limits {

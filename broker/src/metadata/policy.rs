@@ -12,6 +12,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::arguments::{Arguments, Kind};
@@ -29,7 +30,7 @@ pub use self::keys::{check_definition, is_operator_key, is_without_effect};
 pub type Definition = Map<String, Value>;
 
 /// The kinds of objects that a policy applies to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyTo {
     #[default]
     All,
@@ -89,7 +90,7 @@ impl ApplyTo {
 }
 
 /// A policy as it was submitted.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SetPolicy {
     pub vhost: VhostName,
     pub name: String,

@@ -1,11 +1,13 @@
 //! Every reason to refuse a change, with the exact text that clients get.
 
+use serde::{Deserialize, Serialize};
+
 use super::arguments::Kind;
 use super::facts::{Destination, Resource};
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 
 /// What kind of refusal it is. Each protocol has its own codes for these.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     /// The user may not do this, or nobody may.
     AccessRefused,
@@ -163,6 +165,9 @@ pub enum Refusal {
         /// How many others there are.
         more: usize,
     },
+    /// The reply to a retry of a refused request: the reason and the text of the first reply.
+    #[error("{text}")]
+    Repeated { reason: Reason, text: String },
     /// Written by something that is not this broker.
     #[error("malformed metadata command: {0}")]
     Malformed(&'static str),
@@ -180,6 +185,7 @@ impl Refusal {
     pub fn reason(&self) -> Reason {
         match self {
             Self::NoExchange(_) | Self::NoQueue(_) | Self::NoUser(_) | Self::NoParameter => Reason::NotFound,
+            Self::Repeated { reason, .. } => *reason,
             Self::Locked(_) => Reason::Locked,
             Self::ReservedQueueName(_)
             | Self::ReservedExchangeName(_)

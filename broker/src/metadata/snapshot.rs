@@ -1,40 +1,74 @@
-//! The snapshot format of the metadata: length-prefixed rows, in chunks that end at row boundaries.
+//! The snapshot format of the metadata: one [`Row`] for each line (see `codec.rs`), in chunks that end at row boundaries.
 //!
 //! Rows are written in the order of the maps, so equal catalogs give equal bytes.
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use prost::Message as _;
-use warren_cluster::version;
-use warren_proto::metadata::{self as proto, row};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use warren_cluster::machine::RestoreError;
+use warren_cluster::{GroupId, NodeId, version};
 
-use super::Effect;
-use super::change::{AddUser, Bind, DeclareExchange, DeclareQueue, DescribeVhost, Parameter, SetPermissions, codec};
+use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::edit::Edit;
 use super::facts::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
-use super::limits::Limits;
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
-use super::refusal::Refusal;
+use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
 use super::view::{Catalog, Space};
+use super::{Effect, codec};
 
-/// Raised when rows change their meaning; adding fields needs no new one.
-const FORMAT: u32 = 2;
-/// The format that is written while the cluster is at the first entry version, so that the oldest builds can read it.
-const FORMAT_FIRST: u32 = 1;
-
-/// The size limit for a chunk. A single row is always smaller: its largest part is one field table.
+/// The size limit for a chunk that has more than one row.
 const CHUNK_LEN_MAX: usize = 1 << 20;
 
+/// A row refers only to what earlier rows contain.
+#[derive(Serialize, Deserialize)]
+enum Row {
+    /// The first row.
+    Header {
+        /// The agreed entry version. Every build that supports it must be able to read the other rows.
+        version: u16,
+        cluster_id: String,
+        routing_version: u64,
+    },
+    /// See [`AppliedRequests`].
+    Requests {
+        node: NodeId,
+        incarnation: u64,
+        floor: u64,
+        ahead: Vec<u64>,
+        refused: Vec<(u64, (Reason, String))>,
+        unknown_through: u64,
+    },
+    Node(Node),
+    Forgotten(NodeId, Forgotten),
+    Vhost(Vhost),
+    User(User),
+    Permissions(SetPermissions),
+    TopicPermission(SetTopicPermission),
+    Parameter(Parameter),
+    Policy(SetPolicy),
+    Exchange {
+        id: u64,
+        declared: DeclareExchange,
+    },
+    Queue {
+        group: GroupId,
+        declared: DeclareQueue,
+        configured: u64,
+        skipped_entries: Vec<u64>,
+    },
+    Binding(Bind),
+    /// The last row, with the number of rows before it, so that missing ones are noticed.
+    End(u64),
+}
+
 /// What is wrong with a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Error {
-    #[error("a row does not decode")]
-    Row,
-    #[error("format {0} is not known")]
-    Format(u32),
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("a row does not decode: {0}")]
+    Row(#[from] serde_json::Error),
     #[error("rows out of order")]
     Order,
     #[error("{found} rows where {expected} were written")]
@@ -43,178 +77,109 @@ pub(super) enum Error {
     Content(#[from] Refusal),
 }
 
+#[derive(Default)]
 struct Writer {
     chunks: Vec<Bytes>,
-    chunk: BytesMut,
+    chunk: Vec<u8>,
     rows: u64,
 }
 
 impl Writer {
-    fn push(&mut self, row: row::Row) {
-        let row = proto::Row { row: Some(row) };
-        let len = row.encoded_len();
-        if !self.chunk.is_empty() && self.chunk.len() + len + 10 > CHUNK_LEN_MAX {
-            self.chunks.push(self.chunk.split().freeze());
+    fn push(&mut self, row: Row) {
+        let start = self.chunk.len();
+        codec::put(&mut self.chunk, &row, b'\n');
+        if start > 0 && self.chunk.len() > CHUNK_LEN_MAX {
+            self.chunks.push(Bytes::copy_from_slice(&self.chunk[..start]));
+            self.chunk.drain(..start);
         }
-        self.chunk.reserve(len + 10);
-        row.encode_length_delimited(&mut self.chunk)
-            .expect("a BytesMut grows as needed");
         self.rows += 1;
     }
 }
 
 pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
-    let mut out = Writer {
-        chunks: Vec::new(),
-        chunk: BytesMut::new(),
-        rows: 0,
-    };
-    out.push(row::Row::Header(proto::Header {
-        format: match catalog.version() {
-            version::FIRST => FORMAT_FIRST,
-            _ => FORMAT,
-        },
+    let mut out = Writer::default();
+    out.push(Row::Header {
+        version: catalog.version(),
         cluster_id: catalog.cluster_id.clone(),
         routing_version: catalog.routing_version,
-        version: catalog.version().into(),
-    }));
+    });
     for (node, applied) in &catalog.requests.nodes {
-        out.push(row::Row::AppliedRequests(proto::AppliedRequests {
-            run: Some(proto::NodeIncarnation {
-                node: *node,
-                incarnation: applied.incarnation,
-            }),
+        out.push(Row::Requests {
+            node: *node,
+            incarnation: applied.incarnation,
             floor: applied.floor,
             ahead: applied.ahead.iter().copied().collect(),
-        }));
+            refused: applied.refused.iter().map(|(id, why)| (*id, why.clone())).collect(),
+            unknown_through: applied.unknown_through,
+        });
     }
     for node in catalog.nodes.values() {
-        out.push(row::Row::Node(proto::Node {
-            run: Some(node.run.into()),
-            live: node.live,
-            since: node.since,
-            name: node.name.clone(),
-            address: node.address.clone(),
-            draining: node.draining,
-            data_dir_id: node.directory,
-            first_group: node.first_group,
-            joined: node.joined,
-            version: node.version.into(),
-            sessions_from: node.sessions_from,
-        }));
+        out.push(Row::Node(Node::clone(node)));
     }
     for (node, forgotten) in &catalog.forgotten {
-        out.push(row::Row::Forgotten(proto::Forgotten {
-            node: *node,
-            name: forgotten.name.clone(),
-            until: forgotten.until,
-            at: forgotten.at,
-        }));
+        out.push(Row::Forgotten(*node, Forgotten::clone(forgotten)));
     }
     for space in catalog.vhosts.values() {
-        out.push(row::Row::Vhost((&describe(&space.vhost)).into()));
-        if space.vhost.limits != Limits::default() {
-            out.push(row::Row::VhostLimits(proto::VhostLimits {
-                vhost: (&space.vhost.name).into(),
-                limits: codec::limits_to_proto(&space.vhost.limits),
-            }));
-        }
+        out.push(Row::Vhost(Vhost::clone(&space.vhost)));
     }
     for user in catalog.users.values() {
-        let User {
-            name,
-            password,
-            tags,
-            limits,
-        } = User::clone(user);
-        out.push(row::Row::User((&AddUser { name, password, tags }).into()));
-        if limits != Limits::default() {
-            out.push(row::Row::UserLimits(proto::UserLimits {
-                user: (&user.name).into(),
-                limits: codec::limits_to_proto(&limits),
-            }));
-        }
+        out.push(Row::User(User::clone(user)));
     }
-    for (user, vhost, permission) in catalog.permissions() {
-        out.push(row::Row::Permissions(proto::SetPermissions {
-            user: user.into(),
-            vhost: vhost.into(),
+    for ((user, vhost), permission) in &catalog.permissions {
+        out.push(Row::Permissions(SetPermissions {
+            user: user.clone(),
+            vhost: vhost.clone(),
             configure: permission.text(Access::Configure).to_owned(),
             write: permission.text(Access::Write).to_owned(),
             read: permission.text(Access::Read).to_owned(),
         }));
     }
     write_settings(catalog, &mut out);
-    for space in catalog.vhosts.values() {
-        for exchange in space.exchanges.values() {
-            let declared = Some((&declared_exchange(catalog, exchange)).into());
-            out.push(row::Row::Exchange(proto::Exchange {
-                id: exchange.id,
-                declared,
-            }));
-        }
+    for exchange in catalog.vhosts.values().flat_map(|space| space.exchanges.values()) {
+        out.push(Row::Exchange {
+            id: exchange.id,
+            declared: declared_exchange(catalog, exchange),
+        });
     }
     for queue in catalog.groups.values().filter(|queue| !queue.is_hidden()) {
-        let declared = Some((&declared_queue(queue)).into());
-        out.push(row::Row::Queue(proto::Queue {
+        out.push(Row::Queue {
             group: queue.group,
-            declared,
+            declared: declared_queue(queue),
             configured: queue.configured,
             skipped_entries: queue.skipped_entries.clone(),
-        }));
+        });
     }
-    for space in catalog.vhosts.values() {
-        for binding in space.bindings.values() {
-            out.push(row::Row::Binding((&bound(binding)).into()));
-        }
+    for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
+        out.push(Row::Binding(bound(binding)));
     }
-    let rows = out.rows;
-    out.push(row::Row::End(proto::End { rows }));
-    out.chunks.push(out.chunk.freeze());
+    out.push(Row::End(out.rows));
+    out.chunks.push(out.chunk.into());
     out.chunks
 }
 
 /// Policies must be written before the queues and exchanges that they apply to.
 fn write_settings(catalog: &Catalog, out: &mut Writer) {
-    for (user, vhost, permissions) in catalog.all_topic_permissions() {
-        for (exchange, permission) in permissions.iter() {
-            out.push(row::Row::TopicPermission(proto::TopicPermission {
-                user: user.into(),
-                vhost: vhost.into(),
-                exchange: exchange.into(),
+    for ((user, vhost), permissions) in &catalog.topics {
+        for (exchange, permission) in &permissions.0 {
+            out.push(Row::TopicPermission(SetTopicPermission {
+                user: user.clone(),
+                vhost: vhost.clone(),
+                exchange: exchange.clone(),
                 write: permission.text(Access::Write).to_owned(),
                 read: permission.text(Access::Read).to_owned(),
             }));
         }
     }
     for ((vhost, component, name), value) in &catalog.parameters {
-        out.push(row::Row::Parameter(proto::Parameter {
-            vhost: vhost.into(),
+        out.push(Row::Parameter(Parameter {
+            vhost: vhost.clone(),
             component: component.clone(),
             name: name.clone(),
             value: value.to_string(),
         }));
     }
     for policy in catalog.vhosts.values().flat_map(|space| space.policies.values()) {
-        out.push(row::Row::Policy((&policy.set).into()));
-    }
-}
-
-fn describe(vhost: &Vhost) -> DescribeVhost {
-    let Vhost {
-        name,
-        description,
-        tags,
-        default_queue_type,
-        is_protected,
-        limits: _,
-    } = vhost.clone();
-    DescribeVhost {
-        name,
-        description,
-        tags,
-        default_queue_type,
-        is_protected,
+        out.push(Row::Policy(policy.set.clone()));
     }
 }
 
@@ -255,180 +220,118 @@ fn bound(binding: &Binding) -> Bind {
     }
 }
 
-pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, Error> {
+pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
     let mut catalog = Catalog::default();
-    // The edits' effects are discarded. The caller gets the changes from `Catalog::changes_since`.
-    let mut told = Vec::new();
-    let mut rows = 0;
-    let mut header = None;
-    let mut ended = false;
-    for chunk in chunks {
-        let mut rest: &[u8] = chunk;
-        while !rest.is_empty() {
-            let row = proto::Row::decode_length_delimited(&mut rest).map_err(|_| Error::Row)?;
-            // A kind of row that this build does not know.
-            let row = row.row.ok_or(Error::Row)?;
-            if ended || header.is_none() != matches!(row, row::Row::Header(_)) {
-                return Err(Error::Order);
-            }
-            match row {
-                row::Row::Header(row) if !(FORMAT_FIRST..=FORMAT).contains(&row.format) => {
-                    return Err(Error::Format(row.format));
-                }
-                row::Row::Header(row) => {
-                    // The version selects the pattern dialect for the policy rows that follow.
-                    catalog.version = codec::version(row.version);
-                    header = Some(row);
-                }
-                row::Row::End(end) if end.rows != rows => {
-                    return Err(Error::Cut {
-                        expected: end.rows,
-                        found: rows,
-                    });
-                }
-                row::Row::End(_) => ended = true,
-                row => {
-                    told.clear();
-                    read_row(
-                        Edit {
-                            catalog: &mut catalog,
-                            out: &mut told,
-                            id: 0,
-                        },
-                        row,
-                    )?;
-                }
-            }
-            rows += 1;
-        }
+    match read_rows(&mut catalog, chunks) {
+        Ok(()) => Ok(catalog),
+        // What a newer build has added is not damage.
+        Err(_) if catalog.version > version::LATEST => Err(RestoreError::Version(catalog.version)),
+        Err(error) => Err(RestoreError::Damaged(error.to_string())),
     }
-    let Some(header) = header.filter(|_| ended) else {
-        return Err(Error::Cut {
-            expected: rows + 1,
-            found: rows,
-        });
-    };
-    catalog.cluster_id = header.cluster_id;
-    catalog.routing_version = header.routing_version;
-    Ok(catalog)
 }
 
-fn read_row(mut edit: Edit<'_>, row: row::Row) -> Result<(), Error> {
+fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
+    let lines = chunks.iter().flat_map(|chunk| codec::lines(chunk));
+    let mut rows = lines.map(serde_json::from_slice::<Row>);
+    let Some(Row::Header {
+        version,
+        cluster_id,
+        routing_version,
+    }) = rows.next().transpose()?
+    else {
+        return Err(Error::Order);
+    };
+    catalog.version = version;
+    catalog.cluster_id = cluster_id;
+    let mut found = 1;
+    let expected = loop {
+        match rows.next().transpose()? {
+            Some(Row::End(expected)) => break expected,
+            Some(row) => read_row(catalog, row)?,
+            None => break found + 1,
+        }
+        found += 1;
+    };
+    if found != expected {
+        return Err(Error::Cut { expected, found });
+    }
+    if rows.next().is_some() {
+        return Err(Error::Order);
+    }
+    // Set last, because adding objects changes it.
+    catalog.routing_version = routing_version;
+    Ok(())
+}
+
+fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
+    // The effects are discarded. The machine's owner gets the changes from `Catalog::changes_since`.
+    let out = &mut Vec::new();
+    let mut edit = Edit { catalog, out, id: 0 };
     match row {
-        // Read by the caller.
-        row::Row::Header(_) | row::Row::End(_) => return Err(Error::Order),
-        row::Row::AppliedRequests(row) => {
-            let run = codec::run(row.run)?;
-            let ahead = row.ahead.into_iter().collect();
+        Row::Header { .. } | Row::End(_) => return Err(Error::Order),
+        Row::Requests {
+            node,
+            incarnation,
+            floor,
+            ahead,
+            refused,
+            unknown_through,
+        } => {
             let applied = AppliedRequests {
-                incarnation: run.incarnation,
-                floor: row.floor,
-                ahead,
+                incarnation,
+                floor,
+                ahead: ahead.into_iter().collect(),
+                refused: refused.into_iter().collect(),
+                unknown_through,
             };
-            edit.catalog.requests.nodes.insert(run.node, applied);
+            edit.catalog.requests.nodes.insert(node, applied);
         }
-        row::Row::Node(row) => {
-            let run = codec::run(row.run)?;
-            let node = Node {
-                run,
-                live: row.live,
-                since: row.since,
-                name: row.name,
-                address: row.address,
-                draining: row.draining,
-                directory: row.data_dir_id,
-                first_group: row.first_group,
-                joined: row.joined,
-                version: codec::version(row.version),
-                sessions_from: row.sessions_from,
-            };
-            edit.catalog.nodes.insert(run.node, Arc::new(node));
+        Row::Node(node) => {
+            edit.catalog.nodes.insert(node.run.node, Arc::new(node));
         }
-        row::Row::Forgotten(row) => {
-            let forgotten = Forgotten {
-                name: row.name,
-                until: row.until,
-                at: row.at,
-            };
-            edit.catalog.forgotten.insert(row.node, Arc::new(forgotten));
+        Row::Forgotten(node, forgotten) => {
+            edit.catalog.forgotten.insert(node, Arc::new(forgotten));
         }
-        row::Row::Vhost(row) => {
-            let DescribeVhost {
-                name,
-                description,
-                tags,
-                default_queue_type,
-                is_protected,
-            } = row.into();
-            let vhost = Arc::new(Vhost {
-                name: name.clone(),
-                description,
-                tags,
-                default_queue_type,
-                is_protected,
-                limits: Limits::default(),
-            });
-            edit.catalog.vhosts.insert(name, Space::new(vhost));
+        Row::Vhost(vhost) => {
+            let name = vhost.name.clone();
+            edit.catalog.vhosts.insert(name, Space::new(Arc::new(vhost)));
         }
-        row::Row::User(row) => {
-            let AddUser { name, password, tags } = row.try_into()?;
-            edit.put_user(User {
-                name,
-                password,
-                tags,
-                limits: Limits::default(),
-            });
+        Row::User(user) => edit.put_user(user),
+        Row::Permissions(set) => {
+            let permission = Permission::new(&set.configure, &set.write, &set.read);
+            edit.put_permission(set.user, set.vhost, permission);
         }
-        row::Row::VhostLimits(row) => {
-            let space = edit.catalog.vhosts.get_mut(row.vhost.as_str()).ok_or(Error::Order)?;
-            Arc::make_mut(&mut space.vhost).limits = codec::limits(row.limits);
+        Row::TopicPermission(set) => edit.put_topic_permission(set),
+        Row::Parameter(parameter) => {
+            let key = (parameter.vhost, parameter.component, parameter.name);
+            edit.catalog.parameters.insert(key, parameter.value.into());
         }
-        row::Row::UserLimits(row) => {
-            let user = edit.catalog.users.get_mut(row.user.as_str()).ok_or(Error::Order)?;
-            Arc::make_mut(user).limits = codec::limits(row.limits);
-        }
-        row::Row::TopicPermission(row) => edit.put_topic_permission(row.into()),
-        row::Row::Parameter(row) => {
-            let Parameter {
-                vhost,
-                component,
-                name,
-                value,
-            } = row.into();
-            edit.catalog.parameters.insert((vhost, component, name), value.into());
-        }
-        row::Row::Policy(row) => {
-            let set: SetPolicy = row.try_into()?;
+        Row::Policy(set) => {
             let space = edit.catalog.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;
             let key = (set.operator, set.name.clone());
             space.policies.insert(key, Arc::new(Policy::new(set)));
         }
-        row::Row::Permissions(row) => {
-            let SetPermissions {
-                user,
-                vhost,
-                configure,
-                write,
-                read,
-            } = row.into();
-            edit.put_permission(user, vhost, Permission::new(&configure, &write, &read));
+        Row::Exchange { id, declared } => {
+            let Ok(kind) = declared.kind.parse() else {
+                return Err(Refusal::UnknownExchangeType(declared.kind).into());
+            };
+            edit.catalog.space(&declared.vhost)?;
+            edit.id = id;
+            edit.add_exchange(kind, declared);
         }
-        row::Row::Exchange(row) => {
-            let declare: DeclareExchange = row.declared.ok_or(Error::Row)?.try_into()?;
-            let kind = declare.kind.parse().map_err(|_| Error::Row)?;
-            edit.catalog.space(&declare.vhost)?;
-            edit.id = row.id;
-            edit.add_exchange(kind, declare);
-        }
-        row::Row::Queue(row) => {
-            let declare: DeclareQueue = row.declared.ok_or(Error::Row)?.try_into()?;
-            edit.id = row.group;
-            let queue = edit.add_queue(declare, Some(row.configured)).ok_or(Error::Order)?;
-            if !row.skipped_entries.is_empty() {
-                edit.skip_entries(&queue, row.skipped_entries);
+        Row::Queue {
+            group,
+            declared,
+            configured,
+            skipped_entries,
+        } => {
+            edit.id = group;
+            let queue = edit.add_queue(declared, Some(configured)).ok_or(Error::Order)?;
+            if !skipped_entries.is_empty() {
+                edit.skip_entries(&queue, skipped_entries);
             }
         }
-        row::Row::Binding(row) => edit.add_binding(row.try_into()?),
+        Row::Binding(bind) => edit.add_binding(bind),
     }
     Ok(())
 }

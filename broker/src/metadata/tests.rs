@@ -14,11 +14,13 @@ use crate::exchange::{Arrival, Matcher, Target};
 
 mod cases;
 mod delays;
+mod format;
 mod kinds;
 mod nodes;
 mod orphans;
 mod placements;
 mod properties;
+mod retries;
 mod versions;
 
 /// A machine, with a stand-in for the exchange actors that publish routes.
@@ -498,6 +500,12 @@ fn request_deduplication_state_is_bounded() {
     assert!((2..=70_000).all(&mut first));
     assert!(!(2..=70_000).any(&mut first));
     assert!(!first(1), "too far behind");
+    let lost = Request {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    assert_eq!(requests.first_outcome(lost), None, "it was never performed");
     assert!(requests.nodes.iter().all(|(_, applied)| applied.ahead.len() <= 1 << 16));
 }
 
@@ -514,7 +522,7 @@ fn undecodable_commands_are_ignored() {
         assert!(node.apply_payload(payload).is_empty());
     }
     // A command that this build does not know is answered.
-    let answer = node.apply_payload(b"\x00");
+    let answer = node.apply_payload(br#"{"node":0,"incarnation":0,"id":0} {"Unknown":{}}"#);
     assert!(matches!(
         answer.as_slice(),
         [Effect::Answer {

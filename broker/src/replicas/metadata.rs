@@ -405,17 +405,26 @@ impl MetadataReplica {
         }
     }
 
+    /// Stops retrying a request and returns its waiter, if this incarnation made the request.
+    fn take_waiter(&mut self, request: Request) -> Option<Waiter> {
+        let directory = &self.setup.directory;
+        if (request.node, request.incarnation) != (directory.node(), directory.incarnation()) {
+            return None;
+        }
+        self.requests.remove(&request.id)
+    }
+
     fn effect(&mut self, effect: Effect, round: &mut Round) {
         match effect {
             Effect::Answer { request, outcome } => {
-                if request.node == self.setup.directory.node()
-                    && request.incarnation == self.setup.directory.incarnation()
-                    && let Some(waiter) = self.requests.remove(&request.id)
+                if let Some(waiter) = self.take_waiter(request)
                     && let Some(answer) = waiter.answer
                 {
                     round.applied.answers.push((answer, outcome));
                 }
             }
+            // Dropping the waiter tells the requester that the change may or may not have taken effect.
+            Effect::OutcomeUnknown(request) => drop(self.take_waiter(request)),
             Effect::ExchangeDeclared(exchange) => round.exchanges.push(ExchangeStep::Begin(exchange)),
             Effect::ExchangeDeleted(exchange) => round.exchanges.push(ExchangeStep::End(exchange.id)),
             Effect::Bound { exchange, binding } => {

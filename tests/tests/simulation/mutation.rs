@@ -1,6 +1,7 @@
 //! Mutation testing: bugs injected around the production code. The checkers must catch each one.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use warren_broker::metadata::GROUP;
 use warren_broker::queue::machine::{Config, QueueMachine};
 use warren_cluster::log::Write;
 use warren_cluster::machine::Meta;
@@ -80,7 +81,7 @@ impl Mutation {
                         range.end += 1;
                     }
                 }
-                (Self::FlipsBits, Write::Append { entries, .. }) => {
+                (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP => {
                     for entry in entries.iter_mut().filter(|entry| entry.data.len() > 200) {
                         let mut data = BytesMut::from(&entry.data[..]);
                         let last = data.len() - 1;

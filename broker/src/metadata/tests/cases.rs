@@ -187,6 +187,7 @@ fn describe(effect: &Effect) -> Option<String> {
             let fault = Fault::from(session::Refusal::from(refusal.clone()));
             format!("{} {}", fault.code.code(), fault.text)
         }
+        Effect::OutcomeUnknown(_) => "unknown".to_owned(),
         Effect::VhostDeleted(name) => format!("- vhost {name}"),
         Effect::UserDeleted(name) => format!("- user {name}"),
         Effect::ExchangeDeclared(exchange) => format!("+ {}", exchange.resource()),

@@ -486,10 +486,10 @@ proptest! {
 
     #[test]
     fn changes_survive_the_log(change in any_change()) {
-        let bytes = change.encode(Request { node: 1, incarnation: 2, id: 3 });
-        let command = <warren_proto::metadata::Command as prost::Message>::decode_length_delimited(&*bytes);
-        let decoded = Change::decode(command.expect("what was written can be read").change);
-        prop_assert_eq!(decoded, Ok(change));
+        let request = Request { node: 1, incarnation: 2, id: 3 };
+        let bytes = change.encode(request);
+        let decoded: Vec<_> = codec::commands(&bytes).collect();
+        prop_assert_eq!(decoded, vec![(request, Ok(change))]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use warren_broker::amqp::frame::{self, Kind};
 use warren_broker::amqp::{Header, Method, Output, output};
-use warren_broker::queue::machine::{Config, QueueMachine};
+use warren_broker::queue::machine::{Arguments, Config, QueueMachine};
 use warren_cluster::machine::Meta;
 use warren_cluster::version::LATEST;
 use warren_proto::queue::Attach;
@@ -188,12 +188,19 @@ fn long_entries(criterion: &mut Criterion) {
     let purge = purge.finish();
     let tick = system(&Command::Tick);
     let with_ttl = Config {
-        message_ttl_ms: Some(1_000),
+        settings: Arguments {
+            message_ttl_ms: Some(1_000),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let dead_letters = Config {
-        has_dead_letter_exchange: true,
-        ..with_ttl
+        settings: Arguments {
+            dead_letter_exchange: Some("dead".into()),
+            message_ttl_ms: Some(1_000),
+            ..Arguments::default()
+        },
+        ..Config::default()
     };
     let mut group = criterion.benchmark_group("a million messages");
     group.sample_size(10);

@@ -37,31 +37,19 @@ pub(crate) fn declared(queue: &Queue) -> machine::Config {
     if queue.is_hidden() {
         return config(queue);
     }
-    machine_config(queue, &Arguments::read(queue.kind, &queue.arguments.unpack()))
+    machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))
 }
 
 /// The settings now in force, with policies applied.
 pub(crate) fn config(queue: &Queue) -> machine::Config {
-    machine_config(queue, &queue.settings)
+    machine_config(queue, queue.settings.clone())
 }
 
-fn machine_config(queue: &Queue, settings: &Arguments) -> machine::Config {
+fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
     machine::Config {
         kind: queue.kind,
-        delivery_limit: settings.delivery_limit,
-        message_ttl_ms: settings.message_ttl_ms,
-        expires_ms: settings.expires_ms,
-        len_max: settings.len_max,
-        bytes_max: settings.bytes_max,
-        overflow: settings.overflow,
-        has_dead_letter_exchange: settings.dead_letter_exchange.is_some(),
-        single_active_consumer: settings.single_active_consumer,
-        priority_max: settings.priority_max,
         auto_delete: queue.auto_delete,
-        deduplicates: queue.settings.deduplicates,
-        age_max_ms: settings.age_max_ms,
-        segment_bytes: settings.segment_bytes,
-        delayed_retry: settings.delayed_retry,
+        settings,
     }
 }
 

@@ -1,7 +1,51 @@
 //! The queue settings that both the metadata and the queue machine use, so that neither depends on the other.
 //!
-//! `metadata/arguments.rs` parses them from arguments and policies. `queue/machine/configure.rs` encodes those that a
-//! policy can change for the queue's log.
+//! `metadata/arguments/keys.rs` reads them from arguments and policies. A queue's log and snapshots store [`Arguments`]
+//! as JSON, so the names of its fields and variants must not change.
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{ExchangeName, RoutingKey};
+
+/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// How long a message can be in the queue before it expires.
+    pub message_ttl_ms: Option<u64>,
+    /// How long the queue outlives its last use.
+    pub expires_ms: Option<u64>,
+    pub dead_letter_exchange: Option<ExchangeName>,
+    pub dead_letter_routing_key: Option<RoutingKey>,
+    pub dead_letter_strategy: DeadLetterStrategy,
+    /// The limit for the number of ready messages.
+    pub len_max: Option<u64>,
+    /// The limit for the total size of ready messages. Bodies count; in a quorum queue properties count as well.
+    pub bytes_max: Option<u64>,
+    /// What happens when the queue exceeds these limits.
+    pub overflow: Overflow,
+    /// The highest priority of a classic queue; `None`: the queue ignores priorities.
+    pub priority_max: Option<u8>,
+    /// Only one consumer receives messages at a time.
+    pub single_active_consumer: bool,
+    /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
+    pub delivery_limit: Option<u32>,
+    /// The initial number of replicas.
+    pub group_size: Option<u32>,
+    /// `None`: the node's configuration decides.
+    pub leader_locator: Option<LeaderLocator>,
+    pub consumer_timeout_ms: Option<u64>,
+    /// How long the sessions of an unreachable node keep their unacked messages.
+    pub disconnected_timeout_ms: Option<u64>,
+    /// How long requeued messages are delayed; `None`: not at all.
+    pub delayed_retry: Option<DelayedRetry>,
+    /// Whether a message is dropped if one with the same `x-deduplication-header` is already in the queue.
+    pub deduplicates: bool,
+    /// How long a stream keeps a message at least.
+    pub age_max_ms: Option<u64>,
+    /// The size at which a stream starts a new segment; `None`: the default.
+    pub segment_bytes: Option<u64>,
+}
 
 /// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are replicated. Between
 /// classic and quorum queues, the type selects the defaults and what is refused.
@@ -14,7 +58,7 @@ pub enum Kind {
 }
 
 /// What the queue does when it exceeds a length limit (`x-overflow`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overflow {
     /// Removes ready messages from the head of the queue.
     #[default]
@@ -26,7 +70,7 @@ pub enum Overflow {
 }
 
 /// Which requeued messages a quorum queue delays, and for how long.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRetry {
     /// Whether to delay messages whose delivery failed: the consumer rejected them, or its session ended.
     pub failed: bool,
@@ -36,4 +80,53 @@ pub struct DelayedRetry {
     pub min_ms: u64,
     /// The longest delay.
     pub max_ms: u64,
+}
+
+/// The delivery guarantee for dead letters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeadLetterStrategy {
+    #[default]
+    AtMostOnce,
+    AtLeastOnce,
+}
+
+/// Which node a new queue's leader should be on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaderLocator {
+    /// Where the client is connected.
+    #[default]
+    ClientLocal,
+    /// Where the fewest leaders are.
+    Balanced,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As the first release writes them.
+    const STORED: &str = r#"{
+        "message_ttl_ms": 1, "expires_ms": 2, "dead_letter_exchange": "x", "dead_letter_routing_key": "k",
+        "dead_letter_strategy": "AtLeastOnce", "len_max": 3, "bytes_max": 4, "overflow": "RejectPublish",
+        "priority_max": 5, "single_active_consumer": true, "delivery_limit": 6, "group_size": 7,
+        "leader_locator": "Balanced", "consumer_timeout_ms": 8, "disconnected_timeout_ms": 9,
+        "delayed_retry": {"failed": true, "returned": false, "min_ms": 10, "max_ms": 11},
+        "deduplicates": true, "age_max_ms": 12, "segment_bytes": 13
+    }"#;
+
+    #[test]
+    fn stored_settings_keep_their_meaning() {
+        for text in [
+            STORED,
+            r#"{"dead_letter_strategy": "AtMostOnce", "overflow": "DropHead", "leader_locator": "ClientLocal"}"#,
+            r#"{"overflow": "RejectPublishDlx"}"#,
+        ] {
+            let settings: Arguments = serde_json::from_str(text).expect("valid settings");
+            let written = serde_json::to_value(settings).expect("JSON");
+            let stored: serde_json::Value = serde_json::from_str(text).expect("JSON");
+            for (key, value) in stored.as_object().expect("an object") {
+                assert_eq!(written.get(key), Some(value), "{key}");
+            }
+        }
+    }
 }

@@ -27,7 +27,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("node", "admin alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
     ("queue/machine", "message queue_settings"),
-    ("queue_settings", ""),
+    ("queue_settings", "name"),
     ("recovery", "admin config data_dir metadata name replicas"),
     (
         "replicas",

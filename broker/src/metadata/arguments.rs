@@ -1,16 +1,18 @@
 //! Arguments of declarations: their validation, their meaning, and when two declarations are equivalent.
 //!
 //! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an invalid one as
-//! absent, so that all builds apply a log in the same way.
+//! absent, so that all builds apply a log in the same way. `arguments/keys.rs` has the table of queue arguments.
 
-use self::Kinds::{All, C, CQ, Q, S};
+use self::keys::KEYS;
 use super::facts::Resource;
 use super::refusal::Refusal;
 use crate::amqp::short_str::LEN_MAX;
 use crate::amqp::{Table, Value};
 use crate::exchange::term;
-use crate::name::{ExchangeName, RoutingKey};
-pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
+use crate::name::ExchangeName;
+pub use crate::queue_settings::{Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow};
+
+pub(super) mod keys;
 
 impl Kind {
     /// As `x-queue-type` and listings spell it.
@@ -48,120 +50,6 @@ impl Kind {
     }
 }
 
-/// The delivery guarantee for dead letters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DeadLetterStrategy {
-    #[default]
-    AtMostOnce,
-    AtLeastOnce,
-}
-
-impl DelayedRetry {
-    /// `None` unless both the type and the minimum delay are set. The maximum defaults to the minimum.
-    fn read(table: &Table) -> Option<Self> {
-        Self::merged(table, None, |_| None)
-    }
-
-    /// Like `read`, but missing arguments fall back to a policy's type (`kind`) and delays (`of_policy`).
-    pub(super) fn merged(table: &Table, kind: Option<&str>, of_policy: impl Fn(&str) -> Option<u64>) -> Option<Self> {
-        let (failed, returned) = match text(table, "x-delayed-retry-type").or(kind)? {
-            "all" => (true, true),
-            "failed" => (true, false),
-            "returned" => (false, true),
-            _ => return None,
-        };
-        let time = |argument, key| {
-            let own = table.get(argument).and_then(integer);
-            own.and_then(|time| u64::try_from(time).ok()).or_else(|| of_policy(key))
-        };
-        let min_ms = time("x-delayed-retry-min", "delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
-        Some(Self {
-            failed,
-            returned,
-            min_ms,
-            max_ms: time("x-delayed-retry-max", "delayed-retry-max").unwrap_or(min_ms),
-        })
-    }
-}
-
-/// Which node a new queue's leader should be on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeaderLocator {
-    /// Where the client is connected.
-    #[default]
-    ClientLocal,
-    /// Where the fewest leaders are.
-    Balanced,
-}
-
-impl Overflow {
-    /// Parses `name` for this queue type. An unknown or unsupported name gives the default.
-    pub(super) fn from_name(name: &str, kind: Kind) -> Self {
-        match (name, kind) {
-            ("reject-publish", _) => Self::RejectPublish,
-            ("reject-publish-dlx", Kind::Classic) => Self::RejectPublishDlx,
-            _ => Self::DropHead,
-        }
-    }
-}
-
-impl LeaderLocator {
-    pub(super) fn from_name(name: Option<&str>) -> Self {
-        match name {
-            None | Some("client-local") => Self::ClientLocal,
-            Some(_) => Self::Balanced,
-        }
-    }
-}
-
-/// The `x-delivery-limit` argument. A negative value means no limit.
-pub(super) fn declared_delivery_limit(table: &Table) -> Option<i64> {
-    let limit = table.get("x-delivery-limit").and_then(integer)?;
-    Some(i64::try_from(limit).unwrap_or(i64::MAX))
-}
-
-/// Converts a delivery limit; `None` (no limit) if it is negative.
-pub(super) fn delivery_limit(limit: i64) -> Option<u32> {
-    (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX))
-}
-
-/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the default.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Arguments {
-    pub message_ttl_ms: Option<u64>,
-    /// How long the queue outlives its last use.
-    pub expires_ms: Option<u64>,
-    pub dead_letter_exchange: Option<ExchangeName>,
-    pub dead_letter_routing_key: Option<RoutingKey>,
-    pub dead_letter_strategy: DeadLetterStrategy,
-    /// The limit for the number of ready messages.
-    pub len_max: Option<u64>,
-    /// The limit for the bodies and properties of ready messages, in bytes.
-    pub bytes_max: Option<u64>,
-    pub overflow: Overflow,
-    pub priority_max: Option<u8>,
-    pub single_active_consumer: bool,
-    /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
-    pub delivery_limit: Option<u32>,
-    /// The initial number of replicas.
-    pub group_size: Option<u32>,
-    pub leader_locator: LeaderLocator,
-    pub consumer_timeout_ms: Option<u64>,
-    /// How long the sessions of an unreachable node keep their unacked messages.
-    pub disconnected_timeout_ms: Option<u64>,
-    pub delayed_retry: Option<DelayedRetry>,
-    /// Whether a message is dropped if one with the same `x-deduplication-header` is already in the queue.
-    pub deduplicates: bool,
-    /// How long a stream keeps a message at least.
-    pub age_max_ms: Option<u64>,
-    /// A stream's segment size.
-    pub segment_bytes: Option<u64>,
-}
-
-/// The default delivery limit of quorum queues.
-pub const DELIVERY_LIMIT_DEFAULT: u32 = 20;
-
-const DISCONNECTED_TIMEOUT: &str = "x-consumer-disconnected-timeout";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
 /// The size of RabbitMQ's Bloom filter for a chunk. It has no effect here, where filtering is exact.
@@ -171,46 +59,6 @@ const FILTER_BYTES: std::ops::RangeInclusive<i128> = 16..=255;
 /// The maximum TTL or expiry: ten years in milliseconds.
 const EXPIRY_MS_MAX: i128 = 315_360_000_000;
 
-impl Arguments {
-    /// Parses the arguments, ignoring malformed ones.
-    pub fn read(kind: Kind, table: &Table) -> Self {
-        let natural = |name| u64::try_from(integer(table.get(name)?)?).ok();
-        let delivery_limit = match (kind, declared_delivery_limit(table)) {
-            (Kind::Quorum, None) => Some(DELIVERY_LIMIT_DEFAULT),
-            (Kind::Quorum, Some(limit)) => delivery_limit(limit),
-            (Kind::Classic | Kind::Stream, _) => None,
-        };
-        let group_size = match kind {
-            Kind::Stream => "x-initial-cluster-size",
-            Kind::Classic | Kind::Quorum => "x-quorum-initial-group-size",
-        };
-        Self {
-            message_ttl_ms: natural("x-message-ttl"),
-            expires_ms: natural("x-expires"),
-            dead_letter_exchange: text(table, "x-dead-letter-exchange").map(ExchangeName::from),
-            dead_letter_routing_key: text(table, "x-dead-letter-routing-key").and_then(routing_key),
-            dead_letter_strategy: match text(table, "x-dead-letter-strategy") {
-                Some("at-least-once") if kind == Kind::Quorum => DeadLetterStrategy::AtLeastOnce,
-                _ => DeadLetterStrategy::AtMostOnce,
-            },
-            len_max: natural("x-max-length"),
-            bytes_max: natural("x-max-length-bytes"),
-            overflow: text(table, "x-overflow").map_or(Overflow::DropHead, |name| Overflow::from_name(name, kind)),
-            priority_max: natural("x-max-priority").and_then(|priority| u8::try_from(priority).ok()),
-            single_active_consumer: matches!(table.get("x-single-active-consumer"), Some(Value::Bool(true))),
-            delivery_limit,
-            group_size: natural(group_size).and_then(|size| u32::try_from(size).ok()),
-            leader_locator: LeaderLocator::from_name(text(table, "x-queue-leader-locator")),
-            consumer_timeout_ms: natural("x-consumer-timeout"),
-            disconnected_timeout_ms: natural(DISCONNECTED_TIMEOUT).filter(|_| kind == Kind::Quorum),
-            deduplicates: matches!(table.get("x-message-deduplication"), Some(Value::Bool(true))),
-            delayed_retry: (kind == Kind::Quorum).then(|| DelayedRetry::read(table)).flatten(),
-            age_max_ms: text(table, "x-max-age").and_then(age_ms),
-            segment_bytes: natural(SEGMENT_SIZE),
-        }
-    }
-}
-
 /// Checks the arguments of a queue that is to be created, and reads them.
 ///
 /// Unknown arguments are accepted and ignored. Invalid values of arguments that this queue type supports are reported
@@ -219,20 +67,22 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
     let resource = || Resource::queue(vhost, name);
     // This argument is checked first and has its own error text.
     check_longstr("x-dead-letter-exchange", table, resource)?;
-    for rule in RULES.iter().filter(|rule| rule.known_to(kind)) {
-        let Some(value) = table.get(rule.key) else { continue };
-        (rule.check)(value, table).map_err(|term| Refusal::InvalidArgument {
-            key: rule.key.to_owned(),
+    for key in KEYS {
+        let (Some(check), Some(value)) = (key.argument_check(kind), table.get(key.name)) else {
+            continue;
+        };
+        check(value, table).map_err(|term| Refusal::InvalidArgument {
+            key: key.name.to_owned(),
             resource: resource(),
             term,
         })?;
     }
-    if let Some(rule) = RULES
+    if let Some(key) = KEYS
         .iter()
-        .find(|rule| !rule.known_to(kind) && table.contains(rule.key))
+        .find(|key| key.is_argument_of_others(kind) && table.contains(key.name))
     {
         return Err(Refusal::UnsupportedArgument {
-            key: rule.key.to_owned(),
+            key: key.name.to_owned(),
             resource: resource(),
             kind,
         });
@@ -255,73 +105,6 @@ fn check_sizes(kind: Kind, table: &Table) -> Result<(), Refusal> {
     }
     Ok(())
 }
-
-type Check = fn(&Value, &Table) -> Result<(), String>;
-
-struct Rule {
-    key: &'static str,
-    check: Check,
-    kinds: Kinds,
-}
-
-/// A set of queue types: C is classic, Q quorum, S stream.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kinds {
-    C,
-    Q,
-    S,
-    CQ,
-    All,
-}
-
-impl Rule {
-    fn known_to(&self, kind: Kind) -> bool {
-        match kind {
-            Kind::Classic => matches!(self.kinds, C | CQ | All),
-            Kind::Quorum => matches!(self.kinds, Q | CQ | All),
-            Kind::Stream => matches!(self.kinds, S | All),
-        }
-    }
-}
-
-const fn rule(key: &'static str, check: Check, kinds: Kinds) -> Rule {
-    Rule { key, check, kinds }
-}
-
-/// Every argument that some type of queue knows, in the order of checking.
-///
-/// `x-max-priority` is accepted and without effect on quorum queues, which have their levels built in.
-const RULES: &[Rule] = &[
-    rule("x-expires", expires, CQ),
-    rule("x-message-ttl", expiry, CQ),
-    rule("x-dead-letter-exchange", longstr, CQ),
-    rule("x-dead-letter-routing-key", dead_letter_routing_key, CQ),
-    rule("x-dead-letter-strategy", dead_letter_strategy, Q),
-    rule("x-max-length", natural, CQ),
-    rule("x-max-length-bytes", natural, All),
-    rule("x-max-in-memory-length", natural, Q),
-    rule("x-max-in-memory-bytes", natural, Q),
-    rule("x-max-priority", max_priority, CQ),
-    rule("x-overflow", overflow, CQ),
-    rule("x-queue-mode", anything, C),
-    rule("x-queue-version", queue_version, C),
-    rule("x-single-active-consumer", boolean, CQ),
-    rule("x-queue-type", queue_type, All),
-    rule("x-quorum-initial-group-size", positive, Q),
-    rule("x-delivery-limit", anything, Q),
-    rule("x-consumer-timeout", natural, Q),
-    rule(DISCONNECTED_TIMEOUT, natural, Q),
-    rule("x-delayed-retry-type", anything, Q),
-    rule("x-delayed-retry-min", anything, Q),
-    rule("x-delayed-retry-max", anything, Q),
-    rule("x-max-age", max_age, S),
-    rule(SEGMENT_SIZE, natural, S),
-    rule(FILTER_SIZE, natural, S),
-    rule("x-initial-cluster-size", positive, S),
-    rule("x-message-deduplication", boolean, CQ),
-    rule("x-queue-leader-locator", leader_locator, All),
-    rule("x-queue-master-locator", anything, C),
-];
 
 /// The value of any integer type.
 fn integer(value: &Value) -> Option<i128> {
@@ -448,11 +231,6 @@ fn one_of(value: &Value, table: &Table, known: &[&str], term: &str) -> Result<()
     }
 }
 
-/// The dead-letter routing key of an argument or a policy; `None` if it is too long for a message.
-pub(super) fn routing_key(text: &str) -> Option<RoutingKey> {
-    (text.len() <= LEN_MAX).then(|| text.into())
-}
-
 fn dead_letter_routing_key(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
     if let Value::LongStr(key) = value
@@ -543,8 +321,8 @@ pub(super) fn check_queue_arguments(
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    for rule in RULES.iter().filter(|rule| rule.known_to(kind)) {
-        check_argument(rule.key, current, received, &resource)?;
+    for key in KEYS.iter().filter(|key| key.argument_check(kind).is_some()) {
+        check_argument(key.name, current, received, &resource)?;
     }
     Ok(())
 }

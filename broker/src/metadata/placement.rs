@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use warren_cluster::NodeId;
 
-use super::arguments::{Arguments, Kind, LeaderLocator};
+use super::arguments::{Kind, LeaderLocator};
 use super::change::DeclareQueue;
 use super::facts::Placement;
 use super::view::Catalog;
@@ -99,17 +99,8 @@ impl BulkPlacer {
 fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Option<LeaderLocator>) {
     let kind = Kind::of(&declare.arguments);
     let policies = catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-    let Arguments {
-        group_size,
-        leader_locator,
-        ..
-    } = policies.settings(kind, &declare.arguments);
-    let has_locator = declare.arguments.contains("x-queue-leader-locator")
-        || policies.definition().contains_key("queue-leader-locator");
-    (
-        group_size.map(|size| size as usize),
-        has_locator.then_some(leader_locator),
-    )
+    let settings = policies.settings(kind, &declare.arguments);
+    (settings.group_size.map(|size| size as usize), settings.leader_locator)
 }
 
 /// Places the hidden queue of an exchange that a client of `local` declares. The local node leads.

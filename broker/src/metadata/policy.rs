@@ -15,16 +15,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::arguments::keys::{operator_merge, policy_rule};
 use super::arguments::{Arguments, Kind};
 use super::refusal::Refusal;
 use crate::amqp::Table;
 use crate::name::{ExchangeName, VhostName};
 use crate::pattern::Pattern;
 
-mod keys;
-mod merge;
+pub(super) mod checks;
 
-pub use self::keys::{check_definition, is_operator_key, is_without_effect};
+pub use self::checks::{check_definition, is_operator_key, is_without_effect};
 
 /// The keys and values of a policy, as JSON has them.
 pub type Definition = Map<String, Value>;
@@ -137,9 +137,8 @@ impl Policy {
     }
 
     fn matches_queue(&self, kind: Kind, name: &str) -> bool {
-        self.set.apply_to.takes_queue(kind)
-            && !self.set.definition.keys().any(|key| keys::is_unsupported(key, kind))
-            && self.matches(name)
+        let is_supported = |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
+        self.set.apply_to.takes_queue(kind) && self.set.definition.keys().all(is_supported) && self.matches(name)
     }
 
     fn matches_exchange(&self, name: &str) -> bool {
@@ -191,22 +190,25 @@ impl EffectivePolicies {
         self.user.is_none() && self.operator.is_none()
     }
 
-    /// The merged definition of the user policy and the operator policy.
+    /// The merged definition of the user policy and the operator policy. For limits the stricter value wins, for other
+    /// keys the operator's.
     pub fn definition(&self) -> Definition {
         let of = |policy: &Option<Arc<Policy>>| policy.as_ref().map(|policy| policy.set.definition.clone());
-        merge::definitions(
-            of(&self.user).unwrap_or_default(),
-            of(&self.operator).unwrap_or_default(),
-        )
+        let mut definition = of(&self.user).unwrap_or_default();
+        for (key, value) in of(&self.operator).unwrap_or_default() {
+            let user = definition.get(&key).and_then(Value::as_i64);
+            let merged = match (operator_merge(&key), user, value.as_i64()) {
+                (Some(merge), Some(user), Some(operator)) => Value::from(merge(user, operator)),
+                _ => value,
+            };
+            definition.insert(key, merged);
+        }
+        definition
     }
 
     /// The effective settings of a queue with these arguments.
     pub fn settings(&self, kind: Kind, arguments: &Table) -> Arguments {
-        let settings = Arguments::read(kind, arguments);
-        if self.is_none() {
-            return settings;
-        }
-        merge::settings(settings, kind, arguments, &self.definition())
+        Arguments::merged(kind, arguments, &self.definition())
     }
 
     /// The alternate exchange that the policies set. An exchange's own argument takes precedence.

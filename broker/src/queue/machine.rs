@@ -70,7 +70,7 @@ use self::slab::Slab;
 pub use self::snapshot::Error as RestoreError;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
 pub use self::stream::Stream;
-pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -92,35 +92,10 @@ const QUORUM_DEFAULT_PRIORITY: u8 = 4;
 pub struct Config {
     /// The queue type.
     pub kind: Kind,
-    /// The queue removes a message after more failed deliveries than this; `None`: no limit.
-    pub delivery_limit: Option<u32>,
     /// The queue is deleted when its last consumer ends. A queue that never had a consumer stays.
     pub auto_delete: bool,
-    /// How long a message can be in the queue before it expires (`x-message-ttl`).
-    pub message_ttl_ms: Option<u64>,
-    /// How long the queue exists without being used (`x-expires`).
-    pub expires_ms: Option<u64>,
-    /// The highest number of ready messages.
-    pub len_max: Option<u64>,
-    /// The highest total size of the ready messages. Bodies count; in a quorum queue properties count as well.
-    pub bytes_max: Option<u64>,
-    /// What happens when the queue exceeds these limits.
-    pub overflow: Overflow,
-    /// Whether the queue has a dead-letter exchange.
-    pub has_dead_letter_exchange: bool,
-    /// Only one consumer receives messages at a time (`x-single-active-consumer`).
-    pub single_active_consumer: bool,
-    /// The highest priority of a classic queue; `None`: the queue ignores priorities.
-    pub priority_max: Option<u8>,
-    /// How long requeued messages are delayed; `None`: not at all.
-    pub delayed_retry: Option<DelayedRetry>,
-    /// While the queue holds a message with a deduplication key, it confirms but drops other messages with the same
-    /// key.
-    pub deduplicates: bool,
-    /// How long a stream keeps messages. Those in the segment that is being written stay longer.
-    pub age_max_ms: Option<u64>,
-    /// The size at which a stream starts a new segment; `None`: the default.
-    pub segment_bytes: Option<u64>,
+    /// What the queue's arguments and policies set.
+    pub settings: Arguments,
 }
 
 impl Config {
@@ -134,7 +109,7 @@ impl Config {
     /// The priority level for a message with this priority property.
     fn level(&self, priority: Option<u8>) -> Option<u8> {
         let max = match self.kind {
-            Kind::Classic => self.priority_max?,
+            Kind::Classic => self.settings.priority_max?,
             Kind::Quorum => QUORUM_PRIORITY_MAX,
             Kind::Stream => return None,
         };
@@ -143,11 +118,11 @@ impl Config {
 
     /// Whether the queue compares new messages with the ready ones. Then no expired message may be among these.
     fn depends_on_ready(&self) -> bool {
-        self.len_max.is_some() || self.bytes_max.is_some() || self.deduplicates
+        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.deduplicates
     }
 
     fn active_consumers(&self) -> ActiveConsumers {
-        if self.single_active_consumer {
+        if self.settings.single_active_consumer {
             let preempts = self.kind == Kind::Quorum;
             ActiveConsumers::Single { preempts }
         } else {

@@ -155,7 +155,7 @@ impl QueueMachine {
 
     pub(super) fn read_ahead(&mut self, slot: u32, seq: u64, read_ahead: &queue::ReadAhead, out: &mut Vec<Effect>) {
         if let Some(&consumer) = self.sessions[slot].consumers.get(&read_ahead.consumer) {
-            let is_limited = self.config.len_max.is_some() || self.config.bytes_max.is_some();
+            let is_limited = self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some();
             let messages = if is_limited { 0 } else { read_ahead.messages };
             self.consumers.set_read_ahead(consumer, messages);
             if read_ahead.sent_through.is_some() {

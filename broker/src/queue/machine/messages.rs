@@ -8,7 +8,7 @@ use super::dead_letters::DeadLetters;
 use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
-use super::{Config, DeadLetter, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked};
+use super::{Arguments, Config, DeadLetter, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked};
 use crate::message::deduplication_key;
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
@@ -31,7 +31,7 @@ impl Remover<'_> {
     /// removed it from wherever it was.
     fn dead_letter_or_drop(&mut self, log_ref: LogRef, reason: Reason) {
         let is_full = reason == Reason::MaxLen && self.dead_letters.len() >= self.overflowed_max;
-        if self.config.has_dead_letter_exchange && !is_full {
+        if self.config.settings.dead_letter_exchange.is_some() && !is_full {
             let time_ms = self.now_ms;
             self.dead_letters.push(DeadLetter {
                 log_ref,
@@ -62,7 +62,7 @@ impl QueueMachine {
             self.totals.published += 1;
             return true;
         }
-        let key = if self.config.deduplicates {
+        let key = if self.config.settings.deduplicates {
             deduplication_key(message.properties)
         } else {
             0
@@ -76,7 +76,7 @@ impl QueueMachine {
         let size = self.size(message);
         if self.exceeds_limit(size, message.origin.is_some()) {
             self.totals.refused += 1;
-            if self.config.overflow == Overflow::RejectPublishDlx {
+            if self.config.settings.overflow == Overflow::RejectPublishDlx {
                 self.live_entries.add();
                 self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen);
             }
@@ -88,7 +88,7 @@ impl QueueMachine {
         let seq = self.ready.push(log_ref, self.config.level(message.priority));
         self.live_entries.add();
         self.totals.published += 1;
-        let ttl_ms = match (message.ttl_ms, self.config.message_ttl_ms) {
+        let ttl_ms = match (message.ttl_ms, self.config.settings.message_ttl_ms) {
             (Some(own), Some(queue)) => Some(own.min(queue)),
             (own, queue) => own.or(queue),
         };
@@ -102,7 +102,7 @@ impl QueueMachine {
 
     /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit.
     fn size(&self, message: &Stored<'_>) -> u32 {
-        if self.config.bytes_max.is_none() {
+        if self.config.settings.bytes_max.is_none() {
             return 0;
         }
         let properties = match self.config.kind {
@@ -116,8 +116,8 @@ impl QueueMachine {
     /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of them
     /// that comes back, and could then never be delivered.
     fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
-        let Config { len_max, bytes_max, .. } = self.config;
-        if (len_max.is_none() && bytes_max.is_none()) || self.config.overflow == Overflow::DropHead {
+        let Arguments { len_max, bytes_max, .. } = self.config.settings;
+        if (len_max.is_none() && bytes_max.is_none()) || self.config.settings.overflow == Overflow::DropHead {
             return false;
         }
         // The message would go to a consumer at once.
@@ -133,15 +133,15 @@ impl QueueMachine {
     /// Removes messages from the head of the queue while it exceeds a length limit.
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
-        if self.config.len_max.is_some() || self.config.bytes_max.is_some() {
+        if self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some() {
             self.drop_over_limits(OVERFLOWED_MAX);
         }
     }
 
     /// Like [`Self::enforce_limits`]. If `overflowed_max` dead letters wait for delivery, further messages are dropped.
     pub(super) fn drop_over_limits(&mut self, overflowed_max: usize) {
-        let Config { len_max, bytes_max, .. } = self.config;
-        if self.config.overflow != Overflow::DropHead {
+        let Arguments { len_max, bytes_max, .. } = self.config.settings;
+        if self.config.settings.overflow != Overflow::DropHead {
             return;
         }
         while len_max.is_some_and(|max| self.ready.len() as u64 > max)
@@ -236,7 +236,7 @@ impl QueueMachine {
     /// Records that the queue is in use, which postpones its expiry.
     #[inline]
     pub(super) fn record_use(&mut self) {
-        if self.config.expires_ms.is_some() {
+        if self.config.settings.expires_ms.is_some() {
             self.last_used_ms = self.now_ms.max(1);
         }
     }
@@ -265,7 +265,7 @@ impl QueueMachine {
         if any_requeued {
             self.after_change(out);
         }
-        let Some(expires_ms) = self.config.expires_ms else {
+        let Some(expires_ms) = self.config.settings.expires_ms else {
             return;
         };
         if self.last_used_ms == 0 {
@@ -287,7 +287,7 @@ impl QueueMachine {
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms);
-        let unused = match self.config.expires_ms {
+        let unused = match self.config.settings.expires_ms {
             Some(_) if self.last_used_ms == 0 => Some(0),
             Some(expires_ms) if self.consumers.len() == 0 => Some(self.last_used_ms.saturating_add(expires_ms)),
             Some(_) | None => None,
@@ -392,7 +392,7 @@ impl QueueMachine {
             ..
         } = self;
         let now_ms = *now_ms;
-        let limit = config.delivery_limit.unwrap_or(u32::MAX);
+        let limit = config.settings.delivery_limit.unwrap_or(u32::MAX);
         unacked.extract(first, last, wanted, |seq, unacked| {
             *unacked_bytes -= u64::from(unacked.log_ref.len);
             let session = &mut sessions[unacked.session];
@@ -454,7 +454,7 @@ impl QueueMachine {
                     .saturating_add(u32::from(outcome.is_some() || is_overtaken)),
                 failed,
             };
-            let delay_ms = match (config.delayed_retry, outcome) {
+            let delay_ms = match (config.settings.delayed_retry, outcome) {
                 (Some(delayed_retry), Some(outcome)) => delayed_retry.delay_ms(outcome == Outcome::Reject, failed),
                 _ => 0,
             };

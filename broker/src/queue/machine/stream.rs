@@ -196,7 +196,7 @@ impl Stream {
         let bytes = std::mem::take(&mut self.current.bytes);
         let first_offset = self.next - self.current.accepted.len() as u64;
         self.current.accepted.clear();
-        let starts_segment = self.segment_bytes >= config.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        let starts_segment = self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
         if starts_segment {
             (self.segment_start, self.segment_bytes) = (first_offset, 0);
         }
@@ -225,9 +225,13 @@ impl Stream {
             && chunk.first_offset < self.segment_start
         {
             let is_expired = config
+                .settings
                 .age_max_ms
                 .is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
-            let is_over_limit = config.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
+            let is_over_limit = config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.bytes - chunk.bytes >= max);
             let first = chunk.first_offset;
             let count = match (is_expired, is_over_limit) {
                 (true, _) => &mut dropped.expired,
@@ -260,7 +264,7 @@ impl Stream {
             .chunks
             .front()
             .filter(|chunk| chunk.first_offset < self.segment_start)?;
-        chunk.last_ms.checked_add(config.age_max_ms?)
+        chunk.last_ms.checked_add(config.settings.age_max_ms?)
     }
 
     /// Removes all messages.

@@ -153,16 +153,18 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let first_due = due.map(|(seq, attributes)| (attributes.expires_ms, seq)).min();
     assert_eq!(attribute_index.next_expiry(), first_due);
     assert!(machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
-    if machine.config.overflow == Overflow::DropHead {
+    if machine.config.settings.overflow == Overflow::DropHead {
         assert!(
             machine
                 .config
+                .settings
                 .len_max
                 .is_none_or(|max| machine.ready.len() as u64 <= max)
         );
         assert!(
             machine
                 .config
+                .settings
                 .bytes_max
                 .is_none_or(|max| attribute_index.ready_size() <= max)
         );
@@ -171,7 +173,7 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
         let timeout_ms = machine.consumers.get(unacked.consumer).attach.timeout_ms;
         assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
     }
-    if machine.config.single_active_consumer {
+    if machine.config.settings.single_active_consumer {
         let served = machine.consumers().filter(|consumer| consumer.is_active).count();
         assert!(served <= 1);
         assert_eq!(machine.consumers.active().is_some(), machine.consumers.len() > 0);
@@ -310,7 +312,10 @@ fn messages_that_expire_together_are_removed_in_steps() {
         id: 1,
     };
     let config = Config {
-        has_dead_letter_exchange: true,
+        settings: Arguments {
+            dead_letter_exchange: Some("dead".into()),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config.clone());
@@ -366,7 +371,10 @@ fn messages_that_expire_together_are_removed_in_steps() {
 #[test]
 fn time_without_a_leader_does_not_count_towards_the_expiry() {
     let config = Config {
-        expires_ms: Some(10_000),
+        settings: Arguments {
+            expires_ms: Some(10_000),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let ends = |term| {

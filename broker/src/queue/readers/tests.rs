@@ -13,7 +13,7 @@ use warren_proto::record::{BatchWriter, Command, Events, Outcome, Publish};
 use super::*;
 use crate::amqp::{Properties, Table, Value};
 use crate::queue::client::{Accepted, Asked, ChannelId, QueueClient, Share};
-use crate::queue::machine::{Config, Kind};
+use crate::queue::machine::{Arguments, Config, Kind};
 
 const GROUP: u64 = 5;
 const PUBLISHER: SessionId = session(1);
@@ -355,8 +355,11 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..120)
     ) {
         let config = Config {
-            bytes_max: bounded.then_some(3_000),
-            segment_bytes: Some(1_000),
+            settings: Arguments {
+                bytes_max: bounded.then_some(3_000),
+                segment_bytes: Some(1_000),
+                ..Arguments::default()
+            },
             ..Config::default()
         };
         // 9 stands for messages without a filter value. They are only delivered if there is another value in the

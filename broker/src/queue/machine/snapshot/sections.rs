@@ -245,7 +245,7 @@ impl QueueMachine {
                     if configure.version == 0 {
                         return Err(Error::Invalid("settings"));
                     }
-                    self.config = self.config.changed_by(&configure);
+                    self.config = self.config.changed_by(&configure).ok_or(Error::Invalid("settings"))?;
                     self.config_version = configure.version;
                 }
                 DELAYED => self.read_delayed(reader)?,

@@ -168,6 +168,7 @@ impl Model {
             .filter_map(|message| self.next_timeout_ms(message.holder?));
         let unused = self
             .config
+            .settings
             .expires_ms
             .filter(|_| self.attached().count() == 0)
             .map(|after| self.last_used_ms.map_or(0, |used| used + after));
@@ -209,10 +210,10 @@ impl Model {
             self.cancel_timed_out(session, number);
         }
         self.deliver_ready();
-        if self.config.expires_ms.is_some() && self.last_used_ms.is_none() {
+        if self.config.settings.expires_ms.is_some() && self.last_used_ms.is_none() {
             self.last_used_ms = Some(time_ms);
         }
-        if let (Some(last_used_ms), Some(expires_ms)) = (self.last_used_ms, self.config.expires_ms)
+        if let (Some(last_used_ms), Some(expires_ms)) = (self.last_used_ms, self.config.settings.expires_ms)
             && !self.ended
             && self.attached().count() == 0
             && last_used_ms + expires_ms <= time_ms
@@ -267,7 +268,7 @@ impl Model {
     }
 
     fn dead_letter(&mut self, log_ref: LogRef, reason: Reason) {
-        if self.config.has_dead_letter_exchange {
+        if self.config.settings.dead_letter_exchange.is_some() {
             self.dead_letter_count += 1;
             let time_ms = self.time_ms;
             self.dead_letters.insert(
@@ -292,7 +293,7 @@ impl Model {
     pub(super) fn configure(&mut self, version: u64, config: &Config) {
         if version > self.version && !self.ended {
             self.version = version;
-            let counted = |config: &Config| config.bytes_max.is_some();
+            let counted = |config: &Config| config.settings.bytes_max.is_some();
             if counted(&self.config) != counted(config) {
                 for message in self.messages.values_mut() {
                     message.size = if counted(config) {
@@ -302,7 +303,7 @@ impl Model {
                     };
                 }
             }
-            if self.config.expires_ms != config.expires_ms {
+            if self.config.settings.expires_ms != config.settings.expires_ms {
                 self.record_use();
             }
             self.config = config.clone();
@@ -336,11 +337,15 @@ impl Model {
     }
 
     fn enforce_limits(&mut self) {
-        if self.config.overflow != Overflow::DropHead {
+        if self.config.settings.overflow != Overflow::DropHead {
             return;
         }
-        while self.config.len_max.is_some_and(|max| self.ready() > max)
-            || self.config.bytes_max.is_some_and(|max| self.ready_size() > max)
+        while self.config.settings.len_max.is_some_and(|max| self.ready() > max)
+            || self
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.ready_size() > max)
         {
             let next = self.next_ready().expect("there are ready messages");
             self.remove_dead(next, Reason::MaxLen);
@@ -355,7 +360,8 @@ impl Model {
         {
             return;
         }
-        let key = (self.config.deduplicates && stored.properties.len() > 2).then(|| stored.properties.to_vec());
+        let key =
+            (self.config.settings.deduplicates && stored.properties.len() > 2).then(|| stored.properties.to_vec());
         if key.is_some() && self.messages.values().any(|message| message.key == key) {
             if let Some(Origin { group, id, floor }) = stored.origin {
                 self.received_dead_letters.insert((group, id));
@@ -366,7 +372,7 @@ impl Model {
         }
         let quorum = self.config.kind == Kind::Quorum;
         let body = stored.body.len() + if quorum { stored.properties.len() } else { 0 };
-        let size = if self.config.bytes_max.is_some() {
+        let size = if self.config.settings.bytes_max.is_some() {
             body as u64
         } else {
             0
@@ -378,11 +384,15 @@ impl Model {
             self.dead_letters.len()
         };
         let len = self.ready() + self.delayed() + dead_letters as u64;
-        let is_full = self.config.len_max.is_some_and(|max| len + 1 > max)
-            || self.config.bytes_max.is_some_and(|max| self.ready_size() + size > max);
-        if is_full && !credit_available && self.config.overflow != Overflow::DropHead {
+        let is_full = self.config.settings.len_max.is_some_and(|max| len + 1 > max)
+            || self
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.ready_size() + size > max);
+        if is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead {
             NumberRange::push(self.refused.entry(session).or_default(), number);
-            if self.config.overflow == Overflow::RejectPublishDlx {
+            if self.config.settings.overflow == Overflow::RejectPublishDlx {
                 self.dead_letter(log_ref, Reason::MaxLen);
             }
             return;
@@ -396,13 +406,16 @@ impl Model {
         let max = if quorum {
             31
         } else {
-            self.config.priority_max.unwrap_or(0)
+            self.config.settings.priority_max.unwrap_or(0)
         };
         let priority = stored.priority.map_or(absent, |priority| priority.min(max));
         let count = self.published.entry(priority).or_default();
         *count += 1;
         let seq = (u64::from(priority ^ absent) << 56) | *count;
-        let ttl_ms = [stored.ttl_ms, self.config.message_ttl_ms].into_iter().flatten().min();
+        let ttl_ms = [stored.ttl_ms, self.config.settings.message_ttl_ms]
+            .into_iter()
+            .flatten()
+            .min();
         let message = Message {
             log_ref,
             acquired: 0,
@@ -419,7 +432,7 @@ impl Model {
 
     /// Chooses the single active consumer.
     fn choose_active(&mut self) {
-        if !self.config.single_active_consumer {
+        if !self.config.settings.single_active_consumer {
             return;
         }
         let best = self
@@ -442,7 +455,7 @@ impl Model {
     }
 
     fn is_standby(&self, consumer: &ModelConsumer) -> bool {
-        if !self.config.single_active_consumer {
+        if !self.config.settings.single_active_consumer {
             return false;
         }
         let is_preempted = self.config.kind == Kind::Quorum
@@ -679,7 +692,7 @@ impl Model {
 
     /// Whether several consumers compete for messages.
     fn competes(&self) -> bool {
-        !self.config.single_active_consumer && self.attached().count() > 1
+        !self.config.settings.single_active_consumer && self.attached().count() > 1
     }
 
     fn taken_back(&self, session: SessionId, consumer: u32) -> ReplyKind {
@@ -696,13 +709,14 @@ impl Model {
         message.failed += u32::from(failed);
         if self
             .config
+            .settings
             .delivery_limit
             .is_some_and(|limit| failed && message.failed > limit)
         {
             self.remove_dead(seq, Reason::DeliveryLimit);
         } else if message.expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms) {
             self.remove_dead(seq, Reason::Expired);
-        } else if let Some(delayed_retry) = self.config.delayed_retry
+        } else if let Some(delayed_retry) = self.config.settings.delayed_retry
             && (if failed {
                 delayed_retry.failed
             } else {
@@ -885,7 +899,9 @@ impl Model {
                 self.reply(session, seq, kind);
             }
             Command::ReadAhead(read_ahead) => {
-                let ignored = self.competes() || self.config.len_max.is_some() || self.config.bytes_max.is_some();
+                let ignored = self.competes()
+                    || self.config.settings.len_max.is_some()
+                    || self.config.settings.bytes_max.is_some();
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, read_ahead.consumer)
                 };

@@ -481,10 +481,12 @@ impl World {
                 let config = Config {
                     kind: self.config.kind,
                     auto_delete: self.config.auto_delete,
-                    single_active_consumer: self.config.single_active_consumer,
-                    priority_max: self.config.priority_max,
-                    deduplicates: self.config.deduplicates,
-                    ..Config::clone(config)
+                    settings: Arguments {
+                        single_active_consumer: self.config.settings.single_active_consumer,
+                        priority_max: self.config.settings.priority_max,
+                        deduplicates: self.config.settings.deduplicates,
+                        ..config.settings.clone()
+                    },
                 };
                 self.start_entry();
                 self.model.configure(self.version, &config);
@@ -706,25 +708,26 @@ fn config() -> impl Strategy<Value = Config> {
             second;
         Config {
             kind,
-            delivery_limit,
             auto_delete,
-            message_ttl_ms,
-            expires_ms,
-            len_max,
-            bytes_max,
-            overflow,
-            has_dead_letter_exchange: dead_letters,
-            single_active_consumer,
-            priority_max,
-            deduplicates,
-            age_max_ms: None,
-            segment_bytes: None,
-            delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| DelayedRetry {
-                failed,
-                returned,
-                min_ms,
-                max_ms,
-            }),
+            settings: Arguments {
+                delivery_limit,
+                message_ttl_ms,
+                expires_ms,
+                len_max,
+                bytes_max,
+                overflow,
+                dead_letter_exchange: dead_letters.then(|| "dead".into()),
+                single_active_consumer,
+                priority_max,
+                deduplicates,
+                delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| DelayedRetry {
+                    failed,
+                    returned,
+                    min_ms,
+                    max_ms,
+                }),
+                ..Arguments::default()
+            },
         }
     })
 }
@@ -733,9 +736,11 @@ fn config() -> impl Strategy<Value = Config> {
 fn plain() -> impl Strategy<Value = Config> {
     (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(|(delivery_limit, auto_delete)| Config {
         kind: Kind::Quorum,
-        delivery_limit,
         auto_delete,
-        ..Config::default()
+        settings: Arguments {
+            delivery_limit,
+            ..Arguments::default()
+        },
     })
 }
 

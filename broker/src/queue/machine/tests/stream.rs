@@ -29,7 +29,7 @@ enum Step {
     Wait(u64),
     Attach(At),
     SessionDown(usize),
-    Configure(Config),
+    Configure(Box<Config>),
     Snapshot,
 }
 
@@ -196,7 +196,7 @@ impl World {
             Step::Configure(config) => {
                 self.finish();
                 self.version += 1;
-                self.config = config.clone();
+                self.config = Config::clone(config);
                 let configure = config.to_proto(self.version);
                 self.entry.extend_from_slice(&system(&Command::Configure(configure)));
                 self.finish();
@@ -218,7 +218,7 @@ impl World {
 
     fn take(&mut self, offset: u32, len: u32) {
         let begins = self.messages.last().is_none_or(|last| last.index != self.index);
-        let limit = self.config.segment_bytes.unwrap_or(500_000_000);
+        let limit = self.config.settings.segment_bytes.unwrap_or(500_000_000);
         if begins && self.segment.1 >= limit {
             self.segment = (self.messages.len() as u64, 0);
         }
@@ -335,7 +335,7 @@ impl World {
         assert!(first >= self.first, "a dropped message has come back");
         let segment = self.segment.0;
         let is_expired = |message: &Message| {
-            let age_ms = self.config.age_max_ms;
+            let age_ms = self.config.settings.age_max_ms;
             age_ms.is_some_and(|age_ms| message.time_ms + age_ms <= self.time_ms)
         };
         let mut following_bytes: u64 = self.messages[first as usize..]
@@ -348,7 +348,7 @@ impl World {
             let last = &self.messages[first as usize - 1];
             assert!(first <= segment, "a message of the current segment was dropped");
             assert!(last.segment < segment);
-            let is_over_limit = self.config.bytes_max.is_some_and(|max| following_bytes >= max);
+            let is_over_limit = self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
             assert!(
                 is_expired(last) || is_over_limit,
                 "message {} was dropped without a reason",
@@ -364,7 +364,8 @@ impl World {
                 .or_default()
                 .push((message.offset, message.len));
             following_bytes -= u64::from(message.len);
-            let is_over = is_expired(message) || self.config.bytes_max.is_some_and(|max| following_bytes >= max);
+            let is_over =
+                is_expired(message) || self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
             if message.segment < segment && is_over {
                 let first = &self.messages[first as usize];
                 assert!(
@@ -395,7 +396,7 @@ impl World {
         assert_eq!(stream.entry_before(stream.next()), None);
         let due = self.machine.next_deadline();
         assert!(due.is_none_or(|due_ms| due_ms > self.time_ms));
-        if let Some(age_ms) = self.config.age_max_ms
+        if let Some(age_ms) = self.config.settings.age_max_ms
             && first < segment
         {
             assert!(due.is_some_and(|due_ms| due_ms <= self.messages[segment as usize - 1].time_ms + age_ms));
@@ -418,9 +419,12 @@ fn config() -> impl Strategy<Value = Config> {
     )
         .prop_map(|(bytes_max, age_max_ms, segment_bytes)| Config {
             kind: Kind::Stream,
-            bytes_max,
-            age_max_ms,
-            segment_bytes,
+            settings: Arguments {
+                bytes_max,
+                age_max_ms,
+                segment_bytes,
+                ..Arguments::default()
+            },
             ..Config::default()
         })
 }
@@ -451,7 +455,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..3_000u64).prop_map(Step::Wait),
         3 => from.prop_map(Step::Attach),
         1 => (0..3usize).prop_map(Step::SessionDown),
-        1 => config().prop_map(Step::Configure),
+        1 => config().prop_map(|config| Step::Configure(Box::new(config))),
         2 => Just(Step::Snapshot),
     ]
 }
@@ -556,8 +560,11 @@ fn a_long_stream_needs_few_records() {
 fn a_snapshot_survives_a_clock_that_was_set_back() {
     let config = Config {
         kind: Kind::Stream,
-        age_max_ms: Some(10_000),
-        segment_bytes: Some(1),
+        settings: Arguments {
+            age_max_ms: Some(10_000),
+            segment_bytes: Some(1),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config.clone());
@@ -592,8 +599,11 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
 fn an_unlimited_age_has_no_deadline() {
     let config = Config {
         kind: Kind::Stream,
-        age_max_ms: Some(u64::MAX),
-        segment_bytes: Some(1),
+        settings: Arguments {
+            age_max_ms: Some(u64::MAX),
+            segment_bytes: Some(1),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config);

@@ -153,25 +153,25 @@ fn config(words: &[&str]) -> Config {
         } else {
             Kind::Classic
         },
-        delivery_limit: option(words, "limit"),
         auto_delete: words.contains(&"auto-delete"),
-        message_ttl_ms: option(words, "ttl"),
-        expires_ms: option(words, "expires"),
-        len_max: option(words, "len"),
-        bytes_max: option(words, "bytes"),
-        overflow,
-        has_dead_letter_exchange: words.contains(&"dead-letters"),
-        single_active_consumer: words.contains(&"single"),
-        priority_max: option(words, "max-priority"),
-        deduplicates: false,
-        age_max_ms: None,
-        segment_bytes: None,
-        delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
-            failed: !words.contains(&"retry-returned"),
-            returned: !words.contains(&"retry-failed"),
-            min_ms,
-            max_ms: option(words, "retry-max").unwrap_or(min_ms),
-        }),
+        settings: Arguments {
+            delivery_limit: option(words, "limit"),
+            message_ttl_ms: option(words, "ttl"),
+            expires_ms: option(words, "expires"),
+            len_max: option(words, "len"),
+            bytes_max: option(words, "bytes"),
+            overflow,
+            dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
+            single_active_consumer: words.contains(&"single"),
+            priority_max: option(words, "max-priority"),
+            delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
+                failed: !words.contains(&"retry-returned"),
+                returned: !words.contains(&"retry-failed"),
+                min_ms,
+                max_ms: option(words, "retry-max").unwrap_or(min_ms),
+            }),
+            ..Arguments::default()
+        },
     }
 }
 

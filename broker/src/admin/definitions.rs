@@ -109,7 +109,7 @@ impl Inner {
         };
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.facts.group_size, self.facts.default_queue_type);
-        let password_hashing = self.password_hashing();
+        let password_hashing = self.facts.password_hashing;
         // Planning hashes and verifies plaintext passwords, which would block a worker for too long.
         let planning = tokio::task::spawn_blocking(move || {
             let target = Target {
@@ -167,7 +167,10 @@ impl Staged {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {
-            Refusal::NotYet { .. } => Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry))),
+            // A repeated refusal does not tell whether it is one of the harmless ones below.
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
+                Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
+            }
             Refusal::QueueLimit { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
             // The object was created concurrently; keep it.
             _ if self.may_exist => Ok(()),

@@ -1,29 +1,18 @@
-//! The commands of the metadata machine, and their encoding in the log.
+//! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
 
+use serde::{Deserialize, Serialize};
 use warren_cluster::{GroupId, NodeId, version};
 use warren_proto::record::SessionId;
 
-use super::arguments::Kind;
 use super::facts::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
-use super::nodes;
 use super::policy::SetPolicy;
-use crate::auth::{Algorithm, PasswordHash};
-use crate::exchange;
 use crate::model::Table;
+use crate::auth::PasswordHash;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
-pub(super) mod codec;
-
-/// The entry version that introduced deletion protection for vhosts.
-const PROTECTED_SINCE: u16 = 3;
-/// The entry version that introduced [`Change::SkipEntry`].
-const SKIPPED_SINCE: u16 = 6;
-/// The entry version that introduced [`Algorithm::Argon2id`] password hashes.
-pub const ARGON2ID_SINCE: u16 = 8;
-
 /// A change of the metadata. Proposed anywhere, applied everywhere.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Has no effect on a cluster that has been bootstrapped.
     Bootstrap(Bootstrap),
@@ -37,6 +26,7 @@ pub enum Change {
     AddUser(AddUser),
     ChangePassword {
         name: UserName,
+        #[serde(with = "super::codec::password")]
         password: Option<PasswordHash>,
     },
     SetTags {
@@ -123,9 +113,9 @@ pub enum Change {
     ForceQueueRecovery {
         group: GroupId,
         survivors: Vec<NodeId>,
-        /// The recovery epoch of the survivors' replicas; older builds do not send it. If the queue is in another
-        /// epoch, a later forced recovery has abandoned these replicas, and the change is refused.
-        obeyed: Option<u64>,
+        /// The recovery epoch of the survivors' replicas. If the queue is in another epoch, a later forced recovery
+        /// has abandoned these replicas, and the change is refused.
+        obeyed: u64,
     },
     /// The node is no longer part of the cluster, for good. Refused while queues have replicas there.
     NodeForgotten {
@@ -169,26 +159,10 @@ pub enum Change {
 
 impl Change {
     /// The entry version that introduced this change. The change is refused until the cluster has agreed on that
-    /// version, because some node might not understand it.
+    /// version, because some node might not understand it. A new field or value, such as a new exchange type, gets an
+    /// arm with a guard.
     pub fn since(&self) -> u16 {
         match self {
-            Self::DeclareQueue(declare) => Kind::of(&declare.arguments).since(),
-            Self::DeclareExchange(declare) => {
-                let kind = declare.kind.parse::<exchange::Kind>();
-                let kinds = kind.map(|kind| [kind, kind.matching(&declare.arguments)]);
-                kinds.map_or(version::FIRST, |[own, matching]| own.since().max(matching.since()))
-            }
-            Self::AddVhost(describe) | Self::SetVhost(describe) if describe.is_protected => PROTECTED_SINCE,
-            Self::SkipEntry { .. } => SKIPPED_SINCE,
-            Self::AddUser(AddUser { password, .. }) | Self::ChangePassword { password, .. }
-                if password.as_ref().map(PasswordHash::algorithm) == Some(Algorithm::Argon2id) =>
-            {
-                ARGON2ID_SINCE
-            }
-            Self::JoinNode { .. } | Self::ForceQueueRecovery { .. } => nodes::VERSION,
-            // Removing lost nodes cannot wait for them to be upgraded. `NodeForgotten` is gated by
-            // `Catalog::check_forget` instead, and `ForceRecovery` is applied only by its survivors.
-            Self::NodeForgotten { .. } | Self::ForceRecovery { .. } => version::FIRST,
             // No wildcard: a new change must state its version.
             Self::Bootstrap(_)
             | Self::AddVhost(_)
@@ -200,16 +174,23 @@ impl Change {
             | Self::DeleteUser { .. }
             | Self::SetPermissions(_)
             | Self::ClearPermissions { .. }
+            | Self::DeclareExchange(_)
             | Self::DeleteExchange(_)
+            | Self::DeclareQueue(_)
             | Self::DeleteQueue { .. }
             | Self::PlaceQueue { .. }
             | Self::QueueMoved { .. }
+            | Self::SkipEntry { .. }
             | Self::DrainNode { .. }
             | Self::Bind(_)
             | Self::Unbind(_)
             | Self::NodeUp { .. }
             | Self::RaiseVersion { .. }
             | Self::NodeDown { .. }
+            | Self::JoinNode { .. }
+            | Self::ForceRecovery { .. }
+            | Self::ForceQueueRecovery { .. }
+            | Self::NodeForgotten { .. }
             | Self::SessionEnded { .. }
             | Self::SetPolicy(_)
             | Self::ClearPolicy { .. }
@@ -223,7 +204,7 @@ impl Change {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
     pub cluster_id: String,
     pub vhost: VhostName,
@@ -231,7 +212,7 @@ pub struct Bootstrap {
     pub user: AddUser,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeVhost {
     pub name: VhostName,
     pub description: String,
@@ -242,15 +223,16 @@ pub struct DescribeVhost {
     pub is_protected: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddUser {
     pub name: UserName,
     /// `None`: no login with a password.
+    #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
     pub tags: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPermissions {
     pub user: UserName,
     pub vhost: VhostName,
@@ -260,7 +242,7 @@ pub struct SetPermissions {
 }
 
 /// The routing keys that a user may use when publishing or binding to a topic exchange.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetTopicPermission {
     pub user: UserName,
     pub vhost: VhostName,
@@ -270,7 +252,7 @@ pub struct SetTopicPermission {
 }
 
 /// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parameter {
     pub vhost: VhostName,
     pub component: String,
@@ -279,7 +261,7 @@ pub struct Parameter {
     pub value: String,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareExchange {
     pub vhost: VhostName,
     pub name: ExchangeName,
@@ -288,19 +270,20 @@ pub struct DeclareExchange {
     pub durable: bool,
     pub auto_delete: bool,
     pub internal: bool,
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the exchange is new.
     pub delays: Option<Placement>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteExchange {
     pub vhost: VhostName,
     pub name: ExchangeName,
     pub if_unused: bool,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareQueue {
     pub vhost: VhostName,
     /// For a server-named queue, the proposer has already generated the name.
@@ -311,6 +294,7 @@ pub struct DeclareQueue {
     /// The declaring session, if the queue is exclusive.
     pub exclusive_owner: Option<SessionId>,
     /// With `x-queue-type` filled in where the vhost has a default; absent means classic.
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// Only looked at if the queue is new. See [`DeclareQueue::is_transient`] for which kind it must be.
     pub placement: Placement,
@@ -323,19 +307,20 @@ impl DeclareQueue {
     }
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Bind {
     pub vhost: VhostName,
     pub source: ExchangeName,
     pub destination: Destination,
     pub routing_key: RoutingKey,
+    #[serde(with = "super::codec::table")]
     pub arguments: Table,
     /// The requesting session, for the access check of exclusive queues. [`SessionId::SYSTEM`] has no access to them.
     pub session: SessionId,
 }
 
 /// Identifies a request. Every node applies the command, but only this incarnation of this node waits for the reply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Request {
     pub node: NodeId,
     pub incarnation: u64,

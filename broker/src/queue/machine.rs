@@ -70,7 +70,7 @@ use self::slab::Slab;
 pub use self::snapshot::Error as RestoreError;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
 pub use self::stream::Stream;
-pub use crate::queue_settings::{DelayedRetry, Kind, Overflow};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -78,19 +78,6 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
-/// The first entry version with the command [`Command::NodeUnreachable`].
-pub const NODE_UNREACHABLE_SINCE: u16 = 3;
-/// The first entry version in which a consumer can have an allowance: a share of its channel's prefetch limit.
-pub const ALLOWANCES_SINCE: u16 = 5;
-/// The first entry version in which a consumer's session can read ahead of the prefetch limit.
-pub const READ_AHEAD_SINCE: u16 = 7;
-/// The first entry version in which [`UNWRITTEN_BYTES_MAX`] applies.
-const BYTES_LIMITED_SINCE: u16 = 6;
-/// The first entry version from which on a new leader counts as a use of the queue, so that it does not expire because
-/// it could not be used.
-const TERMS_SINCE: u16 = 6;
-/// The first entry version in which an entry removes at most [`EXPIRED_MAX`] expired messages.
-const EXPIRED_IN_STEPS_SINCE: u16 = 8;
 /// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
 /// same thread have their turn. Queues with length limits or deduplication remove all of them at once.
 const EXPIRED_MAX: usize = 10_000;
@@ -105,35 +92,10 @@ const QUORUM_DEFAULT_PRIORITY: u8 = 4;
 pub struct Config {
     /// The queue type.
     pub kind: Kind,
-    /// The queue removes a message after more failed deliveries than this; `None`: no limit.
-    pub delivery_limit: Option<u32>,
     /// The queue is deleted when its last consumer ends. A queue that never had a consumer stays.
     pub auto_delete: bool,
-    /// How long a message can be in the queue before it expires (`x-message-ttl`).
-    pub message_ttl_ms: Option<u64>,
-    /// How long the queue exists without being used (`x-expires`).
-    pub expires_ms: Option<u64>,
-    /// The highest number of ready messages.
-    pub len_max: Option<u64>,
-    /// The highest total size of the ready messages. Bodies count; in a quorum queue properties count as well.
-    pub bytes_max: Option<u64>,
-    /// What happens when the queue exceeds these limits.
-    pub overflow: Overflow,
-    /// Whether the queue has a dead-letter exchange.
-    pub has_dead_letter_exchange: bool,
-    /// Only one consumer receives messages at a time (`x-single-active-consumer`).
-    pub single_active_consumer: bool,
-    /// The highest priority of a classic queue; `None`: the queue ignores priorities.
-    pub priority_max: Option<u8>,
-    /// How long requeued messages are delayed; `None`: not at all.
-    pub delayed_retry: Option<DelayedRetry>,
-    /// While the queue holds a message with a deduplication key, it confirms but drops other messages with the same
-    /// key.
-    pub deduplicates: bool,
-    /// How long a stream keeps messages. Those in the segment that is being written stay longer.
-    pub age_max_ms: Option<u64>,
-    /// The size at which a stream starts a new segment; `None`: the default.
-    pub segment_bytes: Option<u64>,
+    /// What the queue's arguments and policies set.
+    pub settings: Arguments,
 }
 
 impl Config {
@@ -147,7 +109,7 @@ impl Config {
     /// The priority level for a message with this priority property.
     fn level(&self, priority: Option<u8>) -> Option<u8> {
         let max = match self.kind {
-            Kind::Classic => self.priority_max?,
+            Kind::Classic => self.settings.priority_max?,
             Kind::Quorum => QUORUM_PRIORITY_MAX,
             Kind::Stream => return None,
         };
@@ -156,11 +118,11 @@ impl Config {
 
     /// Whether the queue compares new messages with the ready ones. Then no expired message may be among these.
     fn depends_on_ready(&self) -> bool {
-        self.len_max.is_some() || self.bytes_max.is_some() || self.deduplicates
+        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.deduplicates
     }
 
     fn active_consumers(&self) -> ActiveConsumers {
-        if self.single_active_consumer {
+        if self.settings.single_active_consumer {
             let preempts = self.kind == Kind::Quorum;
             ActiveConsumers::Single { preempts }
         } else {
@@ -325,7 +287,7 @@ pub struct QueueMachine {
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
     last_used_ms: u64,
-    /// The term of the last entry, from version 6 on; 0: not known.
+    /// The term of the last entry; 0 before the first one.
     term: u64,
     /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no delivery has a
     /// timeout.
@@ -389,17 +351,17 @@ impl QueueMachine {
         let had_expired_left = self.attribute_index.has_due(self.now_ms);
         self.now_ms = meta.time_ms;
         self.version = self.version.max(meta.version);
-        if self.version >= TERMS_SINCE && self.term != meta.term {
+        if self.term != meta.term {
             if self.term > 0 {
                 // Nobody could use the queue while it had no leader.
                 self.record_use();
             }
             self.term = meta.term;
         }
-        self.expired_left = if self.version >= EXPIRED_IN_STEPS_SINCE && !self.config.depends_on_ready() {
-            EXPIRED_MAX
-        } else {
+        self.expired_left = if self.config.depends_on_ready() {
             usize::MAX
+        } else {
+            EXPIRED_MAX
         };
         self.advance_time(out);
         if had_expired_left {
@@ -590,7 +552,7 @@ impl QueueMachine {
                     self.report_ended_consumers(&ended, out);
                     self.end_sessions(&ended, out);
                 }
-                Some(Ok(Command::NodeUnreachable { node, incarnation })) if self.version >= NODE_UNREACHABLE_SINCE => {
+                Some(Ok(Command::NodeUnreachable { node, incarnation })) => {
                     let unreachable = self.sessions_of(node, incarnation);
                     self.disconnect(unreachable, out);
                 }

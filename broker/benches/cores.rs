@@ -16,10 +16,14 @@ use warren_cluster::version::LATEST;
 use warren_proto::queue::Attach;
 use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system};
 
-#[path = "rig/mod.rs"]
-mod rig;
+// The harness names the broker's modules by `crate::`.
+use warren_broker::*;
 
-use rig::{Rig, publishes};
+#[path = "../src/connection/tests/harness.rs"]
+#[allow(dead_code, reason = "the unit tests use the rest")]
+mod harness;
+
+use harness::{Broker, consume, declare, publishes};
 
 /// Messages per socket read and per log entry.
 const COUNT: usize = 100;
@@ -50,7 +54,7 @@ fn codec(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("codec");
     group.throughput(Throughput::Elements(COUNT as u64));
     for size in SIZES {
-        let bytes = publishes(COUNT, "", "queue", size);
+        let bytes = publishes(COUNT, "queue", size);
         group.bench_function(format!("decode publishes of {size} B"), |bencher| {
             bencher.iter_batched(
                 || BytesMut::from(&bytes[..]),
@@ -113,7 +117,7 @@ fn records(criterion: &mut Criterion) {
 }
 
 /// Publishes, deliveries to a consumer and their acknowledgement, in entries of their own.
-fn queue(criterion: &mut Criterion) {
+fn queues(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("queue");
     group.throughput(Throughput::Elements(COUNT as u64));
     group.bench_function("apply publishes, deliver and settle them", |bencher| {
@@ -221,25 +225,24 @@ fn long_entries(criterion: &mut Criterion) {
 }
 
 /// Measures publishes from socket input to a queue's batch, and end to end to a consumer on another connection.
-fn connection(criterion: &mut Criterion) {
+fn connections(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("connection");
     group.throughput(Throughput::Elements(COUNT as u64));
     for size in SIZES {
-        let mut rig = Rig::new();
-        let publisher = rig.connect();
-        rig.declare(publisher, "queue");
-        let bytes = publishes(COUNT, "", "queue", size);
+        let mut broker = Broker::new();
+        let (publisher, consumer) = (broker.channel(), broker.channel());
+        broker.send(publisher, 1, &declare("queue"));
+        broker.send(consumer, 1, &consume("queue", "tag", true));
+        assert_eq!(broker.stats("queue").consumers, 1);
+        broker.clients[consumer].discards = true;
+        let bytes = publishes(COUNT, "queue", size);
         group.bench_function(
             format!("publishes of {size} B, through a queue that keeps none"),
-            |bencher| {
-                let consumer = rig.connect();
-                rig.consume(consumer, "queue", 0);
-                bencher.iter(|| rig.bytes(publisher, &bytes));
-            },
+            |bencher| bencher.iter(|| broker.bytes(publisher, &bytes)),
         );
     }
     group.finish();
 }
 
-criterion_group!(cores, codec, records, queue, long_entries, connection);
+criterion_group!(cores, codec, records, queues, long_entries, connections);
 criterion_main!(cores);

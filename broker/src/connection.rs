@@ -279,7 +279,7 @@ impl Connection {
     }
 
     /// Sets the counters of publishes that all connections of the node share.
-    pub(crate) fn share_publish_counts(&mut self, publish_counts: Arc<PublishCounts>) {
+    pub fn share_publish_counts(&mut self, publish_counts: Arc<PublishCounts>) {
         self.client.session.queues.publish_counts = publish_counts;
     }
 

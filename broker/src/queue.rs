@@ -32,7 +32,7 @@ pub use schedule::{Deadline, WakeSchedule};
 
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
 /// later, through the log.
-pub(crate) fn declared(queue: &Queue) -> machine::Config {
+pub fn declared(queue: &Queue) -> machine::Config {
     // Hidden queues hold messages for an exchange. They have no arguments and no policy, but fixed settings.
     if queue.is_hidden() {
         return config(queue);

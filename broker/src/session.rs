@@ -49,7 +49,7 @@ pub(crate) use self::queues::{Queues, Unwritten};
 pub use self::refusal::{Reason, Refusal};
 
 mod access;
-pub(crate) mod catch_up;
+pub mod catch_up;
 pub(crate) mod consume;
 pub(crate) mod content;
 pub(crate) mod fanout;

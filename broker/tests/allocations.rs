@@ -3,31 +3,45 @@
 #![allow(clippy::expect_used, reason = "a test")]
 
 use allocation_counter::measure;
+use bytes::BytesMut;
 
-#[path = "../benches/rig/mod.rs"]
-mod rig;
+// The harness names the broker's modules by `crate::`.
+use warren_broker::*;
 
-use rig::{Rig, publishes};
+#[path = "../src/connection/tests/harness.rs"]
+#[allow(dead_code, reason = "the unit tests use the rest")]
+mod harness;
+
+use harness::{Broker, declare, publishes};
 
 /// Messages in one read of a socket.
 const COUNT: usize = 200;
 
 /// Counts the allocations in one turn of a publisher's connection, in steady state.
 fn of_a_turn(body_len: usize, queues: usize) -> u64 {
-    let mut rig = Rig::new();
-    let publisher = rig.connect();
+    let mut broker = Broker::new();
+    let publisher = broker.channel();
     let mut bytes = Vec::new();
     for queue in 0..queues {
         let name = format!("queue-{queue}");
-        rig.declare(publisher, &name);
-        bytes.extend(publishes(COUNT / queues, "", &name, body_len));
+        broker.send(publisher, 1, &declare(&name));
+        assert!(broker.view.queue("/", &name).is_some(), "{name} is declared");
+        bytes.extend(publishes(COUNT / queues, &name, body_len));
     }
+    let connection = &mut broker.clients[publisher].core;
+    let mut input = BytesMut::new();
     let mut last = 0;
     // Warm up, so that the connection's reusable buffers reach their final size.
     for _ in 0..20 {
-        rig.input().extend_from_slice(&bytes);
-        let counted = measure(|| rig.take_in(publisher));
-        assert!(rig.drop_batches() > COUNT * body_len, "the publishes are on their way");
+        input.extend_from_slice(&bytes);
+        let counted = measure(|| {
+            connection.begin(broker.now_ms);
+            connection.on_input(&mut input, bytes.len());
+            connection.end_turn(&mut broker.wire);
+        });
+        assert!(input.is_empty(), "whole frames are consumed");
+        let sent: usize = broker.wire.batches.drain(..).map(|(_, batch)| batch.len()).sum();
+        assert!(sent > COUNT * body_len, "the publishes are on their way");
         last = counted.count_total;
     }
     last

@@ -341,7 +341,7 @@ impl Exchange {
     }
 
     /// Replaces the routes. Only the owner of the exchange's bindings on this node may call it.
-    pub(crate) fn publish_routes(&self, matcher: Arc<Matcher>) {
+    pub fn publish_routes(&self, matcher: Arc<Matcher>) {
         self.routes.store(matcher);
     }
 

@@ -31,7 +31,7 @@ struct Counter(AtomicU64);
 
 /// Counts the batches of publishes that this node's connections have sent to queues.
 #[derive(Debug)]
-pub(crate) struct PublishCounts([Counter; COUNTERS]);
+pub struct PublishCounts([Counter; COUNTERS]);
 
 impl Default for PublishCounts {
     fn default() -> Self {

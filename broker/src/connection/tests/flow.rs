@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
-use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short};
+use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, put_publish, short};
 use crate::alarms::ActiveAlarms;
 use crate::amqp::frame::{Frame, Kind};
 use crate::amqp::{Method, Properties, Table, Value, put_method};
@@ -21,13 +21,6 @@ fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
             _ => None,
         })
         .collect()
-}
-
-fn get(queue: &str, no_ack: bool) -> Method {
-    Method::BasicGet {
-        queue: short(queue),
-        no_ack,
-    }
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! A broker for tests: the real connection cores with the real state machines of metadata and queues, but without
 //! threads and sockets. Batches and events are only delivered when a test says so, and can be lost.
+//!
+//! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the crate exports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +31,7 @@ use crate::queue::client::ChannelId;
 use crate::queue::machine::{self, QueueMachine};
 use crate::session::catch_up::PublishCounts;
 
-/// A queue's state machine and the payloads of its log entries.
+/// A queue's state machine and the log entries that still hold a message.
 struct Log {
     machine: QueueMachine,
     entries: BTreeMap<u64, Bytes>,
@@ -55,7 +57,7 @@ impl Gathered {
 /// Messages in transit from sessions to queues.
 #[derive(Default)]
 pub(super) struct Wire {
-    batches: Vec<(u64, Bytes)>,
+    pub(super) batches: Vec<(u64, Bytes)>,
     resyncs: Vec<(u64, Resync)>,
     /// Sending fails, as with a full link.
     pub(super) is_full: bool,
@@ -92,6 +94,8 @@ pub(super) struct Client {
     pub(super) received: Vec<Received>,
     /// The client does not read its socket.
     pub(super) is_not_reading: bool,
+    /// The client drops what it reads without decoding it, so that a benchmark measures only the broker.
+    pub(super) discards: bool,
     /// What [`Broker::feed`] has sent and the connection has not handled yet.
     input: BytesMut,
 }
@@ -113,8 +117,10 @@ impl Client {
             let written = {
                 let mut slices = [std::io::IoSlice::new(&[]); 16];
                 let count = self.core.output().chunks(&mut slices);
-                for slice in &slices[..count] {
-                    self.read.extend_from_slice(slice);
+                if !self.discards {
+                    for slice in &slices[..count] {
+                        self.read.extend_from_slice(slice);
+                    }
                 }
                 slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
             };
@@ -335,6 +341,7 @@ impl Broker {
             expects_header: false,
             received: Vec::new(),
             is_not_reading: false,
+            discards: false,
             input: BytesMut::new(),
         });
         at
@@ -615,19 +622,22 @@ impl Broker {
             per_session: BTreeMap::new(),
         };
         let mut is_gone = false;
-        {
-            let Some(log) = self.queues.get(&group) else {
-                return false;
-            };
-            for effect in effects {
-                is_gone |= effect == Effect::QueueEnded;
-                let payload = effect.log_ref().map_or_else(Bytes::new, |at| {
-                    log.entries[&at.index].slice(at.offset as usize..(at.offset + at.len) as usize)
-                });
-                if let Some(session) = effect.session() {
-                    effect.add_to(gathered.of(session), payload);
-                }
+        let Some(log) = self.queues.get_mut(&group) else {
+            return false;
+        };
+        for effect in effects {
+            is_gone |= effect == Effect::QueueEnded;
+            let payload = effect.log_ref().map_or_else(Bytes::new, |at| {
+                log.entries[&at.index].slice(at.offset as usize..(at.offset + at.len) as usize)
+            });
+            if let Some(session) = effect.session() {
+                effect.add_to(gathered.of(session), payload);
             }
+        }
+        let mut freed = Vec::new();
+        log.machine.take_freed(&mut freed);
+        for index in freed {
+            log.entries.remove(&index);
         }
         let mut moved = false;
         for (session, events) in gathered.per_session {
@@ -710,6 +720,18 @@ pub(super) fn put_publish(
     );
 }
 
+/// The frames of `count` persistent messages for a queue, on channel 1.
+#[allow(dead_code, reason = "only the benchmarks and the allocation test use it")]
+pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
+    let properties = Properties {
+        delivery_mode: Some(2),
+        ..Properties::default()
+    };
+    let mut one = BytesMut::new();
+    put_publish(&mut one, 1, "", queue, false, &properties, &vec![b'm'; body_len]);
+    one.repeat(count)
+}
+
 pub(super) fn declare(queue: &str) -> Method {
     Method::QueueDeclare {
         queue: short(queue),
@@ -753,5 +775,19 @@ pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
         exclusive: false,
         no_wait: false,
         arguments: Table::new(),
+    }
+}
+
+pub(super) fn get(queue: &str, no_ack: bool) -> Method {
+    Method::BasicGet {
+        queue: short(queue),
+        no_ack,
+    }
+}
+
+pub(super) fn ack(delivery_tag: u64) -> Method {
+    Method::BasicAck {
+        delivery_tag,
+        multiple: false,
     }
 }

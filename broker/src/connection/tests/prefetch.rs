@@ -2,7 +2,7 @@
 
 use warren_cluster::version;
 
-use super::harness::{Broker, RUN, Received, consume, declare, short};
+use super::harness::{Broker, RUN, Received, ack, consume, declare, short};
 use crate::amqp::Method;
 use crate::metadata::Change;
 
@@ -11,13 +11,6 @@ fn global_qos(prefetch_count: u16) -> Method {
         prefetch_size: 0,
         prefetch_count,
         global: true,
-    }
-}
-
-fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck {
-        delivery_tag,
-        multiple: false,
     }
 }
 

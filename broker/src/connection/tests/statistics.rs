@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::harness::{Broker, consume, declare, put_publish, short};
+use super::harness::{Broker, ack, consume, declare, get, put_publish, short};
 use crate::amqp::{Method, Properties};
 use crate::queue::report::{ReplicaStats, report};
 use crate::statistics::{ExchangeMessages, Messages, SessionReport};
@@ -12,20 +12,6 @@ fn reported(broker: &mut Broker, at: usize) -> SessionReport {
     let core = &mut broker.clients[at].core;
     core.begin(broker.now_ms);
     core.take_report(false).expect("there is something to report")
-}
-
-fn get(no_ack: bool) -> Method {
-    Method::BasicGet {
-        queue: short("q"),
-        no_ack,
-    }
-}
-
-fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck {
-        delivery_tag,
-        multiple: false,
-    }
 }
 
 fn requeue(delivery_tag: u64) -> Method {
@@ -57,16 +43,16 @@ fn connection_and_queue_count_the_same() {
         b"returned",
     );
     broker.bytes(at, &bytes);
-    broker.send(at, 1, &get(true));
-    broker.send(at, 1, &get(false));
+    broker.send(at, 1, &get("q", true));
+    broker.send(at, 1, &get("q", false));
     broker.send(at, 1, &ack(2));
-    broker.send(at, 1, &get(false));
+    broker.send(at, 1, &get("q", false));
     broker.send(at, 1, &requeue(3));
     // Four messages are left for the two consumers.
     broker.send(at, 1, &consume("q", "manual", false));
     broker.send(at, 1, &ack(4));
     broker.send(at, 1, &ack(5));
-    broker.send(at, 1, &get(true));
+    broker.send(at, 1, &get("q", true));
     let stopped = Method::BasicCancel {
         consumer_tag: short("manual"),
         no_wait: true,

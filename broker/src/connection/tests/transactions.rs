@@ -1,6 +1,6 @@
 use bytes::{Bytes, BytesMut};
 
-use super::harness::{Broker, declare, put_publish, short};
+use super::harness::{Broker, ack, declare, get, put_publish};
 use crate::amqp::{Method, Properties};
 
 /// A client with a queue `q` and a channel in transaction mode.
@@ -11,27 +11,13 @@ fn with_transaction(broker: &mut Broker) -> usize {
     at
 }
 
-fn get() -> Method {
-    Method::BasicGet {
-        queue: short("q"),
-        no_ack: false,
-    }
-}
-
-fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck {
-        delivery_tag,
-        multiple: false,
-    }
-}
-
 /// A client with an open transaction that has acknowledged the only message of `q`.
 fn with_settlement() -> (Broker, usize) {
     let mut broker = Broker::new();
     let at = with_transaction(&mut broker);
     broker.publish(at, 1, "", "q", b"1");
     broker.call(at, 1, &Method::TxCommit {});
-    broker.call(at, 1, &get());
+    broker.call(at, 1, &get("q", false));
     broker.call(at, 1, &ack(1));
     (broker, at)
 }

@@ -1,5 +1,6 @@
 //! Checks the machine's invariants, and contains the test suites of the machine.
 
+mod generate;
 mod model;
 mod properties;
 mod stream;

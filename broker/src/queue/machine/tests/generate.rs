@@ -1,0 +1,245 @@
+//! Random steps of sessions and random queue settings, for the property tests.
+
+use proptest::prelude::*;
+use warren_proto::record::Origin;
+
+use super::*;
+
+/// Something that a session does or that happens to it. Numbers select from what exists, for example from the unacked
+/// messages.
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    Publish {
+        messages: u8,
+        body: u8,
+        options: Options,
+    },
+    Settle {
+        outcome: Outcome,
+        picks: Vec<u8>,
+        stale: bool,
+    },
+    Attach {
+        number: u32,
+        prefetch: u32,
+        priority: i64,
+        no_ack: bool,
+        exclusive: bool,
+        timeout_ms: u64,
+        allowance: Option<u32>,
+    },
+    Allow {
+        number: u32,
+        allowance: Option<u32>,
+    },
+    ReadAhead {
+        number: u32,
+        messages: u32,
+        /// The queue takes back this many of the consumer's deliveries, and those that it has not made yet.
+        take_back: Option<u64>,
+        /// As for `take_back`, but only when the session has ended.
+        unsent: Option<u64>,
+    },
+    Cancel {
+        number: u32,
+        requeue: bool,
+        take_back: Option<u64>,
+    },
+    Get {
+        no_ack: bool,
+    },
+    Purge,
+    Stat,
+    Delete {
+        if_unused: bool,
+        if_empty: bool,
+    },
+    Credit {
+        number: u32,
+        written: u64,
+    },
+    /// Sends all commands that were not sent yet, preceded by up to `repeat` commands that were.
+    Send {
+        repeat: u8,
+    },
+    /// Sends a few earlier commands again.
+    SendOld {
+        from: u8,
+        len: u8,
+    },
+    /// Sends the commands that were not sent yet, without the first of them, which stays unsent.
+    SendGap,
+    SessionDown,
+    NodeUnreachable {
+        incarnation: u64,
+    },
+    NodeDown {
+        incarnation: u64,
+    },
+    Resync {
+        next: u64,
+    },
+    Snapshot,
+    RepliesReceived {
+        less: u64,
+    },
+    /// An entry with a tick, after some time.
+    Tick {
+        wait_ms: u64,
+    },
+    /// Dead letters were delivered: `len` of them, starting `skip` after the first undelivered one.
+    DeadLettersDelivered {
+        skip: u64,
+        len: u32,
+    },
+    /// New settings, whose version is the last one plus `later`. With 0, the last version again.
+    Configure {
+        later: u64,
+        config: Box<Config>,
+    },
+}
+
+/// The optional attributes of a message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Options {
+    pub(super) ttl_ms: Option<u64>,
+    pub(super) priority: Option<u8>,
+    pub(super) origin: Option<Origin>,
+    pub(super) key: Option<u8>,
+}
+
+fn options() -> impl Strategy<Value = Options> {
+    use proptest::option::weighted;
+    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin {
+        group,
+        id,
+        floor: id.saturating_sub(6),
+    });
+    (
+        weighted(0.25, 0..6_000u64),
+        weighted(0.3, prop_oneof![0..8u8, 28..40u8]),
+        weighted(0.1, origin),
+        weighted(0.3, 0..6u8),
+    )
+        .prop_map(|(ttl_ms, priority, origin, key)| Options {
+            ttl_ms,
+            priority,
+            origin,
+            key,
+        })
+}
+
+/// An allowance, or with the remaining probability none.
+fn allowance(chance: f64) -> impl Strategy<Value = Option<u32>> {
+    proptest::option::weighted(chance, 0..4u32)
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let outcome = prop_oneof![
+        3 => Just(Outcome::Ack), 1 => Just(Outcome::Discard), 2 => Just(Outcome::Reject), 2 => Just(Outcome::Release)
+    ];
+    let picks = proptest::collection::vec(any::<u8>(), 1..8);
+    let weighted = proptest::option::weighted::<std::ops::Range<u64>>;
+    prop_oneof![
+        10 => (1..5u8, any::<u8>(), options())
+            .prop_map(|(messages, body, options)| Step::Publish { messages, body, options }),
+        14 => (outcome, picks, proptest::bool::weighted(0.1))
+            .prop_map(|(outcome, picks, stale)| Step::Settle { outcome, picks, stale }),
+        4 => (
+            (0..5u32, 0..4u32, -1..2i64), any::<bool>(), proptest::bool::weighted(0.15), 0..6_000u64, allowance(0.3)
+        ).prop_map(|((number, prefetch, priority), no_ack, exclusive, timeout_ms, allowance)| {
+            let timeout_ms = timeout_ms.saturating_sub(2_000);
+            Step::Attach { number, prefetch, priority, no_ack, exclusive, timeout_ms, allowance }
+        }),
+        3 => (0..5u32, allowance(0.8)).prop_map(|(number, allowance)| Step::Allow { number, allowance }),
+        4 => (0..5u32, 0..=READ_AHEAD_MAX, weighted(0.4, 0..4u64), weighted(0.2, 0..4u64))
+            .prop_map(|(number, messages, take_back, unsent)| Step::ReadAhead { number, messages, take_back, unsent }),
+        2 => (0..5u32, any::<bool>(), weighted(0.3, 0..4u64))
+            .prop_map(|(number, requeue, take_back)| Step::Cancel { number, requeue, take_back }),
+        3 => any::<bool>().prop_map(|no_ack| Step::Get { no_ack }),
+        1 => Just(Step::Purge),
+        1 => Just(Step::Stat),
+        1 => any::<bool>().prop_map(|if_empty| Step::Delete { if_unused: true, if_empty }),
+        2 => (0..5u32, 0..40u64).prop_map(|(number, written)| Step::Credit { number, written }),
+        24 => (0..4u8).prop_map(|repeat| Step::Send { repeat }),
+        2 => (any::<u8>(), 1..4u8).prop_map(|(from, len)| Step::SendOld { from, len }),
+        1 => Just(Step::SendGap),
+        1 => Just(Step::SessionDown),
+        1 => (0..3u64).prop_map(|incarnation| Step::NodeDown { incarnation }),
+        1 => (0..3u64).prop_map(|incarnation| Step::NodeUnreachable { incarnation }),
+        2 => (0..8u64).prop_map(|next| Step::Resync { next }),
+        2 => Just(Step::Snapshot),
+        2 => (0..9u64).prop_map(|less| Step::RepliesReceived { less }),
+        2 => (0..3_000u64).prop_map(|wait_ms| Step::Tick { wait_ms }),
+        2 => (0..3u64, 1..5u32).prop_map(|(skip, len)| Step::DeadLettersDelivered { skip, len }),
+        2 => (0..3u64, config()).prop_map(|(later, config)| Step::Configure { later, config: Box::new(config) }),
+    ]
+}
+
+pub(super) fn config() -> impl Strategy<Value = Config> {
+    use proptest::option::weighted;
+    let overflow = prop_oneof![
+        Just(Overflow::DropHead),
+        Just(Overflow::RejectPublish),
+        Just(Overflow::RejectPublishDlx)
+    ];
+    let kind = prop_oneof![Just(Kind::Classic), Just(Kind::Quorum)];
+    let first = (
+        kind,
+        proptest::option::of(0..3u32),
+        proptest::bool::weighted(0.2),
+        weighted(0.3, 0..6_000u64),
+        weighted(0.2, 2_000..9_000u64),
+        weighted(0.3, 0..8u64),
+    );
+    let second = (
+        weighted(0.3, 0..200u64),
+        overflow,
+        any::<bool>(),
+        proptest::bool::weighted(0.3),
+        weighted(0.5, 0..9u8),
+        weighted(0.4, (any::<bool>(), any::<bool>(), 1..4_000u64, 1..8_000u64)),
+        any::<bool>(),
+    );
+    (first, second).prop_map(|(first, second)| {
+        let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;
+        let (bytes_max, overflow, dead_letters, single_active_consumer, priority_max, delayed_retry, deduplicates) =
+            second;
+        Config {
+            kind,
+            delivery_limit,
+            auto_delete,
+            message_ttl_ms,
+            expires_ms,
+            len_max,
+            bytes_max,
+            overflow,
+            has_dead_letter_exchange: dead_letters,
+            single_active_consumer,
+            priority_max,
+            deduplicates,
+            age_max_ms: None,
+            segment_bytes: None,
+            delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| DelayedRetry {
+                failed,
+                returned,
+                min_ms,
+                max_ms,
+            }),
+        }
+    })
+}
+
+/// Settings of a queue without optional features.
+pub(super) fn plain() -> impl Strategy<Value = Config> {
+    (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(|(delivery_limit, auto_delete)| Config {
+        kind: Kind::Quorum,
+        delivery_limit,
+        auto_delete,
+        ..Config::default()
+    })
+}
+
+pub(super) fn steps(len: usize) -> impl Strategy<Value = Vec<(usize, Step)>> {
+    proptest::collection::vec((0..4usize, step()), 1..len)
+}

@@ -6,6 +6,7 @@
 
 mod apart;
 pub mod method;
+pub mod shorthand;
 mod socket;
 pub mod wire;
 
@@ -84,14 +85,19 @@ impl Incoming {
         })
     }
 
-    fn describe(&self) -> String {
+    /// Whether it ends the wait for a reply on `channel`: a reply there, or a close.
+    pub(crate) fn answers(&self, channel: u16) -> bool {
+        self.id == ConnectionClose::ID || (self.channel == channel && !UNASKED.contains(&self.id))
+    }
+
+    pub(crate) fn describe(&self) -> String {
         match self.closed() {
             Some(closed) => format!("{} {closed:?}", name(self.id)),
             None => format!("{} on channel {}", name(self.id), self.channel),
         }
     }
 
-    fn closed(&self) -> Option<Closed> {
+    pub(crate) fn closed(&self) -> Option<Closed> {
         let (hard, close) = match self.get::<ConnectionClose>() {
             Some(close) => (true, close),
             None => {
@@ -172,6 +178,12 @@ pub enum End {
     Closed(Closed),
     /// The TCP connection ended without connection.close.
     Dropped,
+}
+
+/// Why a wait for a method has failed.
+pub(crate) enum WaitError {
+    Dropped,
+    TimedOut,
 }
 
 /// A message as a consumer gets it.
@@ -271,6 +283,13 @@ impl Login {
         client.login = Some(self.clone());
         client.send(0, &self.start_ok());
         client.tune = client.handshake()?;
+        self.tune_and_open(&mut client);
+        client.handshake::<ConnectionOpenOk>()?;
+        Ok(client)
+    }
+
+    /// Answers the connection.tune in `client.tune`, and sends connection.open.
+    pub(crate) fn tune_and_open(&self, client: &mut Client) {
         let proposed = client.tune.clone();
         let chosen = ConnectionTuneOk {
             channel_max: self.channel_max.unwrap_or(proposed.channel_max),
@@ -286,8 +305,6 @@ impl Login {
                 ..Default::default()
             },
         );
-        client.handshake::<ConnectionOpenOk>()?;
-        Ok(client)
     }
 
     /// The handshake, which must succeed.
@@ -364,7 +381,7 @@ struct Confirms {
 }
 
 impl Client {
-    fn new(socket: Socket) -> Self {
+    pub(crate) fn new(socket: Socket) -> Self {
         Self {
             socket,
             start: ConnectionStart::default(),
@@ -425,9 +442,7 @@ impl Client {
             apart::declare_elsewhere(login, method);
         }
         self.send(channel, method);
-        let answer = self.wait(|incoming| {
-            incoming.id == ConnectionClose::ID || (incoming.channel == channel && !UNASKED.contains(&incoming.id))
-        });
+        let answer = self.wait(|incoming| incoming.answers(channel));
         match answer.get::<C::Reply>() {
             Some(reply) => Ok(reply),
             None => Err(self.settle_close(&answer, C::NAME)),
@@ -437,30 +452,17 @@ impl Client {
     /// Waits for the close caused by an earlier frame, skipping deliveries and confirms.
     #[track_caller]
     pub fn closed(&mut self, channel: u16) -> Closed {
-        let answer = self.wait(|incoming| {
-            incoming.id == ConnectionClose::ID || (incoming.channel == channel && !UNASKED.contains(&incoming.id))
-        });
+        let answer = self.wait(|incoming| incoming.answers(channel));
         self.settle_close(&answer, "a close")
     }
 
     /// Awaits the end of the connection, with or without connection.close.
     #[track_caller]
     pub fn ended(&mut self) -> End {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            if let Some(at) = self
-                .inbox
-                .iter()
-                .position(|incoming| incoming.id == ConnectionClose::ID)
-            {
-                let close = self.inbox.remove(at).expect("the position was just found");
-                return End::Closed(self.settle_close(&close, "a close"));
-            }
-            match self.socket.frame(deadline.saturating_duration_since(Instant::now())) {
-                Input::Frame(frame) => self.accept(frame),
-                Input::Gone => return End::Dropped,
-                Input::Silence => panic!("still connected after {PATIENCE:?}"),
-            }
+        match self.try_wait(PATIENCE, |incoming| incoming.id == ConnectionClose::ID) {
+            Ok(close) => End::Closed(self.settle_close(&close, "a close")),
+            Err(WaitError::Dropped) => End::Dropped,
+            Err(WaitError::TimedOut) => panic!("still connected after {PATIENCE:?}"),
         }
     }
 
@@ -520,9 +522,7 @@ impl Client {
                 ..Default::default()
             },
         );
-        let answer = self.wait(|incoming| {
-            incoming.id == ConnectionClose::ID || (incoming.channel == channel && !UNASKED.contains(&incoming.id))
-        });
+        let answer = self.wait(|incoming| incoming.answers(channel));
         if answer.get::<BasicGetEmpty>().is_some() {
             return None;
         }
@@ -542,17 +542,29 @@ impl Client {
 
     /// Publishes with the given basic.publish arguments, splitting the body at the negotiated frame size.
     pub fn publish_with(&mut self, channel: u16, method: &BasicPublish, properties: &Properties, body: &[u8]) {
+        let bytes = self.encode_publish(channel, method, properties, body);
+        self.socket.send(&bytes);
+        if let Some(confirms) = self.confirming.get_mut(&channel) {
+            confirms.published += 1;
+            confirms.open.insert(confirms.published);
+        }
+    }
+
+    /// The frames of a publish.
+    pub(crate) fn encode_publish(
+        &self,
+        channel: u16,
+        method: &BasicPublish,
+        properties: &Properties,
+        body: &[u8],
+    ) -> Vec<u8> {
         let mut bytes = Frame::method(channel, method).bytes();
         bytes.extend(Frame::header(channel, 60, body.len() as u64, &properties.bytes()).bytes());
         let payload_max = self.frame_max.max(4096) as usize - 8;
         for part in body.chunks(payload_max) {
             bytes.extend(Frame::new(BODY, channel, part).bytes());
         }
-        self.socket.send(&bytes);
-        if let Some(confirms) = self.confirming.get_mut(&channel) {
-            confirms.published += 1;
-            confirms.open.insert(confirms.published);
-        }
+        bytes
     }
 
     /// Publishes a message.
@@ -657,38 +669,43 @@ impl Client {
 
     #[track_caller]
     fn handshake<M: Method>(&mut self) -> Result<M, End> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            if let Some(incoming) = self.inbox.pop_front() {
-                if let Some(closed) = incoming.closed() {
-                    self.send(0, &ConnectionCloseOk::default());
-                    self.socket.rest(PATIENCE);
-                    return Err(End::Closed(closed));
-                }
-                let described = incoming.describe();
-                return Ok(incoming
-                    .get()
-                    .unwrap_or_else(|| panic!("expected {}, got {described}", M::NAME)));
-            }
-            match self.socket.frame(deadline.saturating_duration_since(Instant::now())) {
-                Input::Frame(frame) => self.accept(frame),
-                Input::Gone => return Err(End::Dropped),
-                Input::Silence => panic!("no {} within {PATIENCE:?}", M::NAME),
-            }
+        let incoming = match self.try_wait(PATIENCE, |_| true) {
+            Ok(incoming) => incoming,
+            Err(WaitError::Dropped) => return Err(End::Dropped),
+            Err(WaitError::TimedOut) => panic!("no {} within {PATIENCE:?}", M::NAME),
+        };
+        match incoming.get() {
+            Some(method) => Ok(method),
+            None => Err(End::Closed(self.settle_close(&incoming, M::NAME))),
         }
     }
 
     #[track_caller]
     fn wait(&mut self, wanted: impl Fn(&Incoming) -> bool) -> Incoming {
-        let deadline = Instant::now() + PATIENCE;
+        match self.try_wait(PATIENCE, wanted) {
+            Ok(incoming) => incoming,
+            Err(WaitError::Dropped) => panic!("the broker dropped the connection; waiting: {}", self.describe_inbox()),
+            Err(WaitError::TimedOut) => panic!("not within {PATIENCE:?}; waiting: {}", self.describe_inbox()),
+        }
+    }
+
+    /// Takes the first wanted method, and keeps the others in order. Data that has arrived is read even after the timeout.
+    pub(crate) fn try_wait(
+        &mut self,
+        within: Duration,
+        wanted: impl Fn(&Incoming) -> bool,
+    ) -> Result<Incoming, WaitError> {
+        let deadline = Instant::now() + within;
+        let mut skipped = 0;
         loop {
-            if let Some(at) = self.inbox.iter().position(&wanted) {
-                return self.inbox.remove(at).expect("the position was just found");
+            if let Some(at) = self.inbox.range(skipped..).position(&wanted) {
+                return Ok(self.inbox.remove(skipped + at).expect("the position was just found"));
             }
+            skipped = self.inbox.len();
             match self.socket.frame(deadline.saturating_duration_since(Instant::now())) {
                 Input::Frame(frame) => self.accept(frame),
-                Input::Gone => panic!("the broker dropped the connection; waiting: {}", self.describe_inbox()),
-                Input::Silence => panic!("not within {PATIENCE:?}; waiting: {}", self.describe_inbox()),
+                Input::Gone => return Err(WaitError::Dropped),
+                Input::Silence => return Err(WaitError::TimedOut),
             }
         }
     }

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::amqp::Login;
+
 /// Initial number of nodes.
 pub const NODES: usize = 3;
 /// Maximum number of nodes; those beyond [`NODES`] join later.
@@ -164,6 +166,14 @@ impl Cluster {
     /// Where clients connect.
     pub fn address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + node)
+    }
+
+    /// The default handshake parameters for a client of this node.
+    pub fn login(&self, node: usize) -> Login {
+        Login {
+            address: Some(self.address(node)),
+            ..Login::default()
+        }
     }
 
     /// Where other nodes connect.

@@ -1,4 +1,5 @@
-//! Shared test support: a raw AMQP client, a client that tolerates broker crashes, and clusters of real processes.
+//! The harness for tests against real processes: a raw AMQP client, a wrapper of it that tolerates broker crashes, and
+//! clusters.
 
 pub mod amqp;
 pub mod client;

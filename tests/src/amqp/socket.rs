@@ -4,6 +4,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use bytes::{Buf as _, BytesMut};
+
 use super::method::Method;
 use super::wire::{Reader, Wire, Writer};
 
@@ -97,7 +99,7 @@ pub enum Input {
 /// A TCP connection to a broker, without any protocol state.
 pub struct Socket {
     stream: TcpStream,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     gone: bool,
 }
 
@@ -118,19 +120,24 @@ impl Socket {
         stream.set_nodelay(true).expect("a fresh socket takes options");
         Self {
             stream,
-            buffer: Vec::new(),
+            buffer: BytesMut::new(),
             gone: false,
         }
     }
 
     /// Writes bytes; a failure shows up on a later read.
     pub fn send(&mut self, bytes: &[u8]) {
-        if let Err(error) = self.stream.write_all(bytes) {
+        if let Err(error) = self.try_send(bytes) {
             assert!(
                 matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset),
                 "writing to the broker: {error}"
             );
         }
+    }
+
+    /// Writes bytes, and returns any failure.
+    pub(crate) fn try_send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        self.stream.write_all(bytes)
     }
 
     /// Closes the socket without connection.close.
@@ -145,7 +152,7 @@ impl Socket {
         self.stream
             .set_read_timeout(Some(left))
             .expect("a positive time-out is accepted");
-        let mut chunk = vec![0; 64 * 1024];
+        let mut chunk = [0; 64 * 1024];
         match self.stream.read(&mut chunk) {
             Ok(0) => self.gone = true,
             Ok(count) => self.buffer.extend_from_slice(&chunk[..count]),
@@ -181,7 +188,7 @@ impl Socket {
         );
         let end = u8::take(&mut reader)?;
         assert_eq!(end, FRAME_END, "the broker's frame does not end in 0xCE");
-        self.buffer.drain(..payload.len() + 8);
+        self.buffer.advance(payload.len() + 8);
         Some(Frame { kind, channel, payload })
     }
 
@@ -196,6 +203,6 @@ impl Socket {
                 self.buffer
             );
         }
-        std::mem::take(&mut self.buffer)
+        self.buffer.split().to_vec()
     }
 }

@@ -1,4 +1,4 @@
-//! Helpers for all cases: unique names with cleanup, and shorthands for common methods.
+//! Helpers for all cases: unique names with cleanup, operator commands, and expected differences from RabbitMQ.
 
 use std::cell::RefCell;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use warren_tests::amqp::method::*;
-use warren_tests::amqp::wire::{Properties, Table};
+pub(crate) use warren_tests::amqp::shorthand::*;
 use warren_tests::amqp::{Client, End, Login, plain};
 
 use crate::differences;
@@ -170,146 +170,6 @@ impl Drop for Case {
         if cleaner.join().is_err() && !std::thread::panicking() {
             panic!("the case's queues and exchanges could not be deleted");
         }
-    }
-}
-
-pub(crate) fn durable(queue: &str) -> QueueDeclare {
-    QueueDeclare {
-        queue: queue.into(),
-        durable: true,
-        ..Default::default()
-    }
-}
-
-/// A durable queue of a type, with arguments.
-pub(crate) fn with(queue: &str, kind: &str, arguments: Table) -> QueueDeclare {
-    let mut all = Table::from([("x-queue-type", kind)]);
-    all.0.extend(arguments.0);
-    QueueDeclare {
-        arguments: all,
-        ..durable(queue)
-    }
-}
-
-pub(crate) fn exclusive(queue: &str) -> QueueDeclare {
-    QueueDeclare {
-        queue: queue.into(),
-        exclusive: true,
-        ..Default::default()
-    }
-}
-
-pub(crate) fn passive(queue: &str) -> QueueDeclare {
-    QueueDeclare {
-        queue: queue.into(),
-        passive: true,
-        ..Default::default()
-    }
-}
-
-pub(crate) fn quorum(queue: &str) -> QueueDeclare {
-    QueueDeclare {
-        arguments: Table::from([("x-queue-type", "quorum")]),
-        ..durable(queue)
-    }
-}
-
-pub(crate) fn exchange(name: &str, kind: &str) -> ExchangeDeclare {
-    ExchangeDeclare {
-        exchange: name.into(),
-        kind: kind.into(),
-        durable: true,
-        ..Default::default()
-    }
-}
-
-pub(crate) fn bind(queue: &str, exchange: &str, routing_key: &str) -> QueueBind {
-    QueueBind {
-        queue: queue.into(),
-        exchange: exchange.into(),
-        routing_key: routing_key.into(),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn unbind(queue: &str, exchange: &str, routing_key: &str) -> QueueUnbind {
-    QueueUnbind {
-        queue: queue.into(),
-        exchange: exchange.into(),
-        routing_key: routing_key.into(),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn delete(queue: &str) -> QueueDelete {
-    QueueDelete {
-        queue: queue.into(),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn consume(queue: &str, tag: &str) -> BasicConsume {
-    BasicConsume {
-        queue: queue.into(),
-        consumer_tag: tag.into(),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn prefetch(count: u16) -> BasicQos {
-    BasicQos {
-        prefetch_count: count,
-        ..Default::default()
-    }
-}
-
-/// Publishes persistent messages straight to a queue and waits until the broker has them all.
-#[track_caller]
-pub(crate) fn fill(client: &mut Client, queue: &str, bodies: &[&str]) {
-    let channel = client.channel();
-    client.confirm(channel);
-    for body in bodies {
-        client.publish(channel, "", queue, &Properties::persistent(), body.as_bytes());
-    }
-    client.confirmed(channel);
-    client.call(
-        channel,
-        &ChannelClose {
-            code: 200,
-            ..Default::default()
-        },
-    );
-}
-
-/// Ready messages and consumers of a queue.
-#[track_caller]
-pub(crate) fn counts(client: &mut Client, channel: u16, queue: &str) -> (u32, u32) {
-    let answer = client.call(channel, &passive(queue));
-    (answer.messages, answer.consumers)
-}
-
-/// Waits until a queue has the given number of ready messages.
-#[track_caller]
-pub(crate) fn until_ready(client: &mut Client, channel: u16, queue: &str, messages: u32) {
-    let mut last = 0;
-    client.until(&format!("{messages} ready messages in {queue}"), |client| {
-        last = counts(client, channel, queue).0;
-        (last == messages).then_some(())
-    });
-}
-
-/// Takes every ready message, in order, acknowledging all.
-#[track_caller]
-pub(crate) fn drain(client: &mut Client, channel: u16, queue: &str) -> Vec<String> {
-    std::iter::from_fn(|| client.get(channel, queue, true))
-        .map(|(delivery, _)| delivery.text())
-        .collect()
-}
-
-pub(crate) fn ack(delivery_tag: u64) -> BasicAck {
-    BasicAck {
-        delivery_tag,
-        multiple: false,
     }
 }
 

@@ -1,37 +1,14 @@
 //! Configured limits on channels, consumers, queues, exchanges and virtual hosts.
 
 use warren_tests::amqp::method::*;
+use warren_tests::amqp::shorthand::{consume, durable, exchange};
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::amqp::{Client, End, Login};
+use warren_tests::amqp::{Client, End};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
-
-fn login(cluster: &Cluster, node: usize) -> Login {
-    Login {
-        address: Some(cluster.address(node)),
-        ..Login::default()
-    }
-}
-
-fn queue(name: &str) -> QueueDeclare {
-    QueueDeclare {
-        queue: name.into(),
-        durable: true,
-        ..Default::default()
-    }
-}
-
-fn exchange(name: &str) -> ExchangeDeclare {
-    ExchangeDeclare {
-        exchange: name.into(),
-        kind: "direct".into(),
-        durable: true,
-        ..Default::default()
-    }
-}
 
 /// Opens a connection with `channels` channels.
 fn with_channels(cluster: &Cluster, node: usize, channels: usize) -> Client {
-    let mut client = login(cluster, node).connect();
+    let mut client = cluster.login(node).connect();
     for _ in 0..channels {
         client.channel();
     }
@@ -59,10 +36,10 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
     let mut far = with_channels(&cluster, 1, 3);
     one.close();
     await_some("room for channels again", PATIENCE, || {
-        let mut client = login(&cluster, 0).connect();
+        let mut client = cluster.login(0).connect();
         match client.try_call(1, &ChannelOpen::default()) {
             Ok(_) => {
-                client.call(1, &queue("first"));
+                client.call(1, &durable("first"));
                 client.close();
                 Ok(())
             }
@@ -71,10 +48,10 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
     });
 
     // Without an explicit queue type the node's default applies; an explicit type overrides it.
-    far.call(1, &queue("first"));
+    far.call(1, &durable("first"));
     let classic = QueueDeclare {
         arguments: Table::from([("x-queue-type", Value::from("classic"))]),
-        ..queue("first")
+        ..durable("first")
     };
     let text = "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'first' in vhost '/': received 'classic' \
                 but current is 'quorum'";
@@ -83,21 +60,22 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
         2,
         &QueueDeclare {
             arguments: Table::from([("x-queue-type", Value::from("classic"))]),
-            ..queue("second")
+            ..durable("second")
         },
     );
     let text = "PRECONDITION_FAILED - cannot declare queue 'third': queue limit in cluster (2) is reached";
-    far.refused(3, &queue("third")).channel_error::<QueueDeclare>(406, text);
+    far.refused(3, &durable("third"))
+        .channel_error::<QueueDeclare>(406, text);
     // An existing queue can still be redeclared.
-    far.call(2, &queue("first"));
+    far.call(2, &durable("first"));
 
     // Seven exchanges are predeclared.
-    far.call(2, &exchange("eighth"));
+    far.call(2, &exchange("eighth", "direct"));
     let channel = far.channel();
     let text = "PRECONDITION_FAILED - cannot declare exchange 'ninth' in vhost '/': exchange limit of 8 is reached";
-    far.refused(channel, &exchange("ninth"))
+    far.refused(channel, &exchange("ninth", "direct"))
         .channel_error::<ExchangeDeclare>(406, text);
-    far.call(2, &exchange("eighth"));
+    far.call(2, &exchange("eighth", "direct"));
 
     let refused = cluster.ctl(0, &["add_vhost", "more"]).expect_err("one is enough");
     assert!(
@@ -105,14 +83,9 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
         "{refused}"
     );
 
-    let consume = |tag: &str| BasicConsume {
-        queue: "first".into(),
-        consumer_tag: tag.into(),
-        ..Default::default()
-    };
-    far.call(2, &consume("one"));
-    far.refused(2, &consume("two"))
+    far.call(2, &consume("first", "one"));
+    far.refused(2, &consume("first", "two"))
         .connection_error::<BasicConsume>(530, "NOT_ALLOWED - reached maximum (1) of consumers per channel");
-    assert_eq!(login(&cluster, 1).attempt().map(Client::close), Ok::<(), End>(()));
+    assert_eq!(cluster.login(1).attempt().map(Client::close), Ok::<(), End>(()));
     cluster.finish();
 }

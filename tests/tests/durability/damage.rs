@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use warren_tests::client::{Event, Session, Tags};
+use warren_tests::client::{Event, Session};
 use warren_tests::cluster::{Cluster, PATIENCE, name, pause};
 
 use crate::history::{History, Sending, check};
-use crate::load::{body, receipt};
+use crate::load::{body, take_until_empty};
 
 const QUEUE: &str = "damaged";
 const COUNT: u64 = 200;
@@ -37,31 +37,7 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
 /// Drains the queue through a node, and checks that it held exactly the confirmed messages.
 #[track_caller]
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a majority serves");
-    session.consume(QUEUE, 100, PATIENCE).expect("a majority serves");
-    let mut receipts = Vec::new();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match session.next(Duration::from_millis(200)).expect("the consumer stays") {
-            Some(Event::Delivered(delivery)) => {
-                receipts.push(receipt(QUEUE, &delivery));
-                session
-                    .ack(Tags {
-                        tag: delivery.tag,
-                        multiple: false,
-                    })
-                    .expect("the consumer stays");
-            }
-            Some(other) => panic!("to a consumer: {other:?}"),
-            None => {
-                let row = cluster.queue(node, QUEUE).unwrap_or_default();
-                if row["state"] == "running" && row["messages"] == 0 {
-                    break;
-                }
-                assert!(Instant::now() < deadline, "{what}: not empty: {row}");
-            }
-        }
-    }
+    let receipts = take_until_empty(cluster, node, QUEUE, 100);
     let sendings = (0..count)
         .map(|message| Sending {
             message,

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use warren_tests::amqp::method::QueueDeclare;
+use warren_tests::amqp::shorthand::with;
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
@@ -45,14 +45,8 @@ fn each_arrives_once_whoever_leads() {
         ),
     ] {
         let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-        let mut fields = vec![("x-queue-type".to_owned(), Value::from("quorum"))];
-        fields.extend(arguments.into_iter().map(|(key, value)| (key.to_owned(), value)));
-        let declare = QueueDeclare {
-            queue: queue.into(),
-            durable: true,
-            arguments: Table(fields),
-            ..Default::default()
-        };
+        let arguments = arguments.into_iter().map(|(key, value)| (key.to_owned(), value));
+        let declare = with(queue, "quorum", Table(arguments.collect()));
         session.call(&declare, PATIENCE).expect("a whole cluster declares");
         session.close(PATIENCE).expect("a whole cluster closes");
     }

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use warren_tests::amqp::method::{ExchangeDeclare, QueueBind};
 use warren_tests::amqp::wire::{Properties, Table, Value};
-use warren_tests::client::{Event, Session, Tags};
+use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, name};
 
-use crate::load::take_each_once;
+use crate::load::{await_confirms, take_each_once};
 
 const TARGET: &str = "delays.target";
 const ROUNDS: usize = 3;
@@ -37,20 +37,6 @@ fn declare(cluster: &Cluster, node: usize, exchange: &str) {
     session.close(PATIENCE).expect("a whole cluster closes");
 }
 
-/// Waits until everything published is confirmed.
-fn confirmed(session: &mut Session, open: &mut Vec<u64>) {
-    let deadline = Instant::now() + PATIENCE;
-    while !open.is_empty() {
-        match session.next(PATIENCE).expect("its node is not killed") {
-            Some(Event::Confirmed(Tags { tag, multiple })) => {
-                open.retain(|number| if multiple { *number > tag } else { *number != tag });
-            }
-            other => panic!("{other:?} instead of a confirm"),
-        }
-        assert!(Instant::now() < deadline, "not confirmed: {} messages", open.len());
-    }
-}
-
 #[test]
 fn each_comes_once_and_in_time_whoever_leads() {
     let mut cluster = Cluster::start();
@@ -60,12 +46,12 @@ fn each_comes_once_and_in_time_whoever_leads() {
         .declare(TARGET, "quorum", PATIENCE)
         .expect("a whole cluster declares");
     session.confirm(PATIENCE).expect("confirms");
-    let mut open = Vec::new();
     for round in 0..ROUNDS {
         // Clients use only the first node. The others lead in turn, and are killed while they hold delayed messages.
         let victim = 1 + round % 2;
         let exchange = format!("delays.{round}");
         declare(&cluster, victim, &exchange);
+        let before = session.published();
         for number in 0..EACH {
             let delay = DELAY_MS + 2 * number;
             let properties = Properties {
@@ -77,10 +63,11 @@ fn each_comes_once_and_in_time_whoever_leads() {
             };
             let due_ms = u64::try_from(began.elapsed().as_millis()).expect("a short test") + delay;
             let body = format!("{} {due_ms}", session.published() + 1);
-            let tag = session.publish_to(&exchange, "k", &properties, body.as_bytes());
-            open.push(tag.expect("its node is not killed"));
+            session
+                .publish_to(&exchange, "k", &properties, body.as_bytes())
+                .expect("its node is not killed");
         }
-        confirmed(&mut session, &mut open);
+        await_confirms(&mut session, before);
         cluster.kill(victim);
         println!("round {round}: {} killed with all confirmed", name(victim));
         if round + 1 == ROUNDS {

@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
+use warren_tests::amqp::shorthand::{ack, consume, drain, with};
 use warren_tests::amqp::wire::{Properties, Table, Value};
-use warren_tests::amqp::{Client, Login};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 /// Delay of the pending action: long enough to kill the leader meanwhile.
@@ -20,14 +21,6 @@ struct World {
     client: Client,
 }
 
-fn connect(cluster: &Cluster, node: usize) -> Client {
-    let login = Login {
-        address: Some(cluster.address(node)),
-        ..Login::default()
-    };
-    login.connect()
-}
-
 /// Asserts that the pending action did not happen early. Allows 1 ms, because brokers truncate time to milliseconds.
 fn not_before(began: Instant, what: &str) {
     let pending = Duration::from_millis(PENDING_MS.unsigned_abs().into());
@@ -38,25 +31,17 @@ fn not_before(began: Instant, what: &str) {
 impl World {
     fn new() -> Self {
         let cluster = Cluster::start();
-        let client = connect(&cluster, HOME);
+        let client = cluster.login(HOME).connect();
         Self { cluster, client }
     }
 
     /// A quorum queue that the victim leads.
     #[track_caller]
     fn queue(&mut self, queue: &str, arguments: &[(&str, Value)]) -> String {
-        let mut there = connect(&self.cluster, VICTIM);
+        let mut there = self.cluster.login(VICTIM).connect();
         let channel = there.channel();
-        let mut all = Table::from([("x-queue-type", "quorum")]);
-        all.0
-            .extend(arguments.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
-        let declare = QueueDeclare {
-            queue: queue.into(),
-            durable: true,
-            arguments: all,
-            ..Default::default()
-        };
-        there.call(channel, &declare);
+        let arguments = arguments.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+        there.call(channel, &with(queue, "quorum", Table(arguments.collect())));
         there.close();
         self.cluster.lead(HOME, queue, VICTIM);
         queue.to_owned()
@@ -96,9 +81,7 @@ impl World {
     #[track_caller]
     fn drain(&mut self, queue: &str) -> Vec<String> {
         let channel = self.client.channel();
-        std::iter::from_fn(|| self.client.get(channel, queue, true))
-            .map(|(delivery, _)| delivery.text())
-            .collect()
+        drain(&mut self.client, channel, queue)
     }
 
     /// The killed node comes back, catches up, and finds the queue empty as the others do.
@@ -113,21 +96,6 @@ impl World {
 
 fn plain() -> Properties {
     Properties::persistent()
-}
-
-fn consume(queue: &str, tag: &str) -> BasicConsume {
-    BasicConsume {
-        queue: queue.into(),
-        consumer_tag: tag.into(),
-        ..Default::default()
-    }
-}
-
-fn ack(tag: u64) -> BasicAck {
-    BasicAck {
-        delivery_tag: tag,
-        multiple: false,
-    }
 }
 
 fn reject(tag: u64) -> BasicReject {
@@ -301,7 +269,7 @@ fn consumers_take_over_and_replies_arrive() {
     let single = world.queue("single", &[("x-single-active-consumer", Value::from(true))]);
     let requests = world.queue("requests", &[]);
     // The active consumer is connected to the leader's node, and dies with it.
-    let mut dying = connect(&world.cluster, VICTIM);
+    let mut dying = world.cluster.login(VICTIM).connect();
     let theirs = dying.channel();
     dying.call(theirs, &consume(&single, "active"));
     let (second, third) = (world.client.channel(), world.client.channel());
@@ -327,7 +295,7 @@ fn consumers_take_over_and_replies_arrive() {
     world.client.confirmed(asking);
     world.kill();
 
-    let mut replier = connect(&world.cluster, (VICTIM + 1) % NODES);
+    let mut replier = world.cluster.login((VICTIM + 1) % NODES).connect();
     let answering = replier.channel();
     let asked = replier.until("the request", |client| client.get(answering, &requests, true));
     let reply_to = asked.0.content.properties().reply_to.expect("its requester's name");

@@ -318,6 +318,31 @@ pub(crate) fn take_each_once(session: &mut Session, queue: &str, total: u64, mut
     assert!(twice.is_empty(), "came more than once: {twice:?}");
 }
 
+/// Consumes and acks messages made by [`body`] until the node lists the queue as empty.
+#[track_caller]
+pub(crate) fn take_until_empty(cluster: &Cluster, node: usize, queue: &str, prefetch: u16) -> Vec<Receipt> {
+    let mut session = open(cluster, node);
+    session.consume(queue, prefetch, PATIENCE).expect("the queue is served");
+    let mut receipts = Vec::new();
+    await_some(&format!("{queue} is empty"), PATIENCE, || {
+        while let Some(event) = session.next(Duration::from_millis(200)).expect("the consumer stays") {
+            let Event::Delivered(delivery) = event else {
+                panic!("to a consumer: {event:?}")
+            };
+            receipts.push(receipt(queue, &delivery));
+            let tags = Tags {
+                tag: delivery.tag,
+                multiple: false,
+            };
+            session.ack(tags).expect("the consumer stays");
+        }
+        let row = cluster.queue(node, queue)?;
+        let empty = row["state"] == "running" && row["messages"] == 0;
+        if empty { Ok(()) } else { Err(row.to_string()) }
+    });
+    receipts
+}
+
 struct Publisher {
     shared: Arc<Shared>,
     id: u32,

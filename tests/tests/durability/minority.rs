@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use warren_tests::client::{End, Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, name};
 
-use crate::history::{History, Receipt, Sending, check};
-use crate::load::{body, publisher, receipt};
+use crate::history::{History, Sending, check};
+use crate::load::{body, publisher, take_until_empty};
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Extra time for the reply to arrive after the timeout.
@@ -85,35 +85,6 @@ impl Book {
             }
         }
         Ok(())
-    }
-}
-
-fn take_all(cluster: &Cluster, node: usize) -> Vec<Receipt> {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-    session
-        .consume(QUEUE, 0, PATIENCE)
-        .expect("a whole cluster serves consumers");
-    let mut receipts = Vec::new();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match session.next(Duration::from_millis(200)).expect("the consumer stays") {
-            Some(Event::Delivered(delivery)) => {
-                receipts.push(receipt(QUEUE, &delivery));
-                let tags = Tags {
-                    tag: delivery.tag,
-                    multiple: false,
-                };
-                session.ack(tags).expect("the consumer stays");
-            }
-            Some(other) => panic!("to a consumer: {other:?}"),
-            None => {
-                let row = cluster.queue(node, QUEUE).expect("a whole cluster answers");
-                if row["messages"] == 0 && row["state"] == "running" {
-                    return receipts;
-                }
-                assert!(Instant::now() < deadline, "the queue does not become empty: {row}");
-            }
-        }
     }
 }
 
@@ -197,7 +168,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         .expect("a whole cluster confirms");
     assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
 
-    let receipts = take_all(&cluster, dead[0]);
+    let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
     let history = History {
         sendings: [(0, book.sendings), (1, other.sendings)].into(),
         receipts: vec![receipts],

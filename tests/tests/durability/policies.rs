@@ -1,32 +1,16 @@
 //! A policy set while a queue's leader dies still applies under the next leader, and after a full cluster restart.
 
-use std::time::{Duration, Instant};
-
-use warren_tests::client::{End, Event, Session};
+use warren_tests::client::{End, Session};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+
+use crate::load::publish;
 
 const QUEUES: [(&str, &str); 2] = [("policies.classic", "classic"), ("policies.quorum", "quorum")];
 const ROUNDS: u64 = 4;
 
+#[track_caller]
 fn fill(session: &mut Session, queue: &str, messages: u64) {
-    let first = session.published() + 1;
-    let mut open: Vec<u64> = (0..messages)
-        .map(|_| session.publish(queue, b"message").expect("its node is not killed"))
-        .collect();
-    let deadline = Instant::now() + PATIENCE;
-    while !open.is_empty() {
-        match session.next(PATIENCE).expect("its node is not killed") {
-            Some(Event::Confirmed(tags)) => open.retain(|tag| {
-                if tags.multiple {
-                    *tag > tags.tag
-                } else {
-                    *tag != tags.tag
-                }
-            }),
-            other => panic!("{other:?} instead of a confirm of {first}"),
-        }
-        assert!(Instant::now() < deadline, "unconfirmed: {open:?}");
-    }
+    publish(session, queue, (0..messages).map(|_| b"message".to_vec()));
 }
 
 /// Ready messages as the operator sees them.
@@ -122,7 +106,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
             }
         });
     }
-    session.close(Duration::from_secs(5))?;
+    session.close(PATIENCE)?;
     cluster.finish();
     Ok(())
 }

@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use warren_tests::amqp::method::{BasicConsume, BasicQos, QueueDeclare};
+use warren_tests::amqp::method::{BasicConsume, BasicQos};
+use warren_tests::amqp::shorthand::with;
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
@@ -17,16 +18,8 @@ const QUIET: Duration = Duration::from_millis(300);
 const MANY: u64 = 20_000;
 
 fn declare(cluster: &Cluster, arguments: Table) {
-    let mut all = Table::from([("x-queue-type", "stream")]);
-    all.0.extend(arguments.0);
-    let declare = QueueDeclare {
-        queue: QUEUE.into(),
-        durable: true,
-        arguments: all,
-        ..Default::default()
-    };
     open(cluster, 0)
-        .call(&declare, PATIENCE)
+        .call(&with(QUEUE, "stream", arguments), PATIENCE)
         .expect("a whole cluster declares");
 }
 

@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 from urllib.parse import urlsplit
 
 URLS = os.environ["AMQP_URLS"].split(",")
@@ -29,6 +30,15 @@ def check(condition, what):
 
 def equal(actual, expected, what):
     check(actual == expected, "%s: expected %r, got %r" % (what, expected, actual))
+
+
+def until(what, condition, within=60):
+    """Polls for a condition, less often the longer it takes."""
+    deadline, pause = time.monotonic() + within, 0.02
+    while not condition():
+        check(time.monotonic() < deadline, what)
+        time.sleep(pause)
+        pause = min(pause * 1.2, 0.2)
 
 
 def give_up_after(seconds):

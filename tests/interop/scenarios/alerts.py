@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pika
 
-from common import equal
-from private_cluster import NODES, Cluster, until
+from common import equal, until
+from private_cluster import NODES, Cluster
 from prometheus_server import JOBS, for_alert, prometheus, query
 
 

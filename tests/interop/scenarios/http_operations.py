@@ -18,8 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-from common import check, equal
-from private_cluster import NODES, PATIENCE, Cluster, make_certificate, node_name, run, until
+from common import check, equal, until
+from private_cluster import NODES, PATIENCE, Cluster, make_certificate, node_name, run
 
 READS = [
     "/overview", "/nodes", "/queues", "/queues/%2F/q0", "/exchanges", "/bindings", "/vhosts", "/connections", "/channels",

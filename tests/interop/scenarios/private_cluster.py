@@ -8,12 +8,11 @@ import json
 import os
 import socket
 import subprocess
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
-from common import check
+from common import check, until
 
 NODES = (1, 2, 3)
 PATIENCE = 60
@@ -24,13 +23,6 @@ os.environ.update(no_proxy="*", NO_PROXY="*")
 def run(*command):
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=2 * PATIENCE)
     check(done.returncode == 0, "%s: %s" % (" ".join(command), done.stdout))
-
-
-def until(what, condition):
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        check(time.monotonic() < deadline, what)
-        time.sleep(0.2)
 
 
 def node_name(node):

@@ -7,13 +7,12 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
 import pika
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "python"))
-from common import URLS, check, equal, give_up_after, name, url  # noqa: E402,F401
+from common import URLS, check, equal, give_up_after, name, until, url  # noqa: E402,F401
 
 TUTORIALS = Path(__file__).resolve().parent.parent / "tutorials"
 PATIENCE = 30
@@ -89,14 +88,6 @@ def node_command(action, node):
         [*os.environ["WARREN_TEST_NODES"].split(), action, str(number)], capture_output=True, text=True, timeout=60
     )
     equal(done.returncode, 0, "%s node %d: %s" % (action, number, done.stdout + done.stderr))
-
-
-def until(what, condition):
-    """Polls for a condition."""
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        check(time.monotonic() < deadline, what)
-        time.sleep(0.02)
 
 
 class Scenario:

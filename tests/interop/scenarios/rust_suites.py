@@ -11,8 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from common import check, equal
-from private_cluster import Cluster, make_certificate, node_name, run, until
+from common import check, equal, until
+from private_cluster import Cluster, make_certificate, node_name, run
 
 # For each suite, the reasons why tests do not apply, with patterns of their names.
 LEFT_OUT = {

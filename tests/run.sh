@@ -151,7 +151,7 @@ simulation() {
 # Of the whole workspace, like the build: one package alone would get other features, and be built again.
 # Cases wait more than they work.
 conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
-durability() { cargo test --release --workspace --no-fail-fast --test durability; }
+durability() { cargo test --release --workspace --no-fail-fast --test durability -- --test-threads=3; }
 interop() { python3 tests/interop/run.py; }
 hostile() { python3 -B tests/hostile/hostile.py; }
 console() {
@@ -165,7 +165,7 @@ chaos() {
   local status=0
   # shellcheck disable=SC2046 # a list of words
   install $(missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace) || return
-  cargo test --release --workspace --no-fail-fast --test machine || status=1
+  cargo test --release --workspace --no-fail-fast --test machine -- --test-threads=2 || status=1
   tests/chaos/run.sh || status=1
   return "$status"
 }

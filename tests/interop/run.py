@@ -25,6 +25,7 @@ import sys
 import tempfile
 import time
 import zipfile
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -260,6 +261,11 @@ class Case:
 
     def __init__(self, name, command, limit=120, environment=None):
         self.name, self.command, self.limit, self.environment = name, command, limit, environment or (lambda: {})
+        self.line = []
+
+    def is_isolated(self):
+        """Whether the prepared case has a cluster of its own; see `isolated`."""
+        return self.line[:1] == ["unshare"]
 
 
 def cases(ctl):
@@ -437,14 +443,14 @@ def main():
     urls = ["amqp://%s:%s@%s/%%2F" % (user, password, endpoint) for endpoint in endpoints]
     chosen = [case for case in cases(arguments.ctl) if not arguments.only or arguments.only in case.name]
     run_id = "%x" % int(time.time() * 1000)
-    counts = {"passed": 0, "failed": 0, "not run": 0}
+    outcomes = []
 
     reasons = prepared(chosen)
 
     def one(index_and_case):
         index, case = index_and_case
         if case.name in reasons:
-            counts["not run"] += 1
+            outcomes.append("not run")
             print("NOT RUN %s %s" % (case.name, reasons[case.name]), flush=True)
             return
         at = index % len(urls)
@@ -457,20 +463,28 @@ def main():
             PYTHONUNBUFFERED="1",
         )
         passed, output, seconds = run(case, environment)
-        counts["passed" if passed else "failed"] += 1
+        outcomes.append("passed" if passed else "failed")
         if passed:
             print("ok %s %.1fs" % (case.name, seconds), flush=True)
         else:
             print("FAIL %s %.1fs\n%s" % (case.name, seconds, output), flush=True)
 
-    # Tutorials and scenarios share the tutorials' queue names, so they take turns.
-    numbered = list(enumerate(chosen))
-    with ThreadPoolExecutor(max(1, arguments.jobs)) as pool:
-        list(pool.map(one, [entry for entry in numbered if not entry[1].name.startswith(("tutorial", "scenario"))]))
-    for entry in numbered:
-        if entry[1].name.startswith(("tutorial", "scenario")):
-            one(entry)
+    # Isolated cases cannot disturb the shared cluster, so they run alongside the others, one at a time.
+    background = ThreadPoolExecutor(1)
+    try:
+        pending = background.map(one, [entry for entry in enumerate(chosen) if entry[1].is_isolated()])
+        shared = [entry for entry in enumerate(chosen) if not entry[1].is_isolated()]
+        with ThreadPoolExecutor(max(1, arguments.jobs)) as pool:
+            list(pool.map(one, [entry for entry in shared if not entry[1].name.startswith(("tutorial", "scenario"))]))
+        # Tutorials and scenarios share the tutorials' queue names, so they take turns.
+        for entry in shared:
+            if entry[1].name.startswith(("tutorial", "scenario")):
+                one(entry)
+        list(pending)
+    finally:
+        background.shutdown(cancel_futures=True)
 
+    counts = Counter(outcomes)
     not_run = ", %d not run" % counts["not run"] if counts["not run"] else ""
     print("%d passed, %d failed%s" % (counts["passed"], counts["failed"] + counts["not run"], not_run))
     return 1 if counts["failed"] or counts["not run"] else 0

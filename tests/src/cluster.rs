@@ -2,16 +2,19 @@
 //!
 //! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
 //! The binaries come from `WARREN_BIN`, or else from the last release build. `WARREN_TEST_LOG` sets their log filter
-//! (`debug`, `warn,warren_broker=debug`). A test process runs one cluster at a time, because several would starve each
-//! other on a small machine.
+//! (`debug`, `warn,warren_broker=debug`).
+//!
+//! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
+//! [`Cluster::prepare_alone`] is for a test that they could disturb.
 
+use std::any::Any;
 use std::fs;
 use std::io::Write as _;
-use std::net::TcpListener;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -25,7 +28,9 @@ pub const SLOTS: usize = 5;
 /// Timeout for anything that is expected to happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Timeout for a `warren ctl` call, in seconds.
-const CALL_S: u64 = 2;
+const CALL_S: u64 = 20;
+/// How long one readiness check waits for a node, in seconds.
+const READY_S: u64 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
 /// Below the ephemeral port range.
@@ -33,7 +38,8 @@ const FIRST_PORT: u16 = 28_000;
 const PORTS_EACH: u16 = 20;
 const SECRET: &str = "the secret of a cluster under test";
 
-static RUNNING: Mutex<()> = Mutex::new(());
+/// Every cluster holds this lock: for writing if it must run alone, otherwise for reading.
+static RUNNING: RwLock<()> = RwLock::new(());
 static NEXT_PORTS: AtomicU16 = AtomicU16::new(FIRST_PORT);
 
 /// A test cluster of real broker processes, with its own directory and ports.
@@ -47,7 +53,8 @@ pub struct Cluster {
     variables: Vec<(String, String)>,
     /// The test finished cleanly, so the directory need not be kept.
     finished: bool,
-    _alone: MutexGuard<'static, ()>,
+    /// The read or write guard of [`RUNNING`].
+    _running: Box<dyn Any>,
 }
 
 /// The result of a node start that failed as expected.
@@ -67,16 +74,23 @@ impl Cluster {
     /// Like [`Cluster::start`], with options given as environment variables.
     pub fn start_with(options: &[(&str, &str)]) -> Self {
         let mut cluster = Self::prepare(options);
-        for node in 0..NODES {
-            cluster.spawn(node);
-        }
-        cluster.await_healthy();
+        cluster.start_all();
         cluster
     }
 
     /// Writes the configuration files without starting any node.
     pub fn prepare(options: &[(&str, &str)]) -> Self {
-        let alone = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = RUNNING.read().unwrap_or_else(PoisonError::into_inner);
+        Self::prepare_holding(Box::new(shared), options)
+    }
+
+    /// Like [`Cluster::prepare`], but no other cluster of this process runs until this one is dropped.
+    pub fn prepare_alone(options: &[(&str, &str)]) -> Self {
+        let alone = RUNNING.write().unwrap_or_else(PoisonError::into_inner);
+        Self::prepare_holding(Box::new(alone), options)
+    }
+
+    fn prepare_holding(running: Box<dyn Any>, options: &[(&str, &str)]) -> Self {
         let ports = free_ports();
         let directory = std::env::temp_dir().join(format!("warren-durability.{}.{ports}", std::process::id()));
         fs::create_dir_all(&directory).expect("the directory for temporary files can be written");
@@ -91,7 +105,7 @@ impl Cluster {
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect(),
             finished: false,
-            _alone: alone,
+            _running: running,
         };
         for node in 0..NODES {
             fs::create_dir_all(cluster.path(node)).expect("the directory can be written");
@@ -246,6 +260,15 @@ impl Cluster {
         self.await_ready(node);
     }
 
+    /// Starts the three initial nodes and waits until the cluster is healthy.
+    #[track_caller]
+    pub fn start_all(&mut self) {
+        for node in 0..NODES {
+            self.spawn(node);
+        }
+        self.await_healthy();
+    }
+
     /// Starts a node that must fail to start, and returns its exit status and log.
     #[track_caller]
     pub fn refused(&mut self, node: usize, variables: &[(&str, &str)]) -> Failed {
@@ -369,7 +392,7 @@ impl Cluster {
         self.ctl_within(node, CALL_S, arguments)
     }
 
-    /// Like [`Cluster::ctl`], with a timeout in seconds for slow commands.
+    /// Like [`Cluster::ctl`], with another timeout, in seconds.
     pub fn ctl_within(&self, node: usize, within_s: u64, arguments: &[&str]) -> Result<String, String> {
         let timeout = within_s.to_string();
         let output = own(&self.binaries.join("warren"))
@@ -444,12 +467,17 @@ impl Cluster {
         });
     }
 
+    /// Checks whether a node serves clients, and waits only briefly for that.
+    pub fn is_ready(&self, node: usize) -> Result<(), String> {
+        self.ctl_within(node, READY_S, &["await_startup"]).map(drop)
+    }
+
     /// Waits until a node serves clients.
     #[track_caller]
     pub fn await_ready(&mut self, node: usize) {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let answer = self.ctl(node, &["await_startup"]);
+            let answer = self.is_ready(node);
             if answer.is_ok() {
                 return;
             }
@@ -480,7 +508,7 @@ impl Cluster {
     /// Checks the condition of [`Cluster::await_healthy`] once. The error says what is missing.
     pub fn is_whole(&self) -> Result<(), String> {
         for node in &self.members {
-            self.ctl(*node, &["await_startup"])?;
+            self.is_ready(*node)?;
             self.sees_all(*node)?;
         }
         self.replicas_level()
@@ -647,7 +675,8 @@ fn free_ports() -> u16 {
     for _ in 0..200 {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
         let needed = u16::try_from(3 * SLOTS).unwrap_or(PORTS_EACH);
-        if (first..first + needed).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
+        // Probing with a listener could block the port: a child that another thread starts holds it until its exec.
+        if (first..first + needed).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
             return first;
         }
     }

@@ -113,10 +113,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
 
     // The entry stays skipped after a full cluster restart, under any leader.
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     let mut session = Session::open(&cluster.address(1), PATIENCE).expect("it serves");
     take_each_once(&mut session, "sick", 6, |delivery| {
         let text = String::from_utf8_lossy(&delivery.body).into_owned();

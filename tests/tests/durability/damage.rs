@@ -211,7 +211,7 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     cluster.spawn(1);
     // If the two wrongly form a quorum, they will have done so by this deadline.
     let deadline = Instant::now() + ALONE;
-    while cluster.runs(1) && Instant::now() < deadline && cluster.ctl(1, &["await_startup"]).is_err() {
+    while cluster.runs(1) && Instant::now() < deadline && cluster.is_ready(1).is_err() {
         pause();
     }
     println!(

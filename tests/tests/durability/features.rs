@@ -30,7 +30,11 @@ fn not_before(began: Instant, what: &str) {
 
 impl World {
     fn new() -> Self {
-        let cluster = Cluster::start();
+        Self::start(Cluster::prepare(&[]))
+    }
+
+    fn start(mut cluster: Cluster) -> Self {
+        cluster.start_all();
         let client = cluster.login(HOME).connect();
         Self { cluster, client }
     }
@@ -114,7 +118,8 @@ fn letters_to(target: &str) -> [(&'static str, Value); 2] {
 
 #[test]
 fn times_that_run_come_to_their_end() {
-    let mut world = World::new();
+    // Alone: the setup has to finish within `PENDING_MS`.
+    let mut world = World::start(Cluster::prepare_alone(&[]));
     let millis = || Value::I32(PENDING_MS);
     let target = world.queue("expired", &[]);
     let [exchange, key] = letters_to(&target);

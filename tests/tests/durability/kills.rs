@@ -48,10 +48,7 @@ fn all_nodes_are_killed_together() {
         load.await_confirms(3 * PROGRESS, PATIENCE);
         cluster.kill_all(&[0, 1, 2]);
         let at = Instant::now();
-        for node in 0..NODES {
-            cluster.spawn(node);
-        }
-        cluster.await_healthy();
+        cluster.start_all();
         println!("all killed, whole again after {:.2} s", at.elapsed().as_secs_f32());
     }
     load.await_confirms(PROGRESS, PATIENCE);

@@ -16,7 +16,7 @@ const NEW: usize = 3;
 /// Runs an operator command that must be refused with the given reason.
 #[track_caller]
 pub(crate) fn refused(cluster: &Cluster, node: usize, arguments: &[&str], reason: &str) {
-    let error = cluster.ctl_within(node, 20, arguments).expect_err("it cannot be");
+    let error = cluster.ctl(node, arguments).expect_err("it cannot be");
     assert!(error.contains(reason), "{arguments:?}: {error}");
 }
 
@@ -212,7 +212,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     assert!(cluster.stop(NEW).success());
     let reason = "1 queue(s) have their only replica on node warren4";
     await_some("it is down", PATIENCE, || {
-        match cluster.ctl_within(0, 20, &["forget_cluster_node", "warren4"]) {
+        match cluster.ctl(0, &["forget_cluster_node", "warren4"]) {
             Err(error) if error.contains(reason) && error.contains("'nodes.only'") => Ok(()),
             other => Err(format!("{other:?}")),
         }

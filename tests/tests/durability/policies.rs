@@ -78,10 +78,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
     }
     session.close(PATIENCE)?;
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..3 {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     let mut session = Session::open(&cluster.address(2), PATIENCE)?;
     session.confirm(PATIENCE)?;
     for (queue, _) in QUEUES {

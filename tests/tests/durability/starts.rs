@@ -52,7 +52,9 @@ fn names(what: &str, failed: &Failed, parts: &[&str]) {
 
 #[test]
 fn bad_starts_are_refused_by_name_and_the_others_go_on() {
-    let mut cluster = Cluster::start();
+    // Alone: a process that another test starts would hold this test's listeners until its exec.
+    let mut cluster = Cluster::prepare_alone(&[]);
+    cluster.start_all();
     others_serve(&cluster);
     assert!(cluster.stop(BAD).success());
 

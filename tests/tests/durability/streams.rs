@@ -135,10 +135,7 @@ fn what_is_confirmed_is_read_after_all_nodes_died() {
     let mut before = publisher(&cluster, 0);
     publish_these(&mut before, 0..MANY);
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     let mut after = publisher(&cluster, 1);
     publish_these(&mut after, MANY..MANY + 100);
     for (node, start) in [(0, 0), (1, MANY / 2 + 3), (2, MANY + 50)] {
@@ -195,10 +192,7 @@ fn what_retention_drops_is_given_back_and_stays_gone() {
     let messages = held(&cluster);
     assert!(messages < MANY / 2, "{messages} of {MANY} are there");
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     await_some("it is led", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
         if row["messages"] == messages {

@@ -114,16 +114,12 @@ impl Drop for Disk {
 
 /// A cluster of which `nodes` have disks of their own.
 fn cluster(nodes: &[usize], options: &[(&str, &str)]) -> (Cluster, Vec<Disk>) {
-    cluster_with_disks(nodes, SIZE_MIB, options)
+    start_with_disks(Cluster::prepare(options), nodes, SIZE_MIB)
 }
 
-fn cluster_with_disks(nodes: &[usize], size_mib: u64, options: &[(&str, &str)]) -> (Cluster, Vec<Disk>) {
-    let mut cluster = Cluster::prepare(options);
+fn start_with_disks(mut cluster: Cluster, nodes: &[usize], size_mib: u64) -> (Cluster, Vec<Disk>) {
     let disks = nodes.iter().map(|node| Disk::new(&cluster, *node, size_mib)).collect();
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     let mut session = Session::open(&cluster.address(nodes[0]), PATIENCE).expect("a whole cluster serves");
     session
         .declare(QUEUE, "quorum", PATIENCE)
@@ -323,7 +319,8 @@ impl Flood {
 #[test]
 fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     const WINDOW: u64 = 32;
-    let (mut cluster, disks) = cluster_with_disks(&[2], LARGE_MIB, &[]);
+    // Alone: the test needs the machine's whole write rate.
+    let (mut cluster, disks) = start_with_disks(Cluster::prepare_alone(&[]), &[2], LARGE_MIB);
     disks[0].fill(800);
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     session.confirm(PATIENCE).expect("a channel takes confirm.select");
@@ -373,10 +370,7 @@ fn the_whole_cluster_loses_its_power() {
         for disk in &disks {
             disk.replug();
         }
-        for node in 0..NODES {
-            cluster.spawn(node);
-        }
-        cluster.await_healthy();
+        cluster.start_all();
     }
     load.await_confirms(PROGRESS, PATIENCE);
     finish("power cut", cluster, load, disks);

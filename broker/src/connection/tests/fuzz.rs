@@ -4,7 +4,7 @@
 //! Most sequences contain errors. After an error, the client reopens the channel or reconnects, so that the remaining
 //! steps are tested too.
 //!
-//! `FUZZ_CASES` sequences are tried (300 by default), new ones in each run.
+//! `FUZZ_CASES` sequences are tried (300 by default), new ones in each run, on all processors.
 
 use std::cell::Cell;
 
@@ -530,10 +530,8 @@ impl Fuzzed {
     }
 }
 
-#[test]
-fn clients_can_send_anything() {
-    let cases = std::env::var("FUZZ_CASES").ok();
-    let cases = cases.map_or(300, |cases| cases.parse().expect("FUZZ_CASES is a number"));
+/// Tries `cases` random sequences. Returns the number of messages that the clients have received.
+fn try_sequences(cases: u32) -> u64 {
     let mut runner = TestRunner::new(Config {
         cases,
         failure_persistence: None,
@@ -552,10 +550,21 @@ fn clients_can_send_anything() {
     if let Err(error) = result {
         panic!("{error}");
     }
+    received.get()
+}
+
+#[test]
+fn clients_can_send_anything() {
+    let cases = std::env::var("FUZZ_CASES").ok();
+    let cases: u32 = cases.map_or(300, |cases| cases.parse().expect("FUZZ_CASES is a number"));
+    let threads = std::thread::available_parallelism().map_or(1, usize::from) as u32;
+    let workers: Vec<_> = (0..threads)
+        .map(|_| std::thread::spawn(move || try_sequences(cases.div_ceil(threads))))
+        .collect();
+    let received: u64 = workers
+        .into_iter()
+        .map(|worker| worker.join().expect("no sequence fails"))
+        .sum();
     // Otherwise the sequences would not get far enough to test anything.
-    assert!(
-        received.get() > u64::from(cases),
-        "only {} messages were received",
-        received.get()
-    );
+    assert!(received > u64::from(cases), "only {received} messages were received");
 }

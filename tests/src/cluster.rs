@@ -54,7 +54,7 @@ pub struct Cluster {
     /// The test finished cleanly, so the directory need not be kept.
     finished: bool,
     /// The read or write guard of [`RUNNING`].
-    _running: Box<dyn Any>,
+    _running: Box<dyn Any + Sync>,
 }
 
 /// The result of a node start that failed as expected.
@@ -90,7 +90,7 @@ impl Cluster {
         Self::prepare_holding(Box::new(alone), options)
     }
 
-    fn prepare_holding(running: Box<dyn Any>, options: &[(&str, &str)]) -> Self {
+    fn prepare_holding(running: Box<dyn Any + Sync>, options: &[(&str, &str)]) -> Self {
         let ports = free_ports();
         let directory = std::env::temp_dir().join(format!("warren-durability.{}.{ports}", std::process::id()));
         fs::create_dir_all(&directory).expect("the directory for temporary files can be written");

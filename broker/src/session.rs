@@ -56,7 +56,7 @@ pub(crate) use self::unacked::UnackedMessage;
 
 mod access;
 pub(crate) mod back_pressure;
-pub(crate) mod catch_up;
+pub mod catch_up;
 mod confirm;
 pub(crate) mod consume;
 pub(crate) mod content;

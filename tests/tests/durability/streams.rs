@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use warren_tests::amqp::method::{BasicConsume, BasicQos, QueueDeclare};
+use warren_tests::amqp::method::{BasicConsume, BasicQos};
+use warren_tests::amqp::shorthand::with;
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
@@ -17,16 +18,8 @@ const QUIET: Duration = Duration::from_millis(300);
 const MANY: u64 = 20_000;
 
 fn declare(cluster: &Cluster, arguments: Table) {
-    let mut all = Table::from([("x-queue-type", "stream")]);
-    all.0.extend(arguments.0);
-    let declare = QueueDeclare {
-        queue: QUEUE.into(),
-        durable: true,
-        arguments: all,
-        ..Default::default()
-    };
     open(cluster, 0)
-        .call(&declare, PATIENCE)
+        .call(&with(QUEUE, "stream", arguments), PATIENCE)
         .expect("a whole cluster declares");
 }
 
@@ -142,10 +135,7 @@ fn what_is_confirmed_is_read_after_all_nodes_died() {
     let mut before = publisher(&cluster, 0);
     publish_these(&mut before, 0..MANY);
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     let mut after = publisher(&cluster, 1);
     publish_these(&mut after, MANY..MANY + 100);
     for (node, start) in [(0, 0), (1, MANY / 2 + 3), (2, MANY + 50)] {
@@ -202,10 +192,7 @@ fn what_retention_drops_is_given_back_and_stays_gone() {
     let messages = held(&cluster);
     assert!(messages < MANY / 2, "{messages} of {MANY} are there");
     cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.spawn(node);
-    }
-    cluster.await_healthy();
+    cluster.start_all();
     await_some("it is led", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
         if row["messages"] == messages {

@@ -1,6 +1,6 @@
 //! basic.qos with `global`, between a connection and its queues.
 
-use super::harness::{Broker, Received, consume, declare, short};
+use super::harness::{Broker, Received, ack, consume, declare, short};
 use crate::amqp::Method;
 
 fn global_qos(prefetch_count: u16) -> Method {
@@ -8,13 +8,6 @@ fn global_qos(prefetch_count: u16) -> Method {
         prefetch_size: 0,
         prefetch_count,
         global: true,
-    }
-}
-
-fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck {
-        delivery_tag,
-        multiple: false,
     }
 }
 

@@ -35,6 +35,8 @@ mod options;
 mod random;
 #[path = "simulation/rest.rs"]
 mod rest;
+#[path = "simulation/routing.rs"]
+mod routing;
 #[path = "simulation/wire.rs"]
 mod wire;
 #[path = "simulation/world.rs"]
@@ -127,6 +129,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.recoveries += summary.recoveries;
                             found.1.shrunk += summary.shrunk;
                             found.1.expelled += summary.expelled;
+                            found.1.routing.include(&summary.routing);
                         }
                         Err(violation) => {
                             println!("seed {seed}: {}\n  {}", violation.0, replay(seed));
@@ -176,6 +179,10 @@ fn seeds_find_nothing() {
         sum.shrunk,
     ];
     assert!(done < 100 || !each.contains(&0), "half of it did not happen: {sum:?}");
+    assert!(
+        done < 100 || sum.routing.is_complete(),
+        "some routing rules were never checked: {sum:?}"
+    );
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }

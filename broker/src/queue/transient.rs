@@ -209,6 +209,11 @@ impl TransientQueue {
         self.metadata.remove_queue(self.queue.group);
     }
 
+    /// Read access to the state machine.
+    pub fn machine(&self) -> &QueueMachine {
+        &self.machine
+    }
+
     fn group(&self) -> GroupId {
         self.queue.group
     }

@@ -20,7 +20,11 @@ use crate::metadata::{Binding, Exchange};
 
 /// The actor that updates and publishes one exchange's matcher on this node.
 #[derive(Debug)]
-pub struct ExchangeActor {
+pub struct ExchangeActor(ExchangeRoutes);
+
+/// The core of [`ExchangeActor`]: one exchange's matcher on this node.
+#[derive(Debug)]
+pub struct ExchangeRoutes {
     exchange: Arc<Exchange>,
     /// What connections route with.
     matcher: Arc<Matcher>,
@@ -31,10 +35,13 @@ impl ExchangeActor {
     /// Starts the actor without bindings; existing ones are sent to it like new ones. An exchange must have only one
     /// actor on a node.
     pub fn start(arbiter: &ArbiterHandle, exchange: Arc<Exchange>) -> Addr<Self> {
-        Self::start_in_arbiter(arbiter, move |_| Self::new(exchange))
+        Self::start_in_arbiter(arbiter, move |_| Self(ExchangeRoutes::new(exchange)))
     }
+}
 
-    fn new(exchange: Arc<Exchange>) -> Self {
+impl ExchangeRoutes {
+    /// Starts without bindings.
+    pub fn new(exchange: Arc<Exchange>) -> Self {
         let matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
         Self {
             exchange,
@@ -43,7 +50,8 @@ impl ExchangeActor {
         }
     }
 
-    fn update(&mut self, update: Update) {
+    /// Changes the matcher and publishes it.
+    pub fn update(&mut self, update: Update) {
         let mut matcher = Matcher::clone(&self.matcher);
         let updated = contain(|| {
             let (Update::Bound(binding) | Update::Unbound(binding)) = &update;
@@ -91,7 +99,7 @@ impl Handler<Update> for ExchangeActor {
     type Result = ();
 
     fn handle(&mut self, update: Update, _: &mut Self::Context) {
-        self.update(update);
+        self.0.update(update);
     }
 }
 
@@ -113,8 +121,8 @@ impl Handler<Describe> for ExchangeActor {
 
     fn handle(&mut self, _: Describe, _: &mut Self::Context) -> Self::Result {
         MessageResult(Description {
-            exchange: self.exchange.clone(),
-            bindings: self.bindings,
+            exchange: self.0.exchange.clone(),
+            bindings: self.0.bindings,
         })
     }
 }

@@ -11,11 +11,12 @@ use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
 
 use super::options::Options;
+use super::routing::RoutingChecker;
 
 /// Names one message of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MessageId {
-    /// The queue's index in the options.
+    /// The queue's index in the options; 0 in the routing workload.
     pub(crate) queue: usize,
     pub(crate) publisher: u64,
     /// The sequence number among the publisher's messages.
@@ -62,6 +63,7 @@ pub(crate) struct Checker {
     pub(crate) delivered: u64,
     /// Number of deliveries that were dead letters.
     pub(crate) letters: u64,
+    pub(crate) routing: RoutingChecker,
     pub(crate) violation: Option<Violation>,
     /// Whether to print what clients receive.
     verbose: bool,
@@ -77,7 +79,8 @@ pub(crate) fn body(id: MessageId, len: usize) -> Vec<u8> {
     body
 }
 
-fn name(body: &[u8]) -> Option<MessageId> {
+/// Reads the id from a message body.
+pub(crate) fn name(body: &[u8]) -> Option<MessageId> {
     let part = |at: usize| Some(u64::from_le_bytes(body.get(at * 8..at * 8 + 8)?.try_into().ok()?));
     Some(MessageId {
         queue: usize::try_from(part(0)?).ok()?,
@@ -94,7 +97,7 @@ impl Checker {
         }
     }
 
-    fn say(&self, what: impl FnOnce() -> String) {
+    pub(crate) fn say(&self, what: impl FnOnce() -> String) {
         if self.verbose {
             println!("{:>12}  {}", "", what());
         }
@@ -122,6 +125,7 @@ impl Checker {
         for message in self.messages.values_mut() {
             message.pardoned = true;
         }
+        self.routing.pardon_all();
         self.stream.clear();
         self.offsets.clear();
         // Group ids and log indexes known only to the lost nodes will be reused.
@@ -231,22 +235,25 @@ impl Checker {
 
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
-        let core = replica.core();
-        let machine = core.machine();
+        let (group, core) = (replica.queue().group, replica.core());
+        self.machine(node, group, core.machine());
+        self.group(node, group, core);
+    }
+
+    /// Checks the machine of a replica or a transient queue after a step.
+    pub(crate) fn machine(&mut self, node: u64, group: GroupId, machine: &QueueMachine) {
         let stats = machine.stats();
         let totals = stats.totals;
         let settled = totals.acked + totals.discarded + totals.purged;
         let gone = settled + totals.over_delivery_limit + totals.expired + totals.overflowed;
         if !stats.ended && totals.published != stats.ready + stats.unacked + gone {
             self.fail(format!(
-                "node {node}, group {}: a message is in no place or in two: {stats:?}",
-                replica.queue().group
+                "node {node}, group {group}: a message is in no place or in two: {stats:?}"
             ));
         }
         if stats.ended {
-            self.ended.insert(replica.queue().group);
+            self.ended.insert(group);
         }
-        self.group(node, replica.queue().group, core);
     }
 
     /// Checks a replica of any group after a step.

@@ -1,14 +1,17 @@
 //! Clients: they speak AMQP, publish, consume, lose their connections and come back.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use warren_broker::amqp::frame::{self, Frame, Kind};
 use warren_broker::amqp::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
+use warren_broker::metadata::Catalog;
 
 use super::checker::{Checker, MessageId, body};
 use super::options::Options;
 use super::random::Random;
+use super::routing::{self, Route};
 
 /// A client's role in the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +28,10 @@ pub(crate) enum Purpose {
     Delete(usize),
     /// Reads each message of the stream once from the start, resuming after reconnects.
     Read,
+    /// Publishes to the exchanges of the routing workload.
+    Route,
+    /// Consumes from the queue of one subscriber of the routing workload, and changes its bindings.
+    Subscribe(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +40,11 @@ enum Phase {
     Opening,
     /// Holds the number of declarations answered so far.
     Declaring(usize),
+    /// In the routing workload: holds the number of declarations and bindings that are not answered yet.
+    Preparing(usize),
     Running,
+    /// A subscriber waits for the answer to a change of its bindings.
+    Rebinding,
     Closed,
 }
 
@@ -66,9 +77,11 @@ pub(crate) struct Client {
     no_ack: bool,
     /// In the drain phase the client acks every delivery and stops publishing.
     pub(crate) draining: bool,
+    /// The catalog of the client's node, for the routing checker. It does not affect what the client does.
+    pub(crate) catalog: Option<Arc<Catalog>>,
 }
 
-fn short(text: &str) -> ShortStr {
+pub(crate) fn short(text: &str) -> ShortStr {
     ShortStr::new(text).expect("a short text")
 }
 
@@ -115,6 +128,7 @@ impl Client {
             prefetch: 0,
             no_ack: false,
             draining: false,
+            catalog: None,
         }
     }
 
@@ -125,8 +139,10 @@ impl Client {
     /// Whether the client has no outstanding confirms or unsettled deliveries.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {
-            Purpose::Publish => self.phase == Phase::Offline || self.unconfirmed.is_empty(),
-            Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read => self.held.is_empty(),
+            Purpose::Publish | Purpose::Route => self.phase == Phase::Offline || self.unconfirmed.is_empty(),
+            Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read | Purpose::Subscribe(_) => {
+                self.held.is_empty()
+            }
             Purpose::Delete(_) => true,
         }
     }
@@ -166,6 +182,10 @@ impl Client {
         self.getting = false;
     }
 
+    fn is_routing(&self) -> bool {
+        matches!(self.purpose, Purpose::Route | Purpose::Subscribe(_))
+    }
+
     fn enter(&mut self, phase: Phase, now_ms: u64) {
         self.phase = phase;
         self.since_ms = now_ms;
@@ -174,7 +194,9 @@ impl Client {
     /// Whether the client timed out waiting for a reply, or its connection was closed.
     pub(crate) fn gives_up(&self, now_ms: u64) -> bool {
         match self.phase {
-            Phase::Opening | Phase::Declaring(_) => now_ms >= self.since_ms + 12_000,
+            Phase::Opening | Phase::Declaring(_) | Phase::Preparing(_) | Phase::Rebinding => {
+                now_ms >= self.since_ms + 12_000
+            }
             Phase::Closed => now_ms >= self.since_ms + 20,
             Phase::Offline | Phase::Running => false,
         }
@@ -251,6 +273,16 @@ impl Client {
                 redelivered,
                 ..
             } => {
+                if let Purpose::Subscribe(at) = self.purpose {
+                    match checker.routing.delivered(at, self.connections, &body, redelivered) {
+                        Ok(id) => {
+                            checker.say(|| format!("subscriber {at} gets {id:?}, redelivered: {redelivered}"));
+                            self.held.insert(delivery_tag, id);
+                        }
+                        Err(text) => checker.fail(text),
+                    }
+                    return;
+                }
                 let letter = matches!(self.purpose, Purpose::Letters(_));
                 let Some((id, connection)) = checker.delivered(self.id, &body, redelivered, letter) else {
                     return;
@@ -315,6 +347,29 @@ impl Client {
                 );
             }
             Method::ConnectionOpenOk {} => self.put(1, &Method::ChannelOpen {}),
+            Method::ChannelOpenOk {} if self.is_routing() => {
+                let methods = match self.purpose {
+                    Purpose::Subscribe(at) => options.subscribers[at].declare(at),
+                    _ => routing::declare_exchanges(),
+                };
+                self.enter(Phase::Preparing(methods.len()), now_ms);
+                for method in &methods {
+                    self.put(1, method);
+                }
+            }
+            Method::ExchangeDeclareOk {}
+            | Method::QueueDeclareOk { .. }
+            | Method::QueueBindOk {}
+            | Method::QueueUnbindOk {}
+                if self.is_routing() =>
+            {
+                match self.phase {
+                    Phase::Preparing(1) => self.begin(now_ms, options, random),
+                    Phase::Preparing(left) => self.enter(Phase::Preparing(left - 1), now_ms),
+                    Phase::Rebinding => self.enter(Phase::Running, now_ms),
+                    _ => {}
+                }
+            }
             Method::ChannelOpenOk {} => {
                 self.enter(Phase::Declaring(0), now_ms);
                 for queue in 0..options.queues.len() {
@@ -337,6 +392,9 @@ impl Client {
             Method::BasicAck { delivery_tag, multiple } => {
                 for id in self.answered(*delivery_tag, *multiple, checker) {
                     checker.confirmed(id);
+                    if let Some(catalog) = &self.catalog {
+                        checker.routing.confirmed(id, catalog);
+                    }
                 }
             }
             Method::BasicNack {
@@ -429,14 +487,19 @@ impl Client {
     fn begin(&mut self, now_ms: u64, options: &Options, random: &mut Random) {
         self.enter(Phase::Running, now_ms);
         match self.purpose {
-            Purpose::Publish => self.put(1, &Method::ConfirmSelect { no_wait: false }),
-            Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Read => {
+            Purpose::Publish | Purpose::Route => self.put(1, &Method::ConfirmSelect { no_wait: false }),
+            Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Read | Purpose::Subscribe(_) => {
                 let mut arguments = Table::new();
                 self.prefetch = *random.pick(&options.prefetch);
                 self.no_ack = false;
                 let name = match self.purpose {
                     Purpose::Letters(queue) => letters_name(queue),
                     Purpose::Consume(queue) => queue_name(queue),
+                    Purpose::Subscribe(at) => {
+                        // With less, a long backlog would not drain in time.
+                        self.prefetch = self.prefetch.max(10);
+                        routing::queue_name(at)
+                    }
                     _ => {
                         arguments.insert("x-stream-offset", Value::I64(self.position as i64));
                         self.prefetch = self.prefetch.max(1);
@@ -469,7 +532,7 @@ impl Client {
     }
 
     /// Performs the client's next action.
-    pub(crate) fn act(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
+    pub(crate) fn act(&mut self, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
         if self.phase != Phase::Running {
             return;
         }
@@ -477,6 +540,14 @@ impl Client {
             Purpose::Publish => self.publish(options, random, checker),
             Purpose::Consume(_) | Purpose::Letters(_) => self.settle(options, random, checker),
             Purpose::Read => self.read_on(random),
+            Purpose::Route => self.route(random, checker),
+            Purpose::Subscribe(at) => {
+                self.read_on(random);
+                if !self.draining && random.chance(200) {
+                    self.put(1, &routing::rebind(at, random));
+                    self.enter(Phase::Rebinding, now_ms);
+                }
+            }
             Purpose::Get(queue) => {
                 self.settle(options, random, checker);
                 if !self.getting && self.held.len() < 5 && !self.draining {
@@ -507,7 +578,7 @@ impl Client {
         }
     }
 
-    /// Acknowledges some stream deliveries, oldest first. This only affects credit.
+    /// Acknowledges some deliveries, oldest first. For a stream, this only affects credit.
     fn read_on(&mut self, random: &mut Random) {
         let tags: Vec<u64> = self.held.keys().copied().collect();
         let Some(last) = tags.last() else { return };
@@ -551,6 +622,41 @@ impl Client {
                 ..Properties::default()
             };
             let body = Bytes::from(body(id, len));
+            put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
+            self.unconfirmed.insert(self.next_tag, id);
+            self.next_tag += 1;
+        }
+    }
+
+    /// Publishes to the exchanges now and then, for as long as the faults last.
+    fn route(&mut self, random: &mut Random, checker: &mut Checker) {
+        if self.draining || self.unconfirmed.len() >= 50 || !random.chance(1_500) {
+            return;
+        }
+        for _ in 0..random.from(1, 4) {
+            self.published += 1;
+            let id = MessageId {
+                queue: 0,
+                publisher: self.id,
+                number: self.published,
+            };
+            let route = Route::draw(random);
+            checker.say(|| format!("published {id:?} to {route:?}"));
+            checker
+                .routing
+                .published(id, self.connections, route, self.catalog.clone());
+            let method = Method::BasicPublish {
+                exchange: short(route.exchange),
+                routing_key: short(route.key),
+                mandatory: false,
+                immediate: false,
+            };
+            self.put(1, &method);
+            let properties = Properties {
+                delivery_mode: Some(2),
+                ..Properties::default()
+            };
+            let body = Bytes::from(body(id, routing::FILLER_LEN));
             put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
             self.unconfirmed.insert(self.next_tag, id);
             self.next_tag += 1;

@@ -3,8 +3,10 @@
 use warren_broker::contain::Panic;
 use warren_cluster::NodeId;
 
+use super::client::Purpose;
 use super::disk::Store;
 use super::mutation::Mutation;
+use super::node::NodeRun;
 use super::operator::Task;
 use super::world::{Ended, Event, World};
 
@@ -357,6 +359,7 @@ impl World {
 
     /// Delivers bytes to a client, or closes its socket on `None`.
     pub(crate) fn for_client(&mut self, at: usize, connection: u64, bytes: Option<bytes::Bytes>) {
+        self.refresh_catalog(at);
         let now_ms = self.now_ms();
         let seat = &mut self.seats[at];
         if seat.connection != connection || seat.client.is_offline() {
@@ -372,6 +375,18 @@ impl World {
             }
         }
         self.say_out(at);
+    }
+
+    /// Gives a publisher of the routing workload the current catalog of its node.
+    fn refresh_catalog(&mut self, at: usize) {
+        let Self { seats, nodes, .. } = self;
+        let seat = &mut seats[at];
+        if seat.client.purpose == Purpose::Route
+            && let Some((id, number, _)) = seat.server
+        {
+            let run = nodes[&id].run.as_ref().filter(|run| run.number == number);
+            seat.client.catalog = run.map(NodeRun::catalog);
+        }
     }
 
     /// Sends a client's pending output.
@@ -400,8 +415,10 @@ impl World {
         if self.seats[at].client.gives_up(now_ms) {
             return self.disconnect(at);
         }
+        self.refresh_catalog(at);
         let seat = &mut self.seats[at];
-        seat.client.act(&self.options, &mut self.work, &mut self.checker);
+        seat.client
+            .act(now_ms, &self.options, &mut self.work, &mut self.checker);
         self.say_out(at);
     }
 

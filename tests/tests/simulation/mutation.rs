@@ -1,11 +1,15 @@
 //! Mutation testing: bugs injected around the production code. The checkers must catch each one.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use warren_broker::directory::Inbound;
 use warren_broker::queue::machine::{Config, QueueMachine};
+use warren_broker::queue::transient::TransientQueue;
+use warren_broker::replicas::exchange::Update;
+use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::machine::Meta;
 use warren_proto::record::{
-    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, batches, system,
+    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, SessionId, batches, system,
 };
 
 /// An injected bug.
@@ -47,9 +51,17 @@ pub(crate) enum Mutation {
     FoundsAnew,
     /// A corrupt record is read as if it had never been written.
     SkipsCorrupt,
+    /// Exchanges ignore new bindings.
+    IgnoresBind,
+    /// Exchanges keep bindings that were removed.
+    IgnoresUnbind,
+    /// A transient queue drops its ready messages.
+    PurgesTransient,
+    /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
+    KeepsDeadSessions,
 }
 
-pub(crate) const ALL: [Mutation; 18] = [
+pub(crate) const ALL: [Mutation; 22] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -68,9 +80,57 @@ pub(crate) const ALL: [Mutation; 18] = [
     Mutation::DoesNotFence,
     Mutation::FoundsAnew,
     Mutation::SkipsCorrupt,
+    Mutation::IgnoresBind,
+    Mutation::IgnoresUnbind,
+    Mutation::PurgesTransient,
+    Mutation::KeepsDeadSessions,
 ];
 
 impl Mutation {
+    /// Whether this mutation only affects the routing workload. The others run without that.
+    pub(crate) fn needs_routing(self) -> bool {
+        matches!(
+            self,
+            Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions
+        )
+    }
+
+    /// Whether an exchange misses this change of its bindings.
+    pub(crate) fn drops_update(self, update: &Update) -> bool {
+        matches!(
+            (self, update),
+            (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_))
+        )
+    }
+
+    /// Passes a message to a transient queue on that incarnation of a node, and applies this mutation.
+    pub(crate) fn spoil_transient(
+        self,
+        queue: &mut TransientQueue,
+        message: Inbound,
+        (node, incarnation): (NodeId, u64),
+        wall_ms: u64,
+    ) {
+        match (self, &message) {
+            (Self::KeepsDeadSessions, Inbound::RunEnded { .. } | Inbound::LinkReset(_)) => return,
+            (Self::PurgesTransient, Inbound::Batch { .. }) => {
+                // The queue ends this unknown session at once, so each purge needs another id.
+                let mut batch = BatchWriter::new(
+                    SessionId {
+                        node,
+                        incarnation,
+                        id: wall_ms,
+                    },
+                    1,
+                );
+                batch.push(&Command::Purge);
+                queue.handle(Inbound::batch(node, batch.finish()), wall_ms);
+            }
+            _ => {}
+        }
+        queue.handle(message, wall_ms);
+    }
+
     /// Applies this mutation to a node's writes.
     pub(crate) fn spoil_writes(self, writes: &mut [Write]) {
         for write in writes {

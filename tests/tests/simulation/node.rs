@@ -26,7 +26,9 @@ use warren_broker::queue::WakeSchedule;
 use warren_broker::queue::client::ChannelId;
 use warren_broker::queue::replica::QueueReplica;
 use warren_broker::queue::supervisor::{Environment, SupervisedReplica};
-use warren_broker::replicas::metadata::{MetadataReplica, Recovery, Round, Setup};
+use warren_broker::queue::transient::{PagingFiles, TransientQueue};
+use warren_broker::replicas::exchange::ExchangeRoutes;
+use warren_broker::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Round, Setup, Updates};
 use warren_broker::replicas::owner::{Owner, Start};
 use warren_broker::session::leaders::Leaders;
 use warren_cluster::group::shell::Io;
@@ -41,6 +43,7 @@ use warren_proto::record::SessionId;
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
+use super::mutation::Mutation;
 use super::options::Options;
 use super::wire::Net;
 
@@ -153,6 +156,10 @@ pub(crate) struct NodeRun {
     pub(crate) metadata: MetadataReplica,
     owner: Owner<Starter>,
     pub(crate) queues: BTreeMap<GroupId, SupervisedReplica>,
+    pub(crate) transients: BTreeMap<GroupId, TransientQueue>,
+    /// By exchange id.
+    exchanges: BTreeMap<u64, ExchangeRoutes>,
+    mutation: Option<Mutation>,
     pub(crate) sessions: BTreeMap<u64, Session>,
     /// Queues whose ticks are under way.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
@@ -185,6 +192,7 @@ impl NodeRun {
         known: &[NodeId],
         members: &[NodeId],
         options: &Options,
+        mutation: Option<Mutation>,
         wall_ms: u64,
     ) -> Result<Self, Error> {
         let id = node.id;
@@ -290,6 +298,9 @@ impl NodeRun {
             metadata,
             owner,
             queues: BTreeMap::new(),
+            transients: BTreeMap::new(),
+            exchanges: BTreeMap::new(),
+            mutation,
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
             alarms: BTreeMap::new(),
@@ -310,16 +321,40 @@ impl NodeRun {
         self.metadata.has_joined()
     }
 
-    /// Performs the metadata replica's output until none is left. Only the default exchange is simulated.
+    /// Performs the metadata replica's output until none is left.
     fn carry_out(&mut self, round: Round, wall_ms: u64) -> Result<(), Error> {
         let mut next = Some(round);
         while let Some(round) = next {
+            self.update_exchanges(round.exchanges, round.updates);
             let decisions = self.metadata.publish(round.applied);
             self.owner.obey(decisions);
             self.metadata.conclude();
             next = self.metadata.drive(wall_ms)?;
         }
         Ok(())
+    }
+
+    /// Does the work of the exchanges' actors. It needs no mailboxes, because the metadata's actor waits for them.
+    fn update_exchanges(&mut self, steps: Vec<ExchangeStep>, updates: Updates) {
+        for step in steps {
+            match step {
+                ExchangeStep::Reset => self.exchanges.clear(),
+                ExchangeStep::Begin(exchange) => {
+                    drop(self.exchanges.insert(exchange.id, ExchangeRoutes::new(exchange)))
+                }
+                ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
+            }
+        }
+        for (id, updates) in updates {
+            let Some(routes) = self.exchanges.get_mut(&id) else {
+                continue;
+            };
+            for update in updates {
+                if !self.mutation.is_some_and(|mutation| mutation.drops_update(&update)) {
+                    routes.update(update);
+                }
+            }
+        }
     }
 
     fn drive(&mut self, wall_ms: u64) -> Result<(), Error> {
@@ -329,9 +364,19 @@ impl NodeRun {
         }
     }
 
-    /// Starts a queue's replica.
+    /// Starts a queue's replica, or a transient queue.
     fn begin(&mut self, queue: Arc<Queue>, wall_ms: u64) -> Result<(), Error> {
         let group = queue.group;
+        if queue.is_transient() {
+            // The workload is too small for paging, so no file is created.
+            let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
+            let events = Arc::new(self.boxes.slot(Target::Queue(group)));
+            let (directory, metadata) = (self.directory.clone(), self.client.clone());
+            let mut transient = TransientQueue::new(queue, directory, metadata, files, events, wall_ms);
+            transient.begin(wall_ms);
+            self.transients.insert(group, transient);
+            return Ok(());
+        }
         let environment = Environment {
             directory: self.directory.clone(),
             metadata: self.client.clone(),
@@ -461,7 +506,7 @@ impl NodeRun {
         Some(group)
     }
 
-    /// Passes one mailbox item to the metadata's or a queue's replica.
+    /// Passes one mailbox item to the metadata's replica or to a queue.
     pub(crate) fn letter(&mut self, target: Target, letter: Letter, wall_ms: u64) -> Result<(), Error> {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
@@ -473,9 +518,16 @@ impl NodeRun {
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
                     replica.handle(message, wall_ms)?;
+                } else if let Some(queue) = self.transients.get_mut(&group) {
+                    let own = (self.io.node, self.incarnation);
+                    match self.mutation {
+                        Some(mutation) => mutation.spoil_transient(queue, message, own, wall_ms),
+                        None => queue.handle(message, wall_ms),
+                    }
                 }
                 if ends {
                     self.queues.remove(&group);
+                    self.transients.remove(&group);
                     self.boxes.close(target);
                 }
                 return Ok(());
@@ -483,6 +535,8 @@ impl NodeRun {
             (Target::Queue(group), Letter::Session(event)) => {
                 if let Some(replica) = self.queues.get_mut(&group) {
                     replica.handle_dead_letter_event(event, wall_ms)?;
+                } else if let Some(queue) = self.transients.get_mut(&group) {
+                    queue.handle_dead_letter_event(event, wall_ms);
                 }
                 return Ok(());
             }
@@ -493,10 +547,21 @@ impl NodeRun {
 
     /// Arms the queues' timers. Returns the deadline and group of each new one.
     pub(crate) fn alarms(&mut self, wall_ms: u64, now_us: u64) -> Vec<(u64, GroupId)> {
-        let Self { queues, alarms, .. } = self;
+        let Self {
+            queues,
+            transients,
+            alarms,
+            ..
+        } = self;
         let mut rings = Vec::new();
-        for (group, replica) in queues {
-            let Some((due, look)) = replica.next_wake(wall_ms) else {
+        let replicas = queues
+            .iter_mut()
+            .map(|(group, replica)| (group, replica.next_wake(wall_ms)));
+        let transients = transients
+            .iter()
+            .map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
+        for (group, wake) in replicas.chain(transients) {
+            let Some((due, look)) = wake else {
                 alarms.remove(group);
                 continue;
             };
@@ -519,7 +584,8 @@ impl NodeRun {
 
     /// A queue's timer has run out.
     pub(crate) fn ring(&mut self, group: GroupId, wall_ms: u64, now_us: u64) -> Result<(), Error> {
-        let (Some(replica), Some(alarm)) = (self.queues.get_mut(&group), self.alarms.get_mut(&group)) else {
+        let runs = self.queues.contains_key(&group) || self.transients.contains_key(&group);
+        let Some(alarm) = self.alarms.get_mut(&group).filter(|_| runs) else {
             return Ok(());
         };
         if alarm.armed_us != Some(now_us) {
@@ -527,7 +593,13 @@ impl NodeRun {
             return Ok(());
         }
         alarm.armed_us = None;
-        replica.wake(alarm.schedule.needs_entry(wall_ms), wall_ms)
+        let is_due = alarm.schedule.needs_entry(wall_ms);
+        if let Some(replica) = self.queues.get_mut(&group) {
+            replica.wake(is_due, wall_ms)?;
+        } else if let Some(queue) = self.transients.get_mut(&group) {
+            queue.wake(is_due, wall_ms);
+        }
+        Ok(())
     }
 
     /// 100 ms have passed for the metadata.

@@ -2,6 +2,11 @@
 
 use super::mutation::Mutation;
 use super::random::Random;
+use super::routing::Subscriber;
+
+/// The random stream of the routing workload. With this salt, none of the regression seeds that are older than the
+/// workload draws it, so they keep their meaning.
+const ROUTING_SALT: u64 = 50_974;
 
 /// One queue of the workload.
 #[derive(Clone, Debug)]
@@ -76,6 +81,8 @@ pub(crate) struct Options {
     pub(crate) queues: Vec<QueueOptions>,
     /// Every message goes to a stream as well.
     pub(crate) stream: bool,
+    /// The subscribers of the routing workload; empty in runs without it.
+    pub(crate) subscribers: Vec<Subscriber>,
     pub(crate) publishers: u64,
     pub(crate) consumers: u64,
     pub(crate) getters: u64,
@@ -201,6 +208,7 @@ impl Options {
             recovers: false,
             shrinks: false,
             panics: 0,
+            subscribers: Vec::new(),
         };
         // A separate random stream, so that older seeds keep their meaning.
         options.faults.moves = some(&mut Random::new(seed, 8), 50, 40);
@@ -211,6 +219,11 @@ impl Options {
         options.forgets = Random::new(seed, 11).below(5) == 0;
         options.recovers = Random::new(seed, 12).below(6) == 0;
         options.shrinks = Random::new(seed, 13).below(6) == 0;
+        let routing = &mut Random::new(seed, ROUTING_SALT);
+        let is_drawn = routing.below(6) == 0;
+        if mutation.map_or(is_drawn, Mutation::needs_routing) {
+            options.subscribers = Subscriber::draw_all(routing);
+        }
         match mutation {
             // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,

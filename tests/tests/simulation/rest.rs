@@ -118,6 +118,7 @@ impl World {
                     core.learners()
                 );
             }
+            unrest += &self.transient_unrest(*id, run);
             for group in run.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }
@@ -199,6 +200,33 @@ impl World {
         unrest
     }
 
+    /// Describes a node's transient queues that are not drained, and those that it lists but that run nowhere.
+    fn transient_unrest(&self, id: NodeId, run: &NodeRun) -> String {
+        let mut unrest = String::new();
+        let catalog = run.catalog();
+        for queue in catalog.all_queues() {
+            let Some(home) = queue.home() else { continue };
+            let there = self.nodes[&home.node].run.as_ref();
+            if !there.is_some_and(|there| there.transients.contains_key(&queue.group)) {
+                unrest += &format!("node {id} lists transient queue {}, which does not run; ", queue.group);
+            }
+        }
+        for (group, queue) in &run.transients {
+            if catalog.queue_by_group(*group).is_none() {
+                unrest += &format!("node {id} runs transient queue {group}, which was deleted; ");
+            }
+            let machine = queue.machine();
+            for session in machine.sessions().filter(|session| !self.has_session(*session)) {
+                unrest += &format!("transient queue {group} knows {session:?}, which has ended; ");
+            }
+            let stats = machine.stats();
+            if stats.ready + stats.unacked > 0 {
+                unrest += &format!("node {id} transient queue {group}: {stats:?}; ");
+            }
+        }
+        unrest
+    }
+
     pub(super) fn has_session(&self, session: SessionId) -> bool {
         let run = self.nodes.get(&session.node).and_then(|node| node.run.as_ref());
         run.is_some_and(|run| run.has_session(session))
@@ -244,5 +272,12 @@ impl World {
             }
         }
         self.checker.end(&self.options);
+        let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
+        let latest = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied);
+        let (_, catalog) = latest.expect("a quiescent cluster has running nodes");
+        match self.checker.routing.end(catalog) {
+            Ok(coverage) => self.summary.routing = coverage,
+            Err(text) => self.checker.fail(text),
+        }
     }
 }

@@ -19,6 +19,7 @@ use super::node::{Node, NodeRun, Turn};
 use super::operator::Task;
 use super::options::Options;
 use super::random::Random;
+use super::routing::Coverage;
 use super::wire::Link;
 
 /// Current simulated time of the verbose run.
@@ -124,6 +125,7 @@ pub(crate) struct Summary {
     pub(crate) shrunk: u64,
     /// Nodes that were expelled and rejoined.
     pub(crate) expelled: u64,
+    pub(crate) routing: Coverage,
     /// A digest of the order of events.
     pub(crate) trace: u64,
 }
@@ -265,6 +267,10 @@ impl World {
         purposes.extend(deleted.map(Purpose::Delete));
         if self.options.stream {
             purposes.extend([Purpose::Read; 2]);
+        }
+        if !self.options.subscribers.is_empty() {
+            purposes.extend([Purpose::Route; 2]);
+            purposes.extend((0..self.options.subscribers.len()).map(Purpose::Subscribe));
         }
         for purpose in purposes {
             self.seat(purpose);
@@ -447,7 +453,7 @@ impl World {
         let founders: &[NodeId] = if is_late { &[] } else { &self.founders };
         // A founder knows the other founders; a joining node knows the current members.
         let known: &[NodeId] = if is_late { &self.members } else { &self.founders };
-        let started = NodeRun::start(node, number, known, founders, &self.options, wall_ms);
+        let started = NodeRun::start(node, number, known, founders, &self.options, self.mutation, wall_ms);
         let result = match started {
             Ok(run) => {
                 node.run = Some(run);
@@ -616,6 +622,9 @@ impl World {
                 self.checker.group(id, GROUP, run.metadata.core());
             }
             Target::Queue(group) => {
+                if let Some(queue) = run.transients.get(&group) {
+                    self.checker.machine(id, group, queue.machine());
+                }
                 let Some(supervised) = run.queues.get(&group) else {
                     return;
                 };

@@ -1,0 +1,321 @@
+//! The routing workload and its checker: publishers use a direct, a fanout and a topic exchange, while subscribers bind
+//! and unbind their durable or transient queues.
+//!
+//! A partitioned node routes with the bindings that it knows, so the rules refer to the catalog of the publisher's node.
+//! - A confirmed message reaches every queue that had a matching binding from the publish to the confirm, unless that
+//!   queue is deleted, as a transient one is with its node.
+//! - It reaches no other queue if the catalog did not change in that time.
+//! - A subscriber gets each message at most once without the redelivered flag, and in the order of publishing.
+//!
+//! Which keys a binding matches is written down in [`BINDINGS`], so the checker shares no code with the exchanges.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use warren_broker::amqp::{Method, Table};
+use warren_broker::metadata::{Binding, Catalog, Destination};
+use warren_cluster::GroupId;
+
+use super::checker::{MessageId, body, name};
+use super::client::short;
+use super::random::Random;
+
+/// The exchanges, each named after its type.
+const EXCHANGES: [&str; 3] = ["direct", "fanout", "topic"];
+/// The routing keys of messages.
+const KEYS: &[&str] = &["a", "a.b", "a.b.c", "b.c"];
+/// The bindings that a queue can have: exchange, binding key, and the routing keys that match.
+const BINDINGS: [(&str, &str, &[&str]); 7] = [
+    ("direct", "a", &["a"]),
+    ("direct", "a.b", &["a.b"]),
+    ("fanout", "ignored", KEYS),
+    ("topic", "a.*", &["a.b"]),
+    ("topic", "a.#", &["a", "a.b", "a.b.c"]),
+    ("topic", "#.c", &["a.b.c", "b.c"]),
+    ("topic", "*.*", &["a.b", "b.c"]),
+];
+/// The length of the filler in each body.
+pub(crate) const FILLER_LEN: usize = 40;
+
+/// A client with a queue of its own.
+#[derive(Clone, Debug)]
+pub(crate) struct Subscriber {
+    durable: bool,
+    /// The indexes in [`BINDINGS`] that it binds whenever it connects.
+    bindings: Vec<usize>,
+}
+
+impl Subscriber {
+    /// Draws the subscribers of a run. The first has a durable queue, and the second a transient one.
+    pub(crate) fn draw_all(random: &mut Random) -> Vec<Self> {
+        let count = random.from(2, 4);
+        let subscriber = |at: u64| Self {
+            durable: at == 0 || (at > 1 && random.below(2) == 0),
+            bindings: (0..BINDINGS.len()).filter(|_| random.below(2) == 0).collect(),
+        };
+        (0..count).map(subscriber).collect()
+    }
+
+    /// The methods that declare and bind the queue of this subscriber, whose index is `at`.
+    pub(crate) fn declare(&self, at: usize) -> Vec<Method> {
+        let mut methods = declare_exchanges();
+        methods.push(Method::QueueDeclare {
+            queue: short(&queue_name(at)),
+            passive: false,
+            durable: self.durable,
+            exclusive: false,
+            auto_delete: false,
+            no_wait: false,
+            arguments: Table::new(),
+        });
+        methods.extend(self.bindings.iter().map(|binding| bind(at, *binding)));
+        methods
+    }
+}
+
+/// Where a message is published to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route {
+    pub(crate) exchange: &'static str,
+    pub(crate) key: &'static str,
+}
+
+impl Route {
+    pub(crate) fn draw(random: &mut Random) -> Self {
+        Self {
+            exchange: EXCHANGES[random.below(EXCHANGES.len() as u64) as usize],
+            key: KEYS[random.below(KEYS.len() as u64) as usize],
+        }
+    }
+
+    fn matches(self, binding: &Binding) -> bool {
+        let bound = (binding.source.as_str(), binding.routing_key.as_str());
+        let mut known = BINDINGS.iter();
+        bound.0 == self.exchange
+            && known.any(|(exchange, key, keys)| (*exchange, *key) == bound && keys.contains(&self.key))
+    }
+}
+
+/// How often each rule was checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Coverage {
+    /// Required deliveries, for each of [`EXCHANGES`].
+    by_exchange: [u64; 3],
+    /// Required deliveries from durable queues.
+    durable: u64,
+    /// Required deliveries from transient queues.
+    transient: u64,
+    /// Messages that had to reach several queues.
+    fanned_out: u64,
+    /// Messages that were allowed to reach no queue.
+    unroutable: u64,
+    /// Confirmed messages whose transient queue was deleted later.
+    transient_ended: u64,
+}
+
+impl Coverage {
+    pub(crate) fn include(&mut self, other: &Self) {
+        for (sum, count) in self.by_exchange.iter_mut().zip(other.by_exchange) {
+            *sum += count;
+        }
+        self.durable += other.durable;
+        self.transient += other.transient;
+        self.fanned_out += other.fanned_out;
+        self.unroutable += other.unroutable;
+        self.transient_ended += other.transient_ended;
+    }
+
+    /// Whether every case has occurred.
+    pub(crate) fn is_complete(&self) -> bool {
+        let others = [
+            self.durable,
+            self.transient,
+            self.fanned_out,
+            self.unroutable,
+            self.transient_ended,
+        ];
+        !self.by_exchange.contains(&0) && !others.contains(&0)
+    }
+}
+
+struct Message {
+    route: Route,
+    /// The publisher's connection number.
+    connection: u64,
+    /// The catalog of the publisher's node at the publish. Taken at the confirm.
+    catalog: Option<Arc<Catalog>>,
+    /// The queues that it must reach, by name: the group, and whether it is transient.
+    required: BTreeMap<String, (GroupId, bool)>,
+    /// Whether it must reach no other queue.
+    is_exact: bool,
+    /// The queues that have delivered it.
+    reached: BTreeSet<String>,
+    /// The subscribers that got it without the redelivered flag.
+    first_deliveries: BTreeSet<usize>,
+    /// Published before a forced recovery.
+    pardoned: bool,
+}
+
+/// Checks the rules in the module's text. An error describes a violation.
+#[derive(Default)]
+pub(crate) struct RoutingChecker {
+    messages: BTreeMap<MessageId, Message>,
+    /// The number of the last first delivery, by (subscriber, its connection, publisher, its connection).
+    last: BTreeMap<(usize, u64, u64, u64), u64>,
+}
+
+impl RoutingChecker {
+    /// Records a publish. `catalog` is `None` if the publisher's node has crashed.
+    pub(crate) fn published(&mut self, id: MessageId, connection: u64, route: Route, catalog: Option<Arc<Catalog>>) {
+        let message = Message {
+            route,
+            connection,
+            catalog,
+            required: BTreeMap::new(),
+            is_exact: false,
+            reached: BTreeSet::new(),
+            first_deliveries: BTreeSet::new(),
+            pardoned: false,
+        };
+        self.messages.insert(id, message);
+    }
+
+    /// Determines the queues that a confirmed message must reach. `now` is the catalog of the publisher's node.
+    pub(crate) fn confirmed(&mut self, id: MessageId, now: &Arc<Catalog>) {
+        let Some(message) = self.messages.get_mut(&id) else {
+            return;
+        };
+        let Some(before) = message.catalog.take() else { return };
+        message.is_exact = Arc::ptr_eq(&before, now);
+        for binding in before.bindings("/") {
+            // Compared by identity, because a binding may have been removed and added again.
+            if message.route.matches(binding)
+                && now.bindings("/").any(|other| Arc::ptr_eq(other, binding))
+                && let Destination::Queue(name) = &binding.destination
+                && let Some(queue) = before.queue("/", name.as_str())
+            {
+                message
+                    .required
+                    .insert(name.as_str().to_owned(), (queue.group, queue.is_transient()));
+            }
+        }
+    }
+
+    /// Checks a delivery to a subscriber on its connection with that number.
+    pub(crate) fn delivered(
+        &mut self,
+        subscriber: usize,
+        connection: u64,
+        bytes: &[u8],
+        redelivered: bool,
+    ) -> Result<MessageId, String> {
+        let unknown = || format!("subscriber {subscriber} got a message that nobody published");
+        let id = name(bytes)
+            .filter(|id| bytes == body(*id, FILLER_LEN))
+            .ok_or_else(unknown)?;
+        let message = self.messages.get_mut(&id).ok_or_else(unknown)?;
+        message.reached.insert(queue_name(subscriber));
+        if redelivered || message.pardoned {
+            return Ok(id);
+        }
+        if !message.first_deliveries.insert(subscriber) {
+            return Err(format!(
+                "subscriber {subscriber} got {id:?} twice without the redelivered flag"
+            ));
+        }
+        let key = (subscriber, connection, id.publisher, message.connection);
+        match self.last.insert(key, id.number) {
+            Some(last) if last > id.number => Err(format!("subscriber {subscriber} got {id:?} after number {last}")),
+            _ => Ok(id),
+        }
+    }
+
+    /// Records a forced recovery of the cluster: earlier messages may be lost or delivered again.
+    pub(crate) fn pardon_all(&mut self) {
+        for message in self.messages.values_mut() {
+            message.pardoned = true;
+        }
+    }
+
+    /// Checks where the messages went, once all queues have been drained. `catalog` is the latest one.
+    pub(crate) fn end(&self, catalog: &Catalog) -> Result<Coverage, String> {
+        let mut coverage = Coverage::default();
+        for (id, message) in self.messages.iter().filter(|(_, message)| !message.pardoned) {
+            let route = message.route;
+            let mut copies = 0_u64;
+            for (queue, &(group, is_transient)) in &message.required {
+                if catalog.queue_by_group(group).is_none() {
+                    coverage.transient_ended += u64::from(is_transient);
+                    continue;
+                }
+                if !message.reached.contains(queue) {
+                    return Err(format!(
+                        "{id:?} to {route:?} was confirmed, and did not reach {queue} (group {group})"
+                    ));
+                }
+                copies += 1;
+                coverage.transient += u64::from(is_transient);
+                coverage.durable += u64::from(!is_transient);
+            }
+            if message.is_exact
+                && let Some(queue) = message
+                    .reached
+                    .iter()
+                    .find(|queue| !message.required.contains_key(*queue))
+            {
+                return Err(format!(
+                    "{id:?} to {route:?} reached {queue} without a matching binding"
+                ));
+            }
+            let exchange = EXCHANGES.iter().position(|exchange| *exchange == route.exchange);
+            coverage.by_exchange[exchange.expect("a known exchange")] += copies;
+            coverage.fanned_out += u64::from(copies > 1);
+            coverage.unroutable += u64::from(message.is_exact && message.required.is_empty());
+        }
+        Ok(coverage)
+    }
+}
+
+pub(crate) fn queue_name(subscriber: usize) -> String {
+    format!("subscriber-{subscriber}")
+}
+
+pub(crate) fn declare_exchanges() -> Vec<Method> {
+    let declare = |name: &str| Method::ExchangeDeclare {
+        exchange: short(name),
+        kind: short(name),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        no_wait: false,
+        arguments: Table::new(),
+    };
+    EXCHANGES.into_iter().map(declare).collect()
+}
+
+/// The method that adds or removes a random binding of a subscriber's queue.
+pub(crate) fn rebind(subscriber: usize, random: &mut Random) -> Method {
+    let binding = random.below(BINDINGS.len() as u64) as usize;
+    if random.below(2) == 0 {
+        return bind(subscriber, binding);
+    }
+    let (exchange, key, _) = BINDINGS[binding];
+    Method::QueueUnbind {
+        queue: short(&queue_name(subscriber)),
+        exchange: short(exchange),
+        routing_key: short(key),
+        arguments: Table::new(),
+    }
+}
+
+fn bind(subscriber: usize, binding: usize) -> Method {
+    let (exchange, key, _) = BINDINGS[binding];
+    Method::QueueBind {
+        queue: short(&queue_name(subscriber)),
+        exchange: short(exchange),
+        routing_key: short(key),
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}

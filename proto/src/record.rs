@@ -103,6 +103,7 @@ const KIND_TICK: u8 = 22;
 const KIND_DEAD_LETTERS_DELIVERED: u8 = 23;
 const KIND_CONFIGURE: u8 = 24;
 const KIND_NODE_UNREACHABLE: u8 = 25;
+const KIND_ENTRIES_LOST: u8 = 26;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -343,6 +344,8 @@ pub enum Command<'a> {
     Tick,
     /// These dead letters have reached their target queues, so the queue can remove them (system command).
     DeadLettersDelivered(Vec<NumberRange>),
+    /// A forced recovery has lost these log entries, ascending: the queue removes their messages (system command).
+    EntriesLost(Vec<NumberRange>),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
 }
@@ -449,8 +452,12 @@ impl BatchWriter {
 
     /// Adds a settlement. `ranges` must not be empty.
     pub fn settle(&mut self, outcome: Outcome, ranges: &[NumberRange]) {
-        self.header(KIND_SETTLE, 1 + ranges.len() * 12);
-        self.bytes.put_u8(outcome as u8);
+        self.ranges(KIND_SETTLE, &[outcome as u8], ranges);
+    }
+
+    fn ranges(&mut self, kind: u8, prefix: &[u8], ranges: &[NumberRange]) {
+        self.header(kind, prefix.len() + ranges.len() * 12);
+        self.bytes.extend_from_slice(prefix);
         for range in ranges {
             self.bytes.put_u64_le(range.first);
             self.bytes.put_u32_le(range.len);
@@ -475,13 +482,8 @@ impl BatchWriter {
             Command::Allow(allow) => self.message(KIND_ALLOW, allow),
             Command::ReadAhead(read_ahead) => self.message(KIND_READ_AHEAD, read_ahead),
             Command::Tick => self.header(KIND_TICK, 0),
-            Command::DeadLettersDelivered(ranges) => {
-                self.header(KIND_DEAD_LETTERS_DELIVERED, ranges.len() * 12);
-                for range in ranges {
-                    self.bytes.put_u64_le(range.first);
-                    self.bytes.put_u32_le(range.len);
-                }
-            }
+            Command::DeadLettersDelivered(ranges) => self.ranges(KIND_DEAD_LETTERS_DELIVERED, &[], ranges),
+            Command::EntriesLost(ranges) => self.ranges(KIND_ENTRIES_LOST, &[], ranges),
             Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
             Command::SessionDown(session) => self.message(
                 KIND_SESSION_DOWN,
@@ -683,6 +685,7 @@ impl<'a> Commands<'a> {
             KIND_READ_AHEAD => Command::ReadAhead(queue::ReadAhead::decode(payload).map_err(invalid("read-ahead"))?),
             KIND_TICK => Command::Tick,
             KIND_DEAD_LETTERS_DELIVERED => Command::DeadLettersDelivered(take_ranges(payload)?),
+            KIND_ENTRIES_LOST => Command::EntriesLost(take_ranges(payload)?),
             KIND_CONFIGURE => Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?),
             KIND_SESSION_DOWN => {
                 let down = queue::SessionDown::decode(payload).map_err(invalid("session down"))?;

@@ -63,10 +63,6 @@ const KEPT: &[u64] = &[
 ///
 /// - 9682: a forced recovery chose survivors that hold none of a queue's data, because an earlier forced recovery
 ///   had left all of it to another node. The queue stays without a leader until it is deleted.
-///
-/// One more bug may still exist, but no seed reproduces it any more. The survivor of a forced recovery had just
-/// installed a snapshot. Messages settled in the lost part of the log were still in its queue without their bodies, and
-/// their consumer stalled.
 const OPEN: &[u64] = &[9682];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;

@@ -250,7 +250,7 @@ pub enum Effect {
         session: SessionId,
     },
     /// The queue has cancelled a consumer, because it did not settle a message in time or because its node was
-    /// unreachable or down, and has requeued the messages concerned.
+    /// unreachable or down, and has requeued the messages concerned. Also sent after [`Command::EntriesLost`].
     ConsumerTimedOut {
         /// The consumer's session.
         session: SessionId,
@@ -542,6 +542,7 @@ impl QueueMachine {
             | Command::NodeUnreachable { .. }
             | Command::Tick
             | Command::DeadLettersDelivered(_)
+            | Command::EntriesLost(_)
             | Command::Configure(_) => return false,
         }
         self.after_change(out);
@@ -597,6 +598,7 @@ impl QueueMachine {
                 // `advance_time` has done everything that is due, before the entry's batches are applied.
                 Some(Ok(Command::Tick)) => {}
                 Some(Ok(Command::DeadLettersDelivered(ranges))) => self.remove_dead_letters(&ranges),
+                Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(_) | None => {
                     self.totals.malformed += 1;

@@ -16,6 +16,7 @@ use warren_proto::node::{ReplicaIs, SessionCheck, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, SessionId, batches, system};
 
+use self::lost_entries::LostEntries;
 use super::Deadline;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
@@ -35,6 +36,7 @@ use crate::metadata::{Catalog, Queue};
 use crate::statistics::Reporter;
 
 mod describe;
+mod lost_entries;
 mod members;
 
 /// While fewer entries than this are uncommitted, the leader proposes the next one at once.
@@ -90,6 +92,7 @@ pub struct QueueReplica {
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
+    lost_entries: LostEntries,
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
@@ -164,6 +167,7 @@ impl QueueReplica {
             placement: PlacementPlan::default(),
             session_checks_ms: Vec::new(),
             unreachable_nodes: UnreachableNodes::default(),
+            lost_entries: LostEntries::default(),
             utilisation: Utilisation::default(),
             reporter,
             head_timestamp: None,
@@ -395,6 +399,9 @@ impl QueueReplica {
             self.pending.push(delivered);
             self.propose_and_perform(now_ms)?;
         }
+        if self.remove_lost_messages()? {
+            self.propose_and_perform(now_ms)?;
+        }
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
@@ -448,6 +455,7 @@ impl QueueReplica {
         }
         let mut log = Log::of(&mut self.shell);
         self.outbox.send_deferred(|at| log.read(at));
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
         log.end()
     }
 
@@ -528,6 +536,7 @@ impl QueueReplica {
     fn effect(&mut self, effect: Effect) -> Result<(), Error> {
         let mut log = Log::of(&mut self.shell);
         self.outbox.add(effect, self.term, |at| log.read(at));
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
         log.end()
     }
 
@@ -544,6 +553,7 @@ impl QueueReplica {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
+                    self.lost_entries = LostEntries::default();
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.check_placement(TransferReason::Automatic, now_ms);
                     let mut effects = Vec::new();
@@ -770,6 +780,7 @@ impl QueueReplica {
         for effect in effects {
             self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
         }
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
         log.end()
     }
 }
@@ -778,6 +789,8 @@ impl QueueReplica {
 struct Log<'a> {
     core: &'a mut GroupCore<QueueMachine>,
     failed: Option<Error>,
+    /// Whether the entry of a message that is still in the queue was not found.
+    lacks_live_entry: bool,
 }
 
 impl<'a> Log<'a> {
@@ -785,6 +798,7 @@ impl<'a> Log<'a> {
         Self {
             core: shell.core_mut(),
             failed: None,
+            lacks_live_entry: false,
         }
     }
 
@@ -801,6 +815,7 @@ impl MessageSource for Log<'_> {
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
         match self.core.payload(at.index) {
             Ok(payload) => {
+                self.lacks_live_entry |= payload.is_none() && self.core.machine().is_live(at.index);
                 let start = at.offset as usize;
                 let end = start + at.len as usize;
                 payload

@@ -88,6 +88,20 @@ impl<M: Machine> GroupCore<M> {
         self.members_replaced = true;
     }
 
+    /// The indexes of the live entries that the log does not hold, ascending. Reads every live entry.
+    ///
+    /// A snapshot is sent without the entries that were freed after it was taken, because the log that follows frees
+    /// them on the receiver too. If a forced recovery loses that log, they stay live, and the machine must be told.
+    pub fn missing_live_entries(&mut self) -> Result<Vec<u64>, Error> {
+        let mut missing = Vec::new();
+        for index in self.machine.live().into_iter().flatten() {
+            if self.payload(index)?.is_none() {
+                missing.push(index);
+            }
+        }
+        Ok(missing)
+    }
+
     /// Emits the effects of [`GroupCore::force_recovery`].
     pub(super) fn poll_forced_recovery(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         if !std::mem::take(&mut self.members_replaced) {

@@ -390,6 +390,7 @@ impl QueueMachine {
             | Command::NodeUnreachable { .. }
             | Command::Tick
             | Command::DeadLettersDelivered(_)
+            | Command::EntriesLost(_)
             | Command::Configure(_) => return false,
         }
         true

@@ -58,6 +58,13 @@ impl DelayedMessages {
         Some((seq, delayed.message))
     }
 
+    /// Removes a message before its delay has passed.
+    pub(super) fn remove(&mut self, seq: u64) {
+        if let Some(delayed) = self.by_seq.remove(&seq) {
+            self.due.remove(&(delayed.until_ms, seq));
+        }
+    }
+
     /// When the next message becomes ready, in milliseconds since 1970.
     pub(super) fn first_due(&self) -> Option<u64> {
         self.due.first().map(|(until_ms, _)| *until_ms)

@@ -220,6 +220,42 @@ impl QueueMachine {
         }
     }
 
+    /// Removes the messages of lost log entries, and counts them as purged. Dead letters stay until the leader fails to
+    /// read them.
+    pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
+        let is_lost = |index: u64| {
+            let after = entries.partition_point(|range| range.first <= index);
+            entries[..after]
+                .last()
+                .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
+        };
+        // A session accepts deliveries only without gaps, so its consumers would wait for a lost message forever.
+        let undelivered = self
+            .unacked
+            .iter()
+            .filter(|(_, unacked)| is_lost(unacked.log_ref.index));
+        let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
+        sessions.sort_unstable();
+        sessions.dedup();
+        self.disconnect(sessions, out);
+        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
+        let delayed = self
+            .delayed
+            .iter()
+            .map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
+        let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
+        for (seq, index) in lost {
+            if self.ready.remove(seq).is_some() {
+                self.attribute_index.mark_not_ready(seq);
+            } else {
+                self.delayed.remove(seq);
+            }
+            self.attribute_index.remove(seq);
+            self.live_entries.remove(index);
+            self.totals.purged += 1;
+        }
+    }
+
     /// The dead letters from a number on that were not delivered to all their target queues yet, ascending.
     pub fn dead_letters(&self, first: u64) -> impl Iterator<Item = (u64, &DeadLetter)> {
         self.dead_letters.from(first)

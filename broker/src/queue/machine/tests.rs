@@ -405,6 +405,70 @@ fn time_without_a_leader_does_not_count_towards_the_expiry() {
     assert!(!ends(2), "a new leader has begun");
 }
 
+#[test]
+fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    let apply = |machine: &mut QueueMachine, index: u64, payload: Bytes| {
+        let mut effects = Vec::new();
+        machine.apply(&meta(index), &payload, &mut effects);
+        check(machine);
+        effects
+    };
+    let attach = |seq: u64, consumer: u32| {
+        let mut batch = BatchWriter::new(session, seq);
+        batch.push(&Command::Attach(queue::Attach {
+            consumer,
+            prefetch: 1,
+            ..Default::default()
+        }));
+        batch.finish()
+    };
+    let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
+    let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
+    // With a retry delay, the cancelled consumer's message becomes delayed instead of ready.
+    let delay = DelayedRetry {
+        failed: true,
+        returned: true,
+        min_ms: 60_000,
+        max_ms: 60_000,
+    };
+    for delayed_retry in [None, Some(delay)] {
+        let mut machine = QueueMachine::new(Config {
+            kind: Kind::Quorum,
+            delayed_retry,
+            ..Config::default()
+        });
+        for index in 1..=4 {
+            let mut batch = BatchWriter::new(session, index);
+            batch.publish(&Publish {
+                ttl_ms: Some(600_000),
+                properties: &[0, 0],
+                ..Publish::default()
+            });
+            apply(&mut machine, index, batch.finish());
+        }
+        apply(&mut machine, 5, attach(5, 1));
+        let effects = apply(&mut machine, 6, lost.clone());
+        assert_eq!(effects, [Effect::ConsumerTimedOut { session, consumer: 1 }]);
+        assert_eq!((machine.live(), machine.totals.purged), (vec![2..3, 4..5], 2));
+
+        let effects = apply(&mut machine, 7, attach(6, 2));
+        assert!(
+            effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Deliver { seq: 2, .. }))
+        );
+        assert!(
+            apply(&mut machine, 8, lost.clone()).is_empty(),
+            "a repeated command has no effect"
+        );
+    }
+}
+
 /// The consumers of these tests read ahead by at most this many messages.
 const READ_AHEAD_MAX: u32 = 5;
 

@@ -339,3 +339,42 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
         assert_eq!(world.members_of(node), [1, 4], "as node {node} knows it");
     }
 }
+
+#[test]
+fn a_survivor_with_only_a_snapshot_finds_the_live_entries_that_it_lacks() {
+    // Entries 2 and 3 are live. While node 3 is away, the leader takes two snapshots and then frees entry 2.
+    let mut world = led_with(&[2, 4]);
+    world.event(1, Event::PeerDown(3));
+    for value in std::iter::repeat_n(101, 50).chain([3]) {
+        assert!(world.propose(value));
+        world.settle_but(3);
+    }
+    world.event(1, Event::PeerUp(3));
+    for _ in 0..1_000 {
+        if holds(&world, 3, &[101]) {
+            break;
+        }
+        if world.packets.is_empty() {
+            world.event(1, Event::Tick);
+        } else {
+            world.receive(0);
+        }
+        while !world.replicas[&3].writes.is_empty() {
+            world.write(3);
+        }
+    }
+    assert!(world.snapshots > 0 && holds(&world, 3, &[101]) && !holds(&world, 3, &[3]));
+    world.packets.clear();
+    world.crash(3);
+    world.open(3);
+    lose_for_good(&mut world, &[1, 2]);
+    force_recovery_on(&mut world, &[3]);
+    for _ in 0..30 {
+        world.event(3, Event::Tick);
+        world.settle();
+    }
+    let core = world.replicas.get_mut(&3).and_then(|replica| replica.core.as_mut());
+    let core = core.expect("it is open");
+    assert_eq!((core.role(), core.machine().live()), (Role::Leader, vec![2..3, 3..4]));
+    assert_eq!(core.missing_live_entries().expect("a healthy store"), [2]);
+}

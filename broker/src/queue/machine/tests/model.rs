@@ -907,6 +907,7 @@ impl Model {
             | Command::NodeUnreachable { .. }
             | Command::Tick
             | Command::DeadLettersDelivered(_)
+            | Command::EntriesLost(_)
             | Command::Configure(_) => {
                 panic!("not a session's command")
             }

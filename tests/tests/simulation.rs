@@ -57,13 +57,10 @@ const KEPT: &[u64] = &[
     963, 4908, 32654, 18, 42, 374, 1053, 2848, 396, 482, 2401, 38, 93, 127, 178, 239, 251, 303, 477, 490, 573, 650,
     1184, 1246, 1361, 1374, 1422, 1874, 1941, 101, 361, 372, 469, 801, 1029, 4957, 925, 1098, 1272, 3321, 3865, 4500,
     5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
-    4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618,
+    4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618, 9682,
 ];
 /// Seeds that find a bug that is not fixed yet. Move a seed to [`KEPT`] once it passes.
-///
-/// - 9682: a forced recovery chose survivors that hold none of a queue's data, because an earlier forced recovery
-///   had left all of it to another node. The queue stays without a leader until it is deleted.
-const OPEN: &[u64] = &[9682];
+const OPEN: &[u64] = &[];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
 
+use super::local::Replica;
 use super::one_shot::ask_queue;
 use super::protocol::{DeletedRow, Request, status};
 use super::settings::check_queue_type;
@@ -174,17 +175,17 @@ impl Inner {
         }
     }
 
-    /// Whether no replica can report the queue's contents: all may have lost their logs, or a majority has crashed.
+    /// Whether no replica can report the queue's contents: all wait to be restored, or a majority has crashed.
     async fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
-        let may_have_lost_log = |node: &u64| {
+        let waits = |node: &u64| {
             replicas
                 .iter()
-                .any(|replica| replica.node == *node && replica.may_have_lost_log)
+                .any(|replica| replica.node == *node && waits_for_leader(replica))
         };
         let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
-        queue.replicas().iter().all(may_have_lost_log) || 2 * crashed > queue.replicas().len()
+        queue.replicas().iter().all(waits) || 2 * crashed > queue.replicas().len()
     }
 
     async fn delete(&self, vhost: &str, name: &str, delete: queue::Delete) -> Rows {
@@ -214,6 +215,12 @@ impl Inner {
             _ => Err(Failure::unavailable()),
         }
     }
+}
+
+/// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or it is new and was
+/// never added to its group.
+fn waits_for_leader(replica: &Replica) -> bool {
+    replica.may_have_lost_log || (replica.last_index == Some(0) && !replica.voters.contains(&replica.node))
 }
 
 fn change(request: Request) -> Option<Change> {
@@ -255,4 +262,27 @@ fn change(request: Request) -> Option<Change> {
         Request::DeleteVhost { vhost } => Change::DeleteVhost { name: vhost.into() },
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_was_never_added_to_its_group_waits_for_a_leader() {
+        let replica = |node, last_index| Replica {
+            node,
+            last_index,
+            voters: vec![1],
+            ..Replica::default()
+        };
+        assert!(waits_for_leader(&Replica {
+            may_have_lost_log: true,
+            ..replica(1, Some(0))
+        }));
+        assert!(waits_for_leader(&replica(2, Some(0))));
+        assert!(!waits_for_leader(&replica(1, Some(0))), "a voter of a new group");
+        assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");
+        assert!(!waits_for_leader(&replica(2, None)), "its log is unknown");
+    }
 }

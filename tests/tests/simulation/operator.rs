@@ -275,7 +275,7 @@ impl World {
         let catalog = self.catalog_of(asked);
         let lost: Vec<GroupId> = catalog
             .all_queues()
-            .filter(|queue| queue.is_lost())
+            .filter(|queue| queue.is_lost() || self.has_no_usable_replica(queue))
             .map(|queue| queue.group)
             .collect();
         for group in &lost {
@@ -307,6 +307,19 @@ impl World {
             self.task = Task::Idle;
             self.looks = 0;
         }
+    }
+
+    /// Whether the cluster's forced recovery has left a queue only replicas that wait for a leader to restore them. The
+    /// metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
+    fn has_no_usable_replica(&self, queue: &Queue) -> bool {
+        let waits = |id: &NodeId| {
+            let replica = self.nodes[id].run.as_ref().and_then(|run| run.replica(queue.group));
+            replica.map(QueueReplica::core).is_some_and(|core| {
+                let is_new = core.status().last_index == 0 && !core.members().contains(id);
+                core.recovery_epoch() == queue.recovery_epoch() && (core.may_have_lost_log() || is_new)
+            })
+        };
+        self.has_recovered && queue.recovery_epoch() > 0 && queue.replicas().iter().all(waits)
     }
 
     /// Partitions or stops a majority of a queue's nodes.

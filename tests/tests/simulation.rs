@@ -35,6 +35,8 @@ mod options;
 mod random;
 #[path = "simulation/rest.rs"]
 mod rest;
+#[path = "simulation/routing.rs"]
+mod routing;
 #[path = "simulation/wire.rs"]
 mod wire;
 #[path = "simulation/world.rs"]
@@ -55,17 +57,10 @@ const KEPT: &[u64] = &[
     963, 4908, 32654, 18, 42, 374, 1053, 2848, 396, 482, 2401, 38, 93, 127, 178, 239, 251, 303, 477, 490, 573, 650,
     1184, 1246, 1361, 1374, 1422, 1874, 1941, 101, 361, 372, 469, 801, 1029, 4957, 925, 1098, 1272, 3321, 3865, 4500,
     5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
-    4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618,
+    4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618, 9682,
 ];
 /// Seeds that find a bug that is not fixed yet. Move a seed to [`KEPT`] once it passes.
-///
-/// - 9682: a forced recovery chose survivors that hold none of a queue's data, because an earlier forced recovery
-///   had left all of it to another node. The queue stays without a leader until it is deleted.
-///
-/// One more bug may still exist, but no seed reproduces it any more. The survivor of a forced recovery had just
-/// installed a snapshot. Messages settled in the lost part of the log were still in its queue without their bodies, and
-/// their consumer stalled.
-const OPEN: &[u64] = &[9682];
+const OPEN: &[u64] = &[];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 
@@ -127,6 +122,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.recoveries += summary.recoveries;
                             found.1.shrunk += summary.shrunk;
                             found.1.expelled += summary.expelled;
+                            found.1.routing.include(&summary.routing);
                         }
                         Err(violation) => {
                             println!("seed {seed}: {}\n  {}", violation.0, replay(seed));
@@ -176,6 +172,10 @@ fn seeds_find_nothing() {
         sum.shrunk,
     ];
     assert!(done < 100 || !each.contains(&0), "half of it did not happen: {sum:?}");
+    assert!(
+        done < 100 || sum.routing.is_complete(),
+        "some routing rules were never checked: {sum:?}"
+    );
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }

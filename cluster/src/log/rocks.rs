@@ -65,6 +65,14 @@ pub struct RocksStore {
     upkeep: Upkeep,
 }
 
+/// The entries that a batch removes. Upkeep is told after the write, or it could compact before the tombstones exist.
+#[derive(Default)]
+struct Removals {
+    has_single_deletes: bool,
+    /// The bounds of the range tombstones.
+    ranges: Vec<Range<Vec<u8>>>,
+}
+
 impl RocksStore {
     /// Opens the store in `path`. Creates the directory and the store if they do not exist.
     ///
@@ -209,7 +217,7 @@ impl RocksStore {
         }
     }
 
-    fn batch(&self, writes: &[Write]) -> WriteBatch {
+    fn batch(&self, writes: &[Write], removals: &mut Removals) -> WriteBatch {
         let (entries_family, replicas_family) = (self.entries(), self.replicas());
         let bytes: usize = writes.iter().map(|write| write.len() + 64).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes);
@@ -226,6 +234,7 @@ impl RocksStore {
                     // A single delete cancels only one put, so a key must be deleted before it is written again.
                     self.remove(
                         &mut batch,
+                        removals,
                         *group,
                         *generation,
                         first.index..stored_last.saturating_add(1),
@@ -247,7 +256,7 @@ impl RocksStore {
                     ranges,
                 } => {
                     for range in ranges {
-                        self.remove(&mut batch, *group, *generation, range.clone());
+                        self.remove(&mut batch, removals, *group, *generation, range.clone());
                     }
                 }
                 Write::SnapshotChunk {
@@ -271,13 +280,13 @@ impl RocksStore {
                 Write::DropGeneration { group, generation } => {
                     let entries = keys::generation_entries(*group, *generation);
                     let chunks = keys::generation_chunks(*group, *generation);
-                    self.remove_all(&mut batch, entries);
+                    self.remove_all(&mut batch, removals, entries);
                     batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
                 }
                 Write::DropGroup { group } => {
                     let entries = keys::group_entries(*group);
                     let chunks = keys::group_chunks(*group);
-                    self.remove_all(&mut batch, entries);
+                    self.remove_all(&mut batch, removals, entries);
                     batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
                     batch.delete_cf(replicas_family, keys::state(*group));
                 }
@@ -286,26 +295,33 @@ impl RocksStore {
         batch
     }
 
-    fn remove(&self, batch: &mut WriteBatch, group: GroupId, generation: u32, range: Range<u64>) {
+    fn remove(
+        &self,
+        batch: &mut WriteBatch,
+        removals: &mut Removals,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+    ) {
         if range.is_empty() {
             return;
         }
         let key = |index| keys::entry(group, generation, index);
         if range.end - range.start > REMOVED_SINGLY_MAX {
-            self.remove_all(batch, key(range.start).to_vec()..key(range.end).to_vec());
+            self.remove_all(batch, removals, key(range.start).to_vec()..key(range.end).to_vec());
         } else {
             for index in range {
                 batch.single_delete_cf(self.entries(), key(index));
             }
-            self.upkeep.removed();
+            removals.has_single_deletes = true;
         }
     }
 
     /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all reads, and frees no
     /// disk space, until upkeep has compacted it away.
-    fn remove_all(&self, batch: &mut WriteBatch, bounds: Range<Vec<u8>>) {
+    fn remove_all(&self, batch: &mut WriteBatch, removals: &mut Removals, bounds: Range<Vec<u8>>) {
         batch.delete_range_cf(self.entries(), &bounds.start, &bounds.end);
-        self.upkeep.removed_all(bounds);
+        removals.ranges.push(bounds);
     }
 }
 
@@ -424,7 +440,15 @@ impl LogStore for RocksStore {
             if sync { self.db.flush_wal(true) } else { Ok(()) }
         } else {
             let options = if sync { synced() } else { WriteOptions::default() };
-            self.db.write_opt(self.batch(writes), &options)
+            let mut removals = Removals::default();
+            let written = self.db.write_opt(self.batch(writes, &mut removals), &options);
+            if removals.has_single_deletes {
+                self.upkeep.removed();
+            }
+            for bounds in removals.ranges {
+                self.upkeep.removed_all(bounds);
+            }
+            written
         };
         result.map_err(|error| {
             let error = no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string()));

@@ -2,7 +2,7 @@ use bytes::Bytes;
 
 use super::super::super::suite::remove;
 use super::super::tests::Directory;
-use super::super::{LogStore, RocksStore};
+use super::super::{LogStore, Removals, RocksStore};
 use super::*;
 use crate::log::{LogEntry, Write};
 
@@ -72,6 +72,17 @@ fn a_dropped_group_gives_its_disk_back() {
     store.write(&[Write::DropGroup { group: 1 }], false).expect("a write");
     settles_at(&store, 2 * MIB);
     assert_eq!(store.last_index(2, 1), Ok(Some(4)));
+}
+
+#[test]
+fn a_tombstone_is_not_compacted_before_it_is_written() {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    store.upkeep.round().expect("upkeep");
+    let mut removals = Removals::default();
+    let _unwritten = store.batch(&[Write::DropGroup { group: 1 }], &mut removals);
+    assert_eq!(removals.ranges.len(), 1);
+    assert!(store.upkeep.shared.lock().ranges.is_empty());
 }
 
 #[test]

@@ -524,7 +524,7 @@ impl QueueClient {
             self.on_no_progress(events.applied, now_ms, out);
         }
         self.refusals_received |= !events.refused.is_empty();
-        self.confirm(&events.refused, out);
+        self.confirm(events, out);
         for (seq, reply) in &events.replies {
             match &reply.kind {
                 Some(Reply::TakenBack(taken_back)) => self.taken_back(*seq, taken_back.through, now_ms),
@@ -747,8 +747,8 @@ impl QueueClient {
         }
     }
 
-    fn confirm(&mut self, refused: &[NumberRange], out: &mut Vec<Notice>) {
-        let mut refused = refused.to_vec();
+    fn confirm(&mut self, events: &Events, out: &mut Vec<Notice>) {
+        let mut refused = events.refused.clone();
         refused.sort_unstable_by_key(|range| (range.first, range.len));
         let is_refused = |seq: u64| {
             let before = refused.partition_point(|range| range.first <= seq);
@@ -791,7 +791,10 @@ impl QueueClient {
                 );
             }
             out.extend(confirmed.into_iter().map(|range| Notice::Confirmed(channel, range)));
-            out.extend(not_accepted.into_iter().map(|range| Notice::Refused(channel, range)));
+            let mut replies = events.replies.iter();
+            let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
+            let notice = if has_ended { Notice::Lost } else { Notice::Refused };
+            out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
         }
     }
 

@@ -494,9 +494,7 @@ impl QueueMachine {
                 let Ok(message) = Stored::decode(payload) else {
                     return false;
                 };
-                // A publish to a deleted queue is confirmed, as RabbitMQ does: the message has the same fate as those
-                // that the queue held when it was deleted.
-                if !self.ended && !self.publish(LogRef { index, offset, len }, &message) {
+                if self.ended || !self.publish(LogRef { index, offset, len }, &message) {
                     self.record_refused(slot, seq);
                 }
             }
@@ -565,9 +563,14 @@ impl QueueMachine {
 
     /// Repeats the refusals that the session may not have received. Must precede [`Effect::Applied`] and
     /// [`Effect::Gap`], which would otherwise confirm the refused publishes.
+    ///
+    /// A deleted queue says so with its refusals, because these must not fail a publish that another queue holds.
     #[inline]
     fn report_refused(&self, slot: u32, out: &mut Vec<Effect>) {
         let Session { id, refused, .. } = &self.sessions[slot];
+        if self.ended && !refused.is_empty() {
+            self.reply(slot, 0, ReplyKind::Deleted(queue::Deleted { count: 0 }), out);
+        }
         out.extend(refused.iter().map(|range| Effect::Refused {
             session: *id,
             range: *range,

@@ -1,6 +1,8 @@
 //! Handshake, tuning, faults, and how channels and connections end.
 
-use super::harness::{Broker, Received, consume, declare, declare_exclusive, put_publish, short, start_ok};
+use super::harness::{
+    Broker, Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short, start_ok,
+};
 use crate::amqp::{Method, Properties, Value, frame};
 use crate::connection::{Limits, handshake};
 use crate::metadata::Change;
@@ -466,6 +468,38 @@ fn consuming_from_a_queue_that_has_just_ended_fails_with_not_found() {
     assert_eq!(
         close_text(&methods),
         (404, "NOT_FOUND - no queue 'q' in vhost '/'".to_owned())
+    );
+}
+
+#[test]
+fn a_publish_to_a_queue_that_has_just_ended_is_nacked_unless_another_queue_holds_it() {
+    let mut broker = Broker::new();
+    let (at, publisher) = (broker.channel(), broker.channel());
+    for queue in ["q", "other"] {
+        broker.send(at, 1, &declare(queue));
+        broker.send(at, 1, &bind_to_fanout(queue));
+    }
+    broker.call(publisher, 1, &Method::ConfirmSelect { no_wait: false });
+    // The queue's state machine ends, but the metadata still contain the queue.
+    (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
+    let delete = Method::QueueDelete {
+        queue: short("q"),
+        if_unused: false,
+        if_empty: false,
+        no_wait: false,
+    };
+    broker.send(at, 1, &delete);
+    broker.publish(publisher, 1, "", "q", b"1");
+    let methods = broker.clients[publisher].methods();
+    assert!(
+        matches!(methods[..], [Method::BasicNack { delivery_tag: 1, .. }]),
+        "{methods:?}"
+    );
+    broker.publish(publisher, 1, "amq.fanout", "", b"2");
+    let methods = broker.clients[publisher].methods();
+    assert!(
+        matches!(methods[..], [Method::BasicAck { delivery_tag: 2, .. }]),
+        "{methods:?}"
     );
 }
 

@@ -303,7 +303,7 @@ impl QueueMachine {
     }
 
     /// Deletes the queue: removes all messages and consumers. The sessions stay with their sequence numbers, so that
-    /// their commands are still confirmed.
+    /// their commands are still answered.
     pub(super) fn end(&mut self, out: &mut Vec<Effect>) {
         self.ended = true;
         for (_, log_ref) in self.ready.messages() {

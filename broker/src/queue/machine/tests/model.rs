@@ -454,12 +454,6 @@ impl Model {
         self.active != Some((consumer.session, consumer.attach.consumer)) || is_preempted
     }
 
-    fn report_refused(&mut self, session: SessionId) {
-        for range in self.refused.get(&session).cloned().unwrap_or_default() {
-            self.effects.push(Effect::Refused { session, range });
-        }
-    }
-
     fn attached(&self) -> impl Iterator<Item = &ModelConsumer> {
         self.consumers.iter().filter(|consumer| !consumer.cancelled)
     }
@@ -767,7 +761,9 @@ impl Model {
     fn command(&mut self, session: SessionId, seq: u64, command: &Command<'_>, log_ref: LogRef) {
         match command {
             Command::Publish { payload, .. } => {
-                if !self.ended {
+                if self.ended {
+                    NumberRange::push(self.refused.entry(session).or_default(), seq);
+                } else {
                     self.publish(session, seq, payload, log_ref);
                 }
             }

@@ -63,4 +63,14 @@ impl Model {
         };
         self.reply(session, seq, kind);
     }
+
+    pub(super) fn report_refused(&mut self, session: SessionId) {
+        let refused = self.refused.get(&session).cloned().unwrap_or_default();
+        if self.ended && !refused.is_empty() {
+            self.reply(session, 0, ReplyKind::Deleted(queue::Deleted { count: 0 }));
+        }
+        for range in refused {
+            self.effects.push(Effect::Refused { session, range });
+        }
+    }
 }

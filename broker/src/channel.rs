@@ -488,9 +488,11 @@ impl Channel {
         self.answered(client, range, false, Confirms::refused);
     }
 
-    /// A queue has ended, and may not have had the publishes with these sequence numbers. A transaction succeeds without
-    /// it, as if it had been deleted before.
+    /// A queue has ended, and may not have had the publishes with these sequence numbers.
     pub(crate) fn lost(&mut self, client: &mut Client, range: NumberRange) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.lost(range);
+        }
         self.answered(client, range, true, Confirms::lost);
     }
 

@@ -8,7 +8,8 @@
 //!
 //! A message is checked and routed when it is received, as in RabbitMQ. At the commit it is sent to those of its queues
 //! that still exist, and unroutable mandatory messages are returned. The commit is not atomic across queues: when it is
-//! refused, some queues may have applied their part.
+//! refused, some queues may have applied their part. It is also refused if all queues of a message have ended before they
+//! took it.
 
 use bytes::Bytes;
 use warren_proto::record::{NumberRange, Outcome as Settlement};
@@ -41,8 +42,12 @@ pub(super) struct Transaction {
 struct Commit {
     /// Number of answers that queues still owe.
     missing: u64,
-    /// A queue has refused its part.
+    /// A queue has refused its part, or no queue holds one of the messages.
     refused: bool,
+    /// The sequence number of the first message.
+    first_number: u64,
+    /// For each message, the number of its queues that hold it or have not answered.
+    holders: Vec<usize>,
 }
 
 impl Transaction {
@@ -95,6 +100,19 @@ impl Transaction {
         }
     }
 
+    /// A queue has ended before it confirmed the parts with these sequence numbers. Its settlements no longer matter.
+    pub(super) fn lost(&mut self, range: NumberRange) {
+        let Some(commit) = &mut self.commit else { return };
+        for number in range.numbers() {
+            if let Some(position) = number.checked_sub(commit.first_number)
+                && let Some(holders) = commit.holders.get_mut(position as usize)
+            {
+                *holders = holders.saturating_sub(1);
+                commit.refused |= *holders == 0;
+            }
+        }
+    }
+
     fn take_messages(&mut self, client: &mut Client) -> Vec<Routed> {
         client.transaction_bytes -= std::mem::take(&mut self.bytes);
         std::mem::take(&mut self.messages)
@@ -122,17 +140,24 @@ impl Channel {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         let mut messages = transaction.take_messages(client);
         let settlements = std::mem::take(&mut transaction.settlements);
-        transaction.commit = Some(Commit::default());
+        let mut commit = Commit {
+            first_number: transaction.last_number + 1,
+            ..Commit::default()
+        };
         let catalog = client.session.catalog();
         for routed in &mut messages {
             let groups = &mut routed.targets.groups;
-            // A deleted queue would never confirm. A message that has lost all its queues this way still counts as
-            // routed.
+            // A deleted queue would never confirm. A message that has lost all its queues is not returned: it was routed.
             let exists = |group: &u64| catalog.queue_by_group(*group).is_some();
             if !groups.iter().all(exists) {
                 *groups = groups.iter().copied().filter(exists).collect();
                 routed.message.address.mandatory = false;
+                commit.refused |= groups.is_empty();
             }
+            commit.holders.push(groups.len());
+        }
+        transaction.commit = Some(commit);
+        for routed in &messages {
             self.send(client, &routed.message, &routed.facts, &routed.targets);
         }
         let mut groups = Vec::new();

@@ -220,7 +220,7 @@ fn messages_are_routed_when_they_come_and_returned_at_commit() {
 }
 
 #[test]
-fn a_queue_that_is_deleted_before_the_commit_does_not_hold_it_up() {
+fn a_queue_that_is_deleted_before_the_commit_fails_it() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());
@@ -228,15 +228,13 @@ fn a_queue_that_is_deleted_before_the_commit_does_not_hold_it_up() {
     client.publish(channel, "", &queue, &Properties::persistent(), b"");
     client.call(channel, &prefetch(0));
     client.call(looking, &delete(&queue));
-    if differs("tx-deleted-queue") {
-        // RabbitMQ's reply text is an Erlang term.
-        let closed = client.refused(channel, &TxCommit::default());
-        assert_eq!((closed.hard, closed.code), (true, 506));
-        return;
-    }
-    // As with confirms, a publish to a deleted queue counts as handled.
-    client.call(channel, &TxCommit::default());
-    client.close();
+    let closed = client.refused(channel, &TxCommit::default());
+    let expected = if differs("tx-deleted-queue") {
+        (true, 506)
+    } else {
+        (false, 406)
+    };
+    assert_eq!((closed.hard, closed.code), expected);
 }
 
 #[test]

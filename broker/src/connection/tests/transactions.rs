@@ -1,6 +1,6 @@
 use bytes::{Bytes, BytesMut};
 
-use super::harness::{Broker, declare, put_publish, short};
+use super::harness::{Broker, bind_to_fanout, declare, put_publish, short};
 use crate::amqp::{Method, Properties};
 
 /// A client with a queue `q` and a channel in transaction mode.
@@ -106,17 +106,40 @@ fn a_commit_without_a_leader_fails_after_a_timeout() {
     );
 }
 
-#[test]
-fn a_queue_deleted_during_the_commit_does_not_delay_it() {
-    let mut broker = Broker::new();
-    let at = with_transaction(&mut broker);
-    broker.publish(at, 1, "", "q", b"1");
+/// Commits, and deletes `q` before it gets its part. Returns the answer.
+fn commit_and_delete(broker: &mut Broker, at: usize) -> Vec<Method> {
     broker.wire.is_full = true;
-    broker.call(at, 1, &Method::TxCommit {});
+    assert_eq!(broker.call(at, 1, &Method::TxCommit {}), []);
     let group = broker.view.queue("/", "q").expect("it is declared").group;
     broker.change(crate::metadata::Change::DeleteQueue { group });
     broker.run();
-    assert_eq!(broker.clients[at].methods(), [Method::TxCommitOk {}]);
+    broker.wire.is_full = false;
+    broker.tick(20);
+    broker.clients[at].methods()
+}
+
+#[test]
+fn a_commit_fails_if_the_only_queue_of_a_message_is_deleted() {
+    let (mut broker, at) = with_settlement();
+    broker.publish(at, 1, "", "unroutable", b"2");
+    broker.publish(at, 1, "", "q", b"3");
+    let received = commit_and_delete(&mut broker, at);
+    assert!(
+        matches!(received.as_slice(), [close] if is_partial_completion(close)),
+        "{received:?}"
+    );
+}
+
+#[test]
+fn a_commit_succeeds_without_a_deleted_queue_if_another_one_holds_its_messages() {
+    let (mut broker, at) = with_settlement();
+    broker.send(at, 1, &declare("other"));
+    for queue in ["q", "other"] {
+        broker.send(at, 1, &bind_to_fanout(queue));
+    }
+    broker.publish(at, 1, "amq.fanout", "", b"2");
+    assert_eq!(commit_and_delete(&mut broker, at), [Method::TxCommitOk {}]);
+    assert_eq!(broker.stats("other").ready, 1);
 }
 
 #[test]

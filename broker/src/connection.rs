@@ -630,6 +630,7 @@ impl Connection {
                     && self.held_bytes < limits.held_bytes_max
                     && self.buffers.exceeded_limit().is_none()
                     && !self.back_pressure.is_paused()
+                    && !self.client.session.replies_in_transit.is_paused()
             }
             Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits => false,
             _ => true,
@@ -695,6 +696,7 @@ impl Connection {
             report,
             memory,
             self.back_pressure.next_update_ms(),
+            self.client.session.replies_in_transit.next_update_ms(now_ms),
         ]
         .into_iter()
         .flatten()

@@ -9,6 +9,9 @@
 //!
 //! The token says where the requester is and contains a secret, so only those who have received a request can reply.
 //! The name becomes invalid when the consumer is cancelled or its channel or connection closes.
+//!
+//! A reply is *in transit* until a link has sent it or the requester's connection has taken it from its mailbox. A replier
+//! with too much in transit is not read. Otherwise it would fill the link, and Raft messages would wait behind its replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,7 +85,7 @@ pub fn is_reply_name(name: &str) -> bool {
 }
 
 /// A reply on its way to the requester. It owns its bytes: slices of a larger buffer would keep that in memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Reply {
     /// The requester.
     pub token: Token,
@@ -92,6 +95,8 @@ pub struct Reply {
     pub properties: Bytes,
     /// The message's body.
     pub body: Bytes,
+    /// Counts it as in transit for its replier; `None` if that is on another node.
+    pub in_transit: Option<CountGuard>,
 }
 
 /// A reply that the requester's connection accepts.
@@ -101,20 +106,32 @@ pub struct AcceptedReply {
     pub channel: ChannelId,
     /// The message.
     pub reply: Reply,
-    /// Counts it towards [`UNREAD_MAX`].
-    pub guard: UnreadGuard,
+    /// Counts it towards [`UNREAD_MAX`] until it was written to the socket.
+    pub guard: CountGuard,
 }
 
-/// Counts a reply towards [`UNREAD_MAX`] until it is dropped: after the reply was written to the socket.
+/// Counts a reply's bytes until it is dropped.
 #[derive(Debug)]
-pub struct UnreadGuard {
-    unread: Arc<AtomicUsize>,
+pub struct CountGuard {
+    count: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for UnreadGuard {
+impl CountGuard {
+    /// Adds a reply with `len` bytes of properties and body to `count`.
+    pub(crate) fn new(count: &Arc<AtomicUsize>, len: usize) -> Self {
+        let bytes = OVERHEAD + len;
+        count.fetch_add(bytes, Ordering::Relaxed);
+        Self {
+            count: Arc::clone(count),
+            bytes,
+        }
+    }
+}
+
+impl Drop for CountGuard {
     fn drop(&mut self) {
-        self.unread.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.count.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -150,14 +167,10 @@ impl Registry {
         let consumer = consumers
             .get(&reply.token)
             .filter(|consumer| consumer.vhost == reply.vhost)?;
-        let bytes = OVERHEAD + reply.properties.len() + reply.body.len();
-        let before = consumer.unread.fetch_add(bytes, Ordering::Relaxed);
-        let guard = UnreadGuard {
-            unread: Arc::clone(&consumer.unread),
-            bytes,
-        };
+        let before = consumer.unread.load(Ordering::Relaxed);
+        let guard = CountGuard::new(&consumer.unread, reply.properties.len() + reply.body.len());
         // With nothing unread, a reply of any size is accepted.
-        if before > 0 && before.saturating_add(bytes) > UNREAD_MAX {
+        if before > 0 && before.saturating_add(guard.bytes) > UNREAD_MAX {
             tracing::debug!(session = ?reply.token.session, "a reply was dropped: the client does not read");
             return None;
         }

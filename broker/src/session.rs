@@ -33,6 +33,7 @@ use rustc_hash::FxHashMap;
 use warren_proto::record::{Command, Delivery, Events, Outcome, SessionId};
 
 use self::fanout::Fanouts;
+use self::replies::RepliesInTransit;
 use self::routes::Routes;
 use crate::auth::LoginAttempt;
 use crate::direct_reply::{RegistryHandle, Reply, Token};
@@ -204,6 +205,7 @@ pub struct Session {
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     pub(crate) submitted: u32,
     pub(crate) replies: RegistryHandle,
+    pub(crate) replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     pub(crate) owns_exclusive: bool,
     /// Cost of routing in this turn: the steps of [`Work`](crate::exchange::Work), plus one for each queue that a
@@ -250,6 +252,7 @@ impl Session {
             effects: Vec::new(),
             submitted: 0,
             replies: RegistryHandle::default(),
+            replies_in_transit: RepliesInTransit::default(),
             owns_exclusive: false,
             work: 0,
             addresses: None,
@@ -282,6 +285,7 @@ impl Session {
     pub(crate) fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
+        self.replies_in_transit.update(self.now_ms);
     }
 
     /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.

@@ -163,9 +163,9 @@ def many_consumers_of_a_stream_read_nothing(end, me):
     stay(end)
 
 
-@case
-def direct_replies_are_not_read(end, me):
-    replier, requesters, replies = Connection(port()), crowd(10), b""
+def with_requesters(me, count):
+    """A replier, requesters on the bystander's node, and their reply-to names. The attackers use both links to that node."""
+    replier, requesters, names = Connection(PORTS[1 + me]), crowd(count), []
     replier.queue(f"hostile.{me}")
     replier.consume(f"hostile.{me}", 0, no_ack=True)
     for requester in requesters:
@@ -173,8 +173,22 @@ def direct_replies_are_not_read(end, me):
         requester.send(publish(1, f"hostile.{me}", b"", reply_to="amq.rabbitmq.reply-to"))
         replier.expect(60, 60)
         _, _, header = replier.frame()
-        replies += publish(1, header[header.index(b"amq.rabbitmq.reply-to.") :], bytes(100_000))
-    flood(end, replier, replies)
+        names.append(header[header.index(b"amq.rabbitmq.reply-to.") :])
+    return replier, requesters, names
+
+
+@case
+def direct_replies_are_not_read(end, me):
+    replier, _requesters, names = with_requesters(me, 10)
+    flood(end, replier, b"".join(publish(1, name, bytes(100_000)) for name in names))
+
+
+@case
+def a_direct_reply_names_a_thousand_requesters(end, me):
+    replier, _requesters, (name,) = with_requesters(me, 1)
+    forged = [name[:-4] + b"%04d" % number for number in range(1000)]
+    replier.confirm()
+    repeat(end, lambda: replier.call(publish(1, name, bytes(1 << 20), headers={"CC": forged}), 60, 80))
 
 
 @case

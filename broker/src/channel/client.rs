@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::alarms::ActiveAlarms;
 use crate::amqp::{Fault, Method, Output, ReplyCode, Table, Value};
-use crate::direct_reply::UnreadGuard;
+use crate::direct_reply::CountGuard;
 use crate::session::{Reason, Refusal, Session};
 
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
@@ -74,7 +74,7 @@ pub(crate) struct Client {
     unwritten_deliveries: VecDeque<Unwritten>,
     /// Direct replies in the output buffer, with the position of each one's last byte. Dropping the guard frees its
     /// part of the client's limit for unread replies.
-    unwritten_replies: VecDeque<(u64, UnreadGuard)>,
+    unwritten_replies: VecDeque<(u64, CountGuard)>,
 }
 
 impl Client {
@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// To be called after a direct reply was put into the output.
-    pub(crate) fn track_reply(&mut self, guard: UnreadGuard) {
+    pub(crate) fn track_reply(&mut self, guard: CountGuard) {
         self.unwritten_replies.push_back((self.output_end(), guard));
     }
 

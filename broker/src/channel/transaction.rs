@@ -54,10 +54,9 @@ impl Transaction {
     /// Adds a message. Refused (406) if the connection's transactions hold too many bytes.
     pub(super) fn publish(&mut self, client: &mut Client, routed: Routed) -> Result<(), Fault> {
         let message = &routed.message;
-        let cost = OVERHEAD
-            + size_of_val(&*routed.targets.groups)
-            + message.properties.len()
-            + message.parts.iter().map(Bytes::len).sum::<usize>();
+        let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
+        // The commit copies a direct reply for all its requesters at once.
+        let cost = len * routed.targets.requesters.len().max(1) + size_of_val(&*routed.targets.groups);
         let (size, max) = (
             client.transaction_bytes.saturating_add(cost),
             client.session.limits.transaction_bytes_max,

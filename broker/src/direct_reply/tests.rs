@@ -28,6 +28,7 @@ fn reply(len: usize) -> Reply {
         vhost: "/".into(),
         properties: Bytes::new(),
         body: Bytes::from(vec![0; len]),
+        in_transit: None,
     }
 }
 

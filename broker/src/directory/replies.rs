@@ -3,13 +3,27 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use warren_cluster::NodeId;
-use warren_proto::node::{DirectReply, DirectReplyIs, DirectReplyQuery, node_message::Kind};
+use warren_cluster::transport::Port;
+use warren_proto::node::{DirectReply, DirectReplyIs, DirectReplyQuery, NodeMessage, node_message::Kind};
 use warren_proto::record::SessionId;
 
 use super::{Directory, SessionEvent};
-use crate::direct_reply::{Registry, Reply, Token};
+use crate::direct_reply::{CountGuard, Registry, Reply, Token};
 use crate::queue::client::ChannelId;
+
+/// An encoded reply that is in transit until the link drops its bytes.
+struct Payload {
+    bytes: Vec<u8>,
+    _in_transit: Option<CountGuard>,
+}
+
+impl AsRef<[u8]> for Payload {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 impl Directory {
     /// The channels of this node that consume replies.
@@ -33,7 +47,14 @@ impl Directory {
             properties: reply.properties,
             body: reply.body,
         };
-        self.tell(node, Kind::DirectReply(message));
+        let kind = Some(Kind::DirectReply(message));
+        let payload = Bytes::from_owner(Payload {
+            bytes: NodeMessage { kind }.encode_to_vec(),
+            _in_transit: reply.in_transit,
+        });
+        if self.post(node, Port::NODE, 0, payload).is_err() {
+            tracing::debug!(node, "a reply was dropped: the link is full or down");
+        }
     }
 
     fn deliver_reply(&self, reply: Reply) {
@@ -61,6 +82,7 @@ impl Directory {
             // Copied, so that the reply does not keep the whole receive buffer alive.
             properties: Bytes::copy_from_slice(&message.properties),
             body: Bytes::copy_from_slice(&message.body),
+            in_transit: None,
         });
     }
 

@@ -26,6 +26,12 @@ pub(crate) const RESERVATION_MS: u64 = 250;
 pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
+/// With more bytes of direct replies in transit, the replier's socket is not read.
+pub(crate) const REPLY_BYTES_MAX: usize = 128 << 10;
+/// How often such a replier checks whether they have left.
+pub(crate) const REPLY_POLL_MS: u64 = 1;
+/// After this time they no longer count, so that an unreachable node does not stop the replies to others.
+pub(crate) const REPLY_STALLED_MS: u64 = 250;
 /// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
 /// can take 40 times as much memory as it has bytes in a frame.
 pub(crate) const TABLE_VALUES_MAX: usize = 4_096;

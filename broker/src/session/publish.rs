@@ -45,7 +45,7 @@ pub(crate) struct Targets {
     is_routed: bool,
     hidden_ttls: HiddenQueueTtls,
     /// The requesters, if it is a direct reply.
-    requesters: Vec<Token>,
+    pub(crate) requesters: Vec<Token>,
 }
 
 /// The result of sending a message.
@@ -86,6 +86,8 @@ impl Session {
         let keys = copies.all_keys(message.routing_key);
         let targets = self.route_by(message, &keys, headers)?;
         let requesters = super::replies::requesters(exchange, message.routing_key, &copies.routing_keys);
+        let len = message.stored_properties().len() + message.body.iter().map(Bytes::len).sum::<usize>();
+        self.check_reply_copies(len, requesters.len())?;
         Ok(Targets { requesters, ..targets })
     }
 

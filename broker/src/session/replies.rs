@@ -1,9 +1,44 @@
 //! Direct replies: finds the requester that a message answers and sends the message there. See [`crate::direct_reply`].
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use bytes::{Bytes, BytesMut};
 
-use super::{Effect, Session};
-use crate::direct_reply::{Reply, Token, is_reply_name};
+use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
+use super::{Effect, Reason, Refusal, Session};
+use crate::direct_reply::{CountGuard, Reply, Token, is_reply_name};
+
+/// Copying this many bytes of a reply counts as one step of [`Session::work`].
+const BYTES_PER_STEP: usize = 64;
+
+/// Back-pressure for a replier.
+#[derive(Debug, Default)]
+pub(crate) struct RepliesInTransit {
+    bytes: Arc<AtomicUsize>,
+    paused_since_ms: Option<u64>,
+}
+
+impl RepliesInTransit {
+    /// Must be called at the end of each turn.
+    pub(super) fn update(&mut self, now_ms: u64) {
+        if self.bytes.load(Ordering::Relaxed) <= REPLY_BYTES_MAX {
+            self.paused_since_ms = None;
+        } else if now_ms >= *self.paused_since_ms.get_or_insert(now_ms) + REPLY_STALLED_MS {
+            *self = Self::default();
+        }
+    }
+
+    /// Whether the replier's socket must not be read.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused_since_ms.is_some()
+    }
+
+    /// When the session needs a turn even if nothing happens.
+    pub(crate) fn next_update_ms(&self, now_ms: u64) -> Option<u64> {
+        self.is_paused().then_some(now_ms + REPLY_POLL_MS)
+    }
+}
 
 /// Whether a requester still consumes replies, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +93,17 @@ impl Session {
         }
     }
 
+    /// Refuses a reply of `len` bytes whose copies are together larger than a message may be. They are all sent at once,
+    /// and the header CC can name more than a thousand requesters.
+    pub(super) fn check_reply_copies(&self, len: usize, requesters: usize) -> Result<(), Refusal> {
+        let (bytes, max) = (len.saturating_mul(requesters) as u64, self.limits.message_size_max);
+        if requesters > 1 && bytes > max {
+            let text = format!("{requesters} copies of a reply take {bytes} bytes, more than the max size {max}");
+            return Err(Refusal::new(Reason::PreconditionFailed, text));
+        }
+        Ok(())
+    }
+
     /// Sends a message to the requesters, except those that are known to have ended. Returns whether it was sent to
     /// any.
     pub(super) fn send_replies(&mut self, properties: &Bytes, parts: &[Bytes], requesters: &[Token]) -> bool {
@@ -69,11 +115,14 @@ impl Session {
             is_sent = true;
             let mut body = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
             parts.iter().for_each(|part| body.extend_from_slice(part));
+            let len = properties.len() + body.len();
+            self.work += (len / BYTES_PER_STEP) as u32;
             self.effects.push(Effect::Reply(Box::new(Reply {
                 token: *token,
                 vhost: self.vhost.clone(),
                 properties: Bytes::copy_from_slice(properties),
                 body: body.freeze(),
+                in_transit: Some(CountGuard::new(&self.replies_in_transit.bytes, len)),
             })));
         }
         is_sent

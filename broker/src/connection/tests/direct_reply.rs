@@ -4,9 +4,10 @@ use bytes::{Bytes, BytesMut};
 use warren_proto::record::SessionId;
 
 use super::harness::{Broker, RUN, Received, consume, declare, put_publish, short};
-use crate::amqp::{Method, Properties};
+use crate::amqp::{Method, Properties, Table, Value};
 use crate::direct_reply::{QUEUE, Token};
 use crate::metadata::{Change, NodeIncarnation};
+use crate::session::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
 
 /// A client that consumes direct replies on channel 1.
 fn requester(broker: &mut Broker) -> usize {
@@ -200,7 +201,7 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
         assert_eq!(broker.clients[requester].received, [], "{case}");
         let received = publish(&mut broker, replier, &name, true, &Properties::default());
         assert!(returned(&received), "{case}: {received:?}");
-        assert_eq!(broker.sent_replies, []);
+        assert!(broker.sent_replies.is_empty());
         let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
         assert_eq!(
             closed(&broker.call(replier, 1, &inspect(&name))),
@@ -232,7 +233,7 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
     publish(&mut broker, replier, &name, true, &Properties::default());
     broker.call(replier, 1, &Method::TxRollback {});
     publish(&mut broker, replier, &name, true, &Properties::default());
-    assert_eq!(broker.sent_replies, []);
+    assert!(broker.sent_replies.is_empty());
     assert_eq!(broker.call(replier, 1, &Method::TxCommit {}), [Method::TxCommitOk {}]);
     assert_eq!(broker.sent_replies.len(), 1);
 }
@@ -320,4 +321,52 @@ fn a_late_answer_is_ignored() {
     broker.asked_replies = asked;
     broker.answer_replies(false);
     assert_eq!(broker.clients[replier].received, []);
+}
+
+#[test]
+fn a_replier_is_not_read_until_its_replies_have_left_or_stalled() {
+    let mut broker = Broker::new();
+    let replier = broker.channel();
+    let name = with_other_node(&mut broker);
+    for is_link_down in [false, true] {
+        for _ in 0..=REPLY_BYTES_MAX / 2_000 {
+            broker.publish(replier, 1, "", &name, &[0; 2_000]);
+        }
+        broker.tick(REPLY_POLL_MS);
+        assert!(!broker.clients[replier].core.wants_input());
+        if is_link_down {
+            broker.tick(REPLY_STALLED_MS);
+        } else {
+            broker.sent_replies.clear();
+            broker.tick(REPLY_POLL_MS);
+        }
+        assert!(broker.clients[replier].core.wants_input());
+    }
+}
+
+#[test]
+fn the_copies_of_a_reply_are_together_no_larger_than_a_message() {
+    let mut broker = Broker::new();
+    broker.limits.message_size_max = 2_000;
+    let replier = broker.channel();
+    with_other_node(&mut broker);
+    let copies = |count: u64| {
+        let names = (0..count).map(|number| Value::LongStr(name_of_incarnation(2, 7 + number).into()));
+        let mut headers = Table::new();
+        headers.insert("CC", Value::Array(names.collect()));
+        Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        }
+    };
+    assert_eq!(publish(&mut broker, replier, "", true, &copies(2)), []);
+    let received = publish(&mut broker, replier, "", true, &copies(10));
+    assert!(
+        matches!(
+            received[..],
+            [Received::Method(1, Method::ChannelClose { reply_code: 406, .. })]
+        ),
+        "{received:?}"
+    );
+    assert_eq!(broker.sent_replies.len(), 2);
 }

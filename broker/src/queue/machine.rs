@@ -35,6 +35,7 @@ mod consumers;
 mod dead_letters;
 mod delayed;
 mod details;
+mod disposal;
 mod events;
 mod live_entries;
 mod messages;

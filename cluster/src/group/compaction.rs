@@ -19,6 +19,10 @@ const SNAPSHOT_SHARE: u64 = 8;
 /// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the normal threshold.
 const HOLD_SHARE: u64 = 4;
 
+/// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
+/// entries, and the writer shares its time among groups only between requests.
+const REMOVED_RANGES_MAX: usize = 1_024;
+
 impl<M: Machine> GroupCore<M> {
     /// Whether a reachable peer still needs data that the next snapshot would remove: the stored snapshot, which it is
     /// receiving, or the remaining entries before that snapshot.
@@ -58,7 +62,19 @@ impl<M: Machine> GroupCore<M> {
         freed.retain(|index| *index <= compacted);
         freed.sort_unstable();
         let mut writes = Vec::new();
-        let ranges = to_ranges(&freed);
+        let mut ranges = to_ranges(&freed);
+        while ranges.len() > REMOVED_RANGES_MAX {
+            let part = Write::Remove {
+                group,
+                generation,
+                ranges: ranges.split_off(ranges.len() - REMOVED_RANGES_MAX),
+            };
+            out.push(Effect::Write {
+                writes: vec![part],
+                sync: false,
+                number: None,
+            });
+        }
         if !ranges.is_empty() {
             writes.push(Write::Remove {
                 group,

@@ -2,10 +2,11 @@
 //! key. A queue whose messages have none of these uses no memory for them.
 
 use std::collections::BTreeSet;
-use std::mem::size_of;
+use std::mem::{size_of, take};
 
 use super::block_map::BlockMap;
 use super::details::TREE_ENTRY;
+use super::disposal::dispose;
 
 /// The attributes of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +30,13 @@ pub(super) struct AttributeIndex {
     ready_size: u64,
     /// All deduplication keys.
     keys: BTreeSet<u128>,
+}
+
+impl Drop for AttributeIndex {
+    fn drop(&mut self) {
+        let all = std::mem::replace(&mut self.all, BlockMap::new());
+        dispose(all.len(), (all, take(&mut self.due), take(&mut self.keys)));
+    }
 }
 
 impl AttributeIndex {

@@ -242,13 +242,20 @@ impl QueueMachine {
 
     pub(super) fn purge(&mut self) -> u64 {
         let count = self.ready_and_delayed();
-        for (_, log_ref) in self.ready.messages() {
-            self.live_entries.remove(log_ref.index);
+        // Visits the messages that stay or those that go, whichever are fewer.
+        if count > (self.unacked.len() + self.dead_letters.len()) as u64 {
+            let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref.index);
+            let dead_letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index);
+            self.live_entries.keep_only(unacked.chain(dead_letters));
+        } else {
+            for (_, log_ref) in self.ready.messages() {
+                self.live_entries.remove(log_ref.index);
+            }
+            for (_, delayed) in self.delayed.iter() {
+                self.live_entries.remove(delayed.message.log_ref.index);
+            }
         }
         self.ready.clear();
-        for (_, delayed) in self.delayed.iter() {
-            self.live_entries.remove(delayed.message.log_ref.index);
-        }
         self.attribute_index.keep_only(self.unacked.iter().map(|(seq, _)| seq));
         self.delayed.clear();
         self.consumers.purged();
@@ -306,19 +313,8 @@ impl QueueMachine {
     /// their commands are still answered.
     pub(super) fn end(&mut self, out: &mut Vec<Effect>) {
         self.ended = true;
-        for (_, log_ref) in self.ready.messages() {
-            self.live_entries.remove(log_ref.index);
-        }
-        for (_, unacked) in self.unacked.iter() {
-            self.live_entries.remove(unacked.log_ref.index);
-        }
-        for (_, delayed) in self.delayed.iter() {
-            self.live_entries.remove(delayed.message.log_ref.index);
-        }
+        self.live_entries.keep_only(std::iter::empty());
         self.delayed.clear();
-        for (_, dead_letter) in self.dead_letters.from(0) {
-            self.live_entries.remove(dead_letter.log_ref.index);
-        }
         self.totals.dead_letters_removed += self.dead_letters.len() as u64;
         self.dead_letters.clear();
         if let Some(stream) = &mut self.stream {

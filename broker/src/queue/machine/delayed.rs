@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::disposal::dispose;
 use super::ready::Message;
 use crate::queue_settings::DelayedRetry;
 
@@ -81,6 +82,6 @@ impl DelayedMessages {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::new();
+        dispose(self.len(), std::mem::take(self));
     }
 }

@@ -66,6 +66,24 @@ impl LiveEntries {
         }
     }
 
+    /// Removes all messages except some, for each of which `kept` has the index of its entry. The cost depends on the kept
+    /// messages and on the entries, but not on the removed messages.
+    pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
+        self.flush();
+        let before = std::mem::replace(&mut self.counts, BlockMap::new());
+        self.open.messages = 0;
+        for index in kept {
+            if index == self.open.index {
+                self.open.messages += 1;
+            } else {
+                self.restore(index, 1);
+            }
+        }
+        let indexes = before.iter().map(|(index, _)| index);
+        self.freed
+            .extend(indexes.filter(|index| self.counts.get(*index).is_none()));
+    }
+
     fn flush(&mut self) {
         let EntryCount { index, messages } = std::mem::replace(&mut self.removed, EntryCount::NONE);
         if messages == 0 {

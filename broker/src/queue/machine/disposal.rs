@@ -1,0 +1,38 @@
+//! Frees large trees on another thread. They are no longer part of the machine's state, so no replica can observe it.
+
+/// Fewer records than this are not worth a thread.
+const RECORDS_MIN: usize = 100_000;
+
+/// Drops a collection with this number of records.
+pub(super) fn dispose(records: usize, collection: impl Send + 'static) {
+    if records >= RECORDS_MIN {
+        // If no thread can be started, the collection is dropped here.
+        let thread = std::thread::Builder::new().name("disposal".into());
+        drop(thread.spawn(move || drop(collection)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+    use std::thread::{ThreadId, current};
+
+    use super::*;
+
+    struct Probe(Sender<ThreadId>);
+
+    impl Drop for Probe {
+        fn drop(&mut self) {
+            self.0.send(current().id()).expect("the test waits");
+        }
+    }
+
+    #[test]
+    fn only_large_collections_are_freed_by_another_thread() {
+        for (records, is_here) in [(RECORDS_MIN - 1, true), (RECORDS_MIN, false)] {
+            let (thread_tx, thread_rx) = channel();
+            dispose(records, Probe(thread_tx));
+            assert_eq!(thread_rx.recv().expect("it is dropped") == current().id(), is_here);
+        }
+    }
+}

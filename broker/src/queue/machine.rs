@@ -93,7 +93,8 @@ const TERMS_SINCE: u16 = 6;
 /// The first entry version in which an entry removes at most [`EXPIRED_MAX`] expired messages.
 const EXPIRED_IN_STEPS_SINCE: u16 = 8;
 /// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
-/// same thread have their turn. Queues with length limits or deduplication remove all of them at once.
+/// same thread have their turn. Commands that depend on the ready messages remove all of them at once, so the
+/// leader holds commands back while there are many: see [`QueueMachine::has_expiry_backlog`].
 const EXPIRED_MAX: usize = 10_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
@@ -397,7 +398,7 @@ impl QueueMachine {
             }
             self.term = meta.term;
         }
-        self.expired_left = if self.version >= EXPIRED_IN_STEPS_SINCE && !self.config.depends_on_ready() {
+        self.expired_left = if self.version >= EXPIRED_IN_STEPS_SINCE && self.may_expire_in_steps(payload) {
             EXPIRED_MAX
         } else {
             usize::MAX

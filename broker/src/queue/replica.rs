@@ -476,6 +476,12 @@ impl QueueReplica {
     fn propose(&mut self, now_ms: u64) {
         while !self.pending.is_empty() && self.role == Role::Leader && self.may_propose(now_ms) {
             let machine = self.shell.core().machine();
+            if machine.has_expiry_backlog(now_ms) {
+                if self.shell.core().in_flight() == 0 && self.shell.propose(&[system(&Command::Tick)], now_ms).is_ok() {
+                    self.proposed_ms = now_ms;
+                }
+                break;
+            }
             let demand = Demand {
                 now_ms,
                 settled: machine.settled_total(),

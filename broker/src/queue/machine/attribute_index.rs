@@ -136,6 +136,11 @@ impl AttributeIndex {
         self.next_expiry().is_some_and(|(due_ms, _)| due_ms <= now_ms)
     }
 
+    /// Whether more than `count` ready messages have expired.
+    pub(super) fn has_more_due(&self, count: usize, now_ms: u64) -> bool {
+        self.due.len() > count && self.due.range(..=(now_ms, u64::MAX)).nth(count).is_some()
+    }
+
     pub(super) fn ready_size(&self) -> u64 {
         self.ready_size
     }

@@ -1,6 +1,6 @@
 //! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
 
-use warren_proto::record::{NumberRange, Outcome, Stored};
+use warren_proto::record::{Command, NumberRange, Outcome, Stored, system};
 
 use super::attribute_index::{AttributeIndex, Attributes};
 use super::commands::more_waits_effect;
@@ -9,7 +9,8 @@ use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
 use super::{
-    BYTES_LIMITED_SINCE, Config, DeadLetter, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
+    BYTES_LIMITED_SINCE, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals,
+    Unacked,
 };
 use crate::message::deduplication_key;
 
@@ -135,7 +136,8 @@ impl QueueMachine {
     /// Removes messages from the head of the queue while it exceeds a length limit.
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
-        if self.config.len_max.is_some() || self.config.bytes_max.is_some() {
+        // Expired messages must not push others out.
+        if (self.config.len_max.is_some() || self.config.bytes_max.is_some()) && !self.has_expired_left() {
             self.drop_over_limits(OVERFLOWED_MAX);
         }
     }
@@ -176,6 +178,17 @@ impl QueueMachine {
             self.totals.expired += 1;
             self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired);
         }
+    }
+
+    /// Whether the entry with this payload may leave expired messages to the next one.
+    pub(super) fn may_expire_in_steps(&self, payload: &[u8]) -> bool {
+        !self.config.depends_on_ready()
+            || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
+    }
+
+    /// Whether so many messages have expired by `now_ms` that the leader should propose only [`Command::Tick`].
+    pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
+        self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms)
     }
 
     /// Whether the next entry has to remove more expired messages.

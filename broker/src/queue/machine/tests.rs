@@ -382,6 +382,39 @@ fn messages_that_expire_together_are_removed_in_steps() {
 }
 
 #[test]
+fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
+    const COUNT: usize = 3 * EXPIRED_MAX + 1;
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    let mut machine = QueueMachine::new(Config {
+        len_max: Some(COUNT as u64),
+        ..Config::default()
+    });
+    let publishes = |first: usize, count: usize| {
+        let mut batch = BatchWriter::new(session, first as u64);
+        for _ in 0..count {
+            batch.publish(&Publish {
+                ttl_ms: Some(1_000),
+                properties: &[0, 0],
+                ..Publish::default()
+            });
+        }
+        batch.finish()
+    };
+    machine.apply(&meta(1), &publishes(1, COUNT), &mut Vec::new());
+    assert!(!machine.has_expiry_backlog(1_999) && machine.has_expiry_backlog(2_000));
+    machine.apply(&meta(2), &warren_proto::record::system(&Command::Tick), &mut Vec::new());
+    check(&machine);
+    assert_eq!(machine.ready.len(), COUNT - EXPIRED_MAX);
+    assert!(!machine.has_expiry_backlog(2_000));
+    machine.apply(&meta(3), &publishes(COUNT + 1, 1), &mut Vec::new());
+    assert_eq!(machine.ready.len(), 1);
+}
+
+#[test]
 fn time_without_a_leader_does_not_count_towards_the_expiry() {
     let config = Config {
         expires_ms: Some(10_000),

@@ -296,7 +296,7 @@ impl QueueReplica {
 
     /// Whether Raft ticks are needed.
     pub fn needs_ticks(&self) -> bool {
-        self.shell.core().is_active() || !self.pending.is_empty()
+        self.shell.core().is_active() || !self.pending.is_empty() || self.must_step_down()
     }
 
     /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the time of the next
@@ -468,6 +468,9 @@ impl QueueReplica {
 
     /// Whether the next entry may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
+        if self.must_step_down() {
+            return false;
+        }
         let core = self.shell.core();
         let is_due = now_ms < self.proposed_ms || now_ms >= self.proposed_ms + PROPOSE_INTERVAL_MS;
         core.in_flight() < ENTRIES_AT_ONCE || (is_due && core.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX)
@@ -514,7 +517,7 @@ impl QueueReplica {
             _ if self.pending.is_empty() => None,
             true => Some(now_ms + self.pending.throttle_ms()),
             false if now_ms < interval_ends_ms => Some(interval_ends_ms),
-            // Too many bytes are uncommitted. The next commit lets the leader go on.
+            // The next commit, or the return of a peer, lets the leader go on.
             false => None,
         };
     }

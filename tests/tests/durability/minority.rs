@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use warren_tests::client::{End, Event, Session, Tags};
-use warren_tests::cluster::{Cluster, NODES, PATIENCE, name};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 use crate::history::{History, Receipt, Sending, check};
 use crate::load::{body, publisher, receipt};
@@ -220,4 +220,26 @@ fn a_leader_alone_confirms_nothing_and_loses_nothing() {
 #[test]
 fn a_follower_alone_confirms_nothing_and_loses_nothing() {
     case("follower alone", |leader| (leader + 1) % NODES);
+}
+
+/// The next leader starts the countdown of `x-expires` again, so the outage does not count.
+#[test]
+fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
+    let mut cluster = Cluster::start();
+    cluster
+        .ctl(0, &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#])
+        .expect("a whole cluster serves");
+    crate::load::declare(&cluster, &[(QUEUE, "quorum")]);
+    cluster.lead(0, QUEUE, 0);
+    cluster.kill_all(&[1, 2]);
+    await_some("the leader has stepped down", PATIENCE, || {
+        let row = cluster.queue(0, QUEUE)?;
+        (row["leader"] != name(0)).then_some(()).ok_or_else(|| row.to_string())
+    });
+    for node in [1, 2] {
+        cluster.spawn(node);
+    }
+    cluster.await_healthy();
+    cluster.leader(0, QUEUE);
+    cluster.finish();
 }

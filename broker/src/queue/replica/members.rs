@@ -54,6 +54,17 @@ impl QueueReplica {
         self.placement.reconfigured();
     }
 
+    /// Whether this replica leads a queue with `x-expires` and has lost its quorum. An idle leader would keep its term, and
+    /// the outage would count as time in which the queue was unused. So it ticks until Raft's quorum check deposes it.
+    pub(super) fn must_step_down(&self) -> bool {
+        if self.role != Role::Leader || self.queue.settings.expires_ms.is_none() {
+            return false;
+        }
+        let core = self.shell.core();
+        let down = core.members().iter().filter(|node| core.is_down(**node)).count();
+        2 * down >= core.members().len()
+    }
+
     /// Transfers leadership if another replica should lead.
     pub(super) fn transfer_leadership(&mut self, now_ms: u64) {
         let is_due = self

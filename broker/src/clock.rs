@@ -4,9 +4,10 @@
 //! clock by at most one part in [`SLEW_DIVISOR`].
 //!
 //! A node that was started with a wrong wall clock uses the time of the other nodes. They tell it theirs before it can
-//! lead a queue, so that no message expires too early.
+//! lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it leads to
+//! other replicas, see `queue/placement.rs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -41,11 +42,16 @@ pub(crate) fn now_ms() -> u64 {
 /// What this node's clock says, even if it is wrong.
 pub(crate) fn own_ms() -> u64 {
     let (start_ms, clock) = &*CLOCK;
-    clock.read(up_ms().saturating_sub(*start_ms), wall_ms)
+    let passed_ms = up_ms().saturating_sub(*start_ms);
+    match CORRECTION_MS.load(Ordering::Relaxed) {
+        0 => clock.read(passed_ms, wall_ms),
+        // Once the wall clock is repaired, slewing towards it would move the corrected time away from the others'.
+        _ => clock.time(passed_ms),
+    }
 }
 
-/// Another node says that its clock shows `time_ms`.
-pub(crate) fn compare(node: NodeId, time_ms: u64) {
+/// Another node says that its clock shows `time_ms`. Returns the skewed nodes, which may include this one, `own`.
+pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
     let correction_ms = correction(&others);
@@ -56,6 +62,23 @@ pub(crate) fn compare(node: NodeId, time_ms: u64) {
             off_s,
             "this node's clock differs from those of the other nodes; it uses their time"
         );
+    }
+    skewed(own, &others)
+}
+
+/// The nodes whose clocks do not agree with a majority. None if no majority agrees, because then any clock may be right.
+fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
+    let mut all = others.clone();
+    all.insert(own, 0);
+    let is_skewed = |node: &NodeId| {
+        let close = all.values().filter(|off_ms| off_ms.abs_diff(all[node]) < SKEW_MIN_MS);
+        2 * close.count() <= all.len()
+    };
+    let nodes: BTreeSet<NodeId> = all.keys().copied().filter(is_skewed).collect();
+    if nodes.len() < all.len() {
+        nodes
+    } else {
+        BTreeSet::new()
     }
 }
 
@@ -167,6 +190,22 @@ mod tests {
         check(&[2_000, 2_500], 0);
         check(&[HOUR, HOUR, 4, 5], 0);
         check(&[HOUR, HOUR + 1, HOUR + 2, 5], HOUR);
+    }
+
+    #[test]
+    fn a_node_is_skewed_only_if_a_majority_agrees_on_another_time() {
+        const HOUR: i64 = 3_600_000;
+        let check = |others: &[i64], expected: &[NodeId]| {
+            let others = (2..).zip(others.iter().copied()).collect();
+            assert_eq!(Vec::from_iter(skewed(1, &others)), expected, "{others:?}");
+        };
+        check(&[], &[]);
+        check(&[HOUR], &[]);
+        check(&[HOUR, -HOUR], &[]);
+        check(&[2_000, -2_000], &[]);
+        check(&[HOUR, 3], &[2]);
+        check(&[HOUR, HOUR + 5], &[1]);
+        check(&[HOUR, HOUR, 4, 5], &[2, 3]);
     }
 
     #[test]

@@ -134,6 +134,8 @@ pub struct Directory {
     ending: Mutex<BTreeSet<(GroupId, SessionId)>>,
     /// Incarnations of other nodes that have ended.
     ended: RwLock<FxHashMap<NodeId, Ended>>,
+    /// The nodes whose clocks are far from the majority's.
+    skewed: RwLock<BTreeSet<NodeId>>,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
 }
@@ -177,6 +179,7 @@ impl Directory {
             sessions: Mutex::default(),
             ending: Mutex::default(),
             ended: RwLock::default(),
+            skewed: RwLock::default(),
             replies: Arc::default(),
             statistics: Arc::default(),
         }
@@ -271,6 +274,29 @@ impl Directory {
             session.incarnation <= ended.certain.max(ended.concluded)
                 || session.incarnation == returned && session.id < from
         })
+    }
+
+    /// Whether the node's clock is far from the majority's, so that it should lead no queue.
+    pub fn is_skewed(&self, node: NodeId) -> bool {
+        let skewed = self.skewed.read().unwrap_or_else(PoisonError::into_inner);
+        skewed.contains(&node)
+    }
+
+    /// Records which nodes' clocks are far from the majority's, and tells the queues of changes.
+    pub fn set_skewed(&self, nodes: &BTreeSet<NodeId>) {
+        let before = {
+            let mut skewed = self.skewed.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *skewed, nodes.clone())
+        };
+        if nodes.contains(&self.node) && !before.contains(&self.node) {
+            tracing::warn!("this node leads no queue that another node can lead: set its clock, and restart it");
+        }
+        for node in before.symmetric_difference(nodes) {
+            for mailbox in self.mailboxes() {
+                // Bounded: clocks are only compared when a link opens.
+                mailbox.always(Inbound::Drains(*node));
+            }
+        }
     }
 
     /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.

@@ -214,7 +214,8 @@ impl Inbox for NodeInbox {
 
     fn introduced(&self, peer: Introduction) {
         if peer.time_ms > 0 {
-            clock::compare(peer.node, peer.time_ms);
+            let skewed = clock::compare(self.directory.node(), peer.node, peer.time_ms);
+            self.directory.set_skewed(&skewed);
         }
         // One for each stream that opens.
         self.news(News::Introduced(peer));

@@ -128,6 +128,10 @@ impl Inner {
             let text = format!("queue '{name}' in vhost '{vhost}': the node has no replica of it");
             return Err(Failure::new(status::DATA, text));
         }
+        if self.directory.is_skewed(node) {
+            let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
+            return Err(Failure::new(status::UNAVAILABLE, text));
+        }
         let wanted = queue.wanted().to_vec();
         let group = queue.group;
         self.place(
@@ -201,7 +205,8 @@ impl Inner {
         let catalog = self.view.catalog();
         let running = self.running();
         let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
-        let nodes: Vec<NodeId> = running.into_iter().filter(|node| !drains(*node)).collect();
+        let may_lead = |node: &NodeId| !drains(*node) && !self.directory.is_skewed(*node);
+        let nodes: Vec<NodeId> = running.into_iter().filter(may_lead).collect();
         let replicas = self.replicas_of(Vec::new()).await;
         let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
         let mut led: Vec<LeaderAssignment> = Vec::new();

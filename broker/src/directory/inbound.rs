@@ -60,7 +60,7 @@ pub enum Inbound {
     Configured(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
-    /// A node started or stopped draining.
+    /// A node started or stopped handing its queues over, because of maintenance or its clock.
     Drains(NodeId),
     /// A node is about to leave the cluster. The metadata's leader removes it from the group. Expires unless repeated.
     Leaves(NodeId),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use warren_cluster::NodeId;
 
-use crate::metadata::{Catalog, Queue};
+use crate::metadata::Queue;
 
 /// After a node has come back, its queues wait this long before they transfer leadership to it.
 const SETTLE_MS: u64 = 2_000;
@@ -28,6 +28,8 @@ pub(super) struct Voter {
     pub(super) is_up: bool,
     /// Whether the replica has caught up, so that it could lead at once.
     pub(super) has_caught_up: bool,
+    /// Whether the node hands its queues over: it is in maintenance mode, or its clock is far off.
+    pub(super) drains: bool,
 }
 
 /// Why a leader transfer may be necessary, which determines how soon it happens.
@@ -54,7 +56,7 @@ pub(super) struct PlacementPlan {
 
 impl PlacementPlan {
     /// Must be called when the members or the leader may have to change: after a leader change or a new placement
-    /// decision, and when a node has come back. `drains` says whether this node is in maintenance mode.
+    /// decision, and when a node has come back. `drains` says whether this node hands its queues over.
     pub(super) fn changed(&mut self, queue: &Queue, own: NodeId, drains: bool, reason: TransferReason, now_ms: u64) {
         self.needs_reconfiguration = true;
         if !drains && [0, own].contains(&queue.preferred_leader()) {
@@ -118,23 +120,20 @@ impl PlacementPlan {
         missing
     }
 
-    /// The node to transfer leadership to, if it is time for that. If this node is in maintenance mode, any other
+    /// The node to transfer leadership to, if it is time for that. If this node hands its queues over, any other
     /// replica can take over, else only the preferred leader.
     pub(super) fn transfer_target(
         &mut self,
         queue: &Queue,
-        catalog: &Catalog,
         own: NodeId,
+        is_draining: bool,
         voters: &[Voter],
         now_ms: u64,
     ) -> Option<NodeId> {
         self.transfer_check_ms.take_if(|check_ms| *check_ms <= now_ms)?;
-        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
         let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
-        let is_draining = drains(own);
-        let may = |voter: &&Voter| {
-            voter.node != own && voter.is_up && !drains(voter.node) && (is_draining || is_preferred(voter))
-        };
+        let may =
+            |voter: &&Voter| voter.node != own && voter.is_up && !voter.drains && (is_draining || is_preferred(voter));
         let candidates: Vec<&Voter> = voters.iter().filter(may).collect();
         if !candidates.is_empty() {
             // Try again later, because a replica may lag behind or the transfer may fail. An unreachable node needs no

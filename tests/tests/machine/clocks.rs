@@ -144,7 +144,7 @@ fn a_node_returns_with_its_clock_set_back_or_forth() {
 }
 
 #[test]
-fn a_node_that_starts_with_a_wrong_clock_expires_nothing_early() {
+fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothing_early() {
     let (mut cluster, clocks) = cluster();
     let queue = "clocks.hour";
     declare(&cluster, &[(queue, "quorum")]);
@@ -168,9 +168,29 @@ fn a_node_that_starts_with_a_wrong_clock_expires_nothing_early() {
     cluster.await_healthy();
     let log = cluster.log(2);
     assert!(log.contains("this node's clock differs"), "{log}");
-    cluster
-        .ctl(0, &["transfer_leadership", queue, &name(2)])
-        .unwrap_or_else(|error| panic!("{error}"));
+    assert!(log.contains("this node leads no queue"), "{log}");
+    let refused = cluster.ctl(0, &["transfer_leadership", queue, &name(2)]);
+    assert!(
+        refused.as_ref().is_err_and(|error| error.contains("clock is far")),
+        "{refused:?}"
+    );
+    // A queue's first leader is the node through which it is declared.
+    let mut skewed = Session::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+    skewed
+        .declare("clocks.new", "quorum", PATIENCE)
+        .expect("a whole cluster serves");
+    skewed.close(PATIENCE).expect("a whole cluster serves");
+    await_some("another node leads", PATIENCE, || {
+        let row = cluster.queue(0, "clocks.new")?;
+        let has_moved = row["leader"] == name(0) || row["leader"] == name(1);
+        has_moved.then_some(()).ok_or_else(|| row.to_string())
+    });
+    // It does lead a queue that has no other replica.
+    for node in [0, 1] {
+        cluster
+            .ctl(0, &["delete_member", queue, &name(node)])
+            .unwrap_or_else(|error| panic!("{error}"));
+    }
     // This message's entry carries the new leader's timestamp.
     publish(&mut session);
     let row = cluster.queue(0, queue).expect("a whole cluster serves");

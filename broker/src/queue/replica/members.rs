@@ -11,10 +11,15 @@ use crate::metadata::Change;
 impl QueueReplica {
     /// Checks whether the group's members or its leader have to change.
     pub(super) fn check_placement(&mut self, reason: TransferReason, now_ms: u64) {
-        let catalog = self.metadata.view().catalog();
         let own = self.io.node;
-        let drains = catalog.nodes().any(|(node, known)| node == own && known.draining);
+        let drains = self.drains(own);
         self.placement.changed(&self.queue, own, drains, reason, now_ms);
+    }
+
+    /// Whether the node should lead only if no other can: it is in maintenance mode, or its clock is far off.
+    fn drains(&self, node: NodeId) -> bool {
+        let catalog = self.metadata.view().catalog();
+        catalog.node(node).is_some_and(|known| known.draining) || self.directory.is_skewed(node)
     }
 
     /// Changes the group's members step by step, until they are the decided ones.
@@ -75,16 +80,17 @@ impl QueueReplica {
             return;
         }
         let core = self.shell.core();
-        let catalog = self.metadata.view().catalog();
         let voter = |node: &NodeId| Voter {
             node: *node,
             is_up: !core.is_down(*node),
             has_caught_up: core.has_caught_up(*node),
+            drains: self.drains(*node),
         };
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
+        let is_draining = self.drains(self.io.node);
         let target = self
             .placement
-            .transfer_target(&self.queue, &catalog, self.io.node, &voters, now_ms);
+            .transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
         if let Some(target) = target {
             tracing::debug!(queue = %self.queue.name, target, "transfers leadership");
             self.shell.handle(Event::TransferLeader(target));

@@ -224,6 +224,7 @@ impl NodeRun {
             append_bytes_max: 20_000,
             appends_in_flight_max: 8,
             uncommitted_bytes_max: 200_000,
+            panics_on: options.panics_on.clone(),
             ..GroupOptions::default()
         };
         let setup = Setup {

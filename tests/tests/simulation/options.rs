@@ -98,6 +98,8 @@ pub(crate) struct Options {
     /// Log growth in bytes that triggers a queue snapshot.
     pub(crate) snapshot_log_bytes: u64,
     pub(crate) cache_bytes: usize,
+    /// State machines panic on entries that contain these bytes.
+    pub(crate) panics_on: Option<bytes::Bytes>,
     /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
     /// Minimum and maximum latency of a synced write, in microseconds.
@@ -190,6 +192,7 @@ impl Options {
             link: *random.pick(&[8, 64, 65_536, 65_536]),
             snapshot_log_bytes: *random.pick(&[100, 400, 2_000, 10_000, 100_000]),
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
+            panics_on: None,
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
             disk_us: *random.pick(&[(50, 300), (50, 300), (100, 10_000)]),
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),

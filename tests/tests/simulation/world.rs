@@ -21,6 +21,9 @@ use super::options::Options;
 use super::random::Random;
 use super::wire::Link;
 
+#[path = "poison.rs"]
+mod poison;
+
 /// Current simulated time of the verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
 /// Raft's and the metadata's tick.
@@ -302,7 +305,7 @@ impl World {
     }
 
     /// Runs to the end.
-    pub(crate) fn run(mut self) -> Result<Summary, Violation> {
+    pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
         while let Some(((at_us, _), event)) = self.agenda.pop_first() {
             self.now_us = at_us;
             if self.verbose {

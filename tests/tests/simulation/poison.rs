@@ -1,0 +1,101 @@
+//! An entry that breaks its queue's machine stops only that queue, and its replicas agree on the entry.
+//!
+//! The entry follows an ordinary run, so the replicas have the logs, snapshots and members that its faults left behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use warren_cluster::GroupId;
+use warren_cluster::transport::{Envelope, Inbox as _, Port};
+use warren_proto::record::{Command, system};
+
+use super::{Event, NodeRun, World};
+
+const SEEDS: u64 = 20;
+/// Enough for the elections and restarts that follow the crashes.
+const SECONDS: u64 = 10;
+
+impl World {
+    fn running_members(&self) -> impl Iterator<Item = &NodeRun> {
+        self.members.iter().filter_map(|id| self.nodes[id].run.as_ref())
+    }
+
+    /// For each queue, the last entry that a running replica has applied.
+    fn last_applied(&self) -> BTreeMap<GroupId, u64> {
+        let mut applied = BTreeMap::new();
+        for (group, replica) in self.running_members().flat_map(|run| run.replicas()) {
+            let last = applied.entry(group).or_default();
+            *last = replica.core().status().applied.max(*last);
+        }
+        applied
+    }
+
+    /// Offers the batch to all replicas of the groups, once a second. The clients do nothing meanwhile.
+    fn keep_offering(&mut self, groups: &[GroupId], batch: &Bytes) {
+        for _ in 0..SECONDS {
+            for id in self.members.clone() {
+                let Some(run) = &self.nodes[&id].run else { continue };
+                for group in groups.iter().filter(|group| run.replica(**group).is_some()) {
+                    let envelope = Envelope {
+                        port: Port::QUEUE,
+                        to: *group,
+                        payload: batch.clone(),
+                    };
+                    run.inbox.deliver(id, envelope);
+                }
+                self.after_step(id, Ok(()));
+            }
+            let until_us = self.now_us + 1_000_000;
+            while self.now_us < until_us
+                && let Some(((at_us, _), event)) = self.agenda.pop_first()
+            {
+                self.now_us = at_us;
+                if !matches!(event, Event::Act(_)) {
+                    self.step(event);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
+    let poison = system(&Command::NodeDown {
+        node: u64::MAX,
+        incarnation: u64::MAX,
+    });
+    let mut bystanders = 0;
+    for seed in 1..=SEEDS {
+        let mut world = World::new(seed, None, false);
+        if world.options.queues.iter().any(|queue| queue.deleted) {
+            continue;
+        }
+        world.options.panics_on = Some(poison.clone());
+        world
+            .run()
+            .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+        let groups: Vec<GroupId> = world.last_applied().into_keys().collect();
+        let (victim, others) = groups.split_first().expect("every run has a queue");
+        world.keep_offering(&[*victim], &poison);
+        let before = world.last_applied();
+        world.keep_offering(&groups, &system(&Command::Tick));
+        let after = world.last_applied();
+
+        let mut broken = BTreeSet::new();
+        for (group, replica) in world.running_members().flat_map(|run| &run.queues) {
+            broken.extend(replica.crashes().filter_map(|crash| Some((*group, crash.entry?))));
+        }
+        assert_eq!(broken.len(), 1, "seed {seed}: {broken:?}");
+        let (group, entry) = broken.pop_first().expect("there is one");
+        assert_eq!(group, *victim, "seed {seed}");
+        assert!(after.get(victim) < Some(&entry), "seed {seed}: a replica went on");
+        for group in others {
+            assert!(
+                after.get(group) > before.get(group),
+                "seed {seed}: group {group} stands still"
+            );
+        }
+        bystanders += others.len();
+    }
+    assert!(bystanders > 0);
+}

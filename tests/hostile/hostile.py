@@ -7,9 +7,11 @@ runs out of files, if the bystander loses a message, if the newcomer is locked o
 
 HOSTILE_S (2): how long each attack takes.
 HOSTILE_STRICT=1, for a machine with nothing else to do: a case also fails if the bystander's p99 is over 100 ms, if a node
-grows by 200 MiB, or if it keeps more than 30 MiB of that a minute after the attack.
+grows by 200 MiB, or if it keeps more than 30 MiB of that a minute after the attack. The next case does not wait for that:
+memory that is still kept counts towards its growth.
 """
 
+import itertools
 import multiprocessing
 import os
 import resource
@@ -33,6 +35,8 @@ FILES = 950
 # Above what a node had before the attack.
 GROWTH_MIB, KEPT_MIB = 200, 30
 RECOVERY_S = 60
+# A longer attack would leave the case before it too little of its time to recover.
+OVERLAP_S = 20
 LATENCY_MS = 100
 ATTACKERS = 2
 # The exit status of an attacker with a fault in its own code.
@@ -122,13 +126,43 @@ def quantile(times, part):
     return sorted(times)[int(len(times) * part)] if times else float("inf")
 
 
-def run(prepare, attack, p99_max_ms, seconds=SECONDS):
-    """Runs one case. Returns what is wrong, a line of figures, and the bystander's p99."""
-    before = {pid: nodes.memory(pid) for pid in nodes.pids()}
+class Outcome:
+    """The result of a case. In strict mode it stays open until the nodes have given their memory back."""
 
-    def grown():
-        return max(nodes.memory(pid) - resident for pid, resident in before.items())
+    def __init__(self, name, earlier=None):
+        self.name, self.wrong, self.figures, self.p99 = name, [], "the cluster does not answer", 0
+        inherited = earlier.before if earlier and earlier.is_open() else {}
+        self.before = {pid: inherited.get(pid) or nodes.memory(pid) for pid in nodes.pids()}
+        # When the attack ended, while the result is open.
+        self.ended = None
 
+    def grown(self):
+        return max(nodes.memory(pid) - resident for pid, resident in self.before.items())
+
+    def is_open(self):
+        """Closes the result if the memory is back or the time for that is over."""
+        if self.ended is None:
+            return False
+        kept, passed = self.grown(), time.monotonic() - self.ended
+        if kept > KEPT_MIB and passed < RECOVERY_S:
+            return True
+        self.ended = None
+        self.figures += f"; {kept:+.0f} MiB after {passed:.0f} s"
+        if kept > KEPT_MIB:
+            self.wrong.append("a node kept too much memory")
+        return False
+
+    def report(self):
+        """Prints the final result, and returns whether the case has failed."""
+        while self.is_open():
+            time.sleep(0.1)
+        print(f"{'FAILED' if self.wrong else 'ok    '} {self.name}: {'; '.join([self.figures, *self.wrong])}", flush=True)
+        return bool(self.wrong)
+
+
+def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
+    """Runs one case and fills in its outcome. Meanwhile watches the recovery from the `earlier` one."""
+    before = outcome.before
     nodes.api("PUT", f"/vhosts/{amqp.VHOST}")
     if prepare:
         prepare()
@@ -143,8 +177,10 @@ def run(prepare, attack, p99_max_ms, seconds=SECONDS):
     growth = peak = files = 0
     while time.monotonic() < end:
         time.sleep(0.05)
-        growth, peak = max(growth, grown()), max(peak, *map(nodes.memory, before))
+        growth, peak = max(growth, outcome.grown()), max(peak, *map(nodes.memory, before))
         files = max(files, *map(nodes.open_files, before))
+        if earlier and not earlier.is_open():
+            earlier = None
     stop.set()
     for process in attackers:
         process.kill()
@@ -152,9 +188,7 @@ def run(prepare, attack, p99_max_ms, seconds=SECONDS):
     times, error = of_bystander.get(timeout=2 * PATIENCE_S)
     locked_out = of_newcomer.get(timeout=3 * PATIENCE_S)
     nodes.api("DELETE", f"/vhosts/{amqp.VHOST}")
-    while STRICT and grown() > KEPT_MIB and time.monotonic() < end + RECOVERY_S:
-        time.sleep(0.2)
-    p99, kept = quantile(times, 0.99), grown()
+    p99 = quantile(times, 0.99)
     checks = [
         (any(process.exitcode == BROKEN for process in attackers), "the attack itself failed"),
         (error or not times, f"the bystander: {error or 'no message'}"),
@@ -163,38 +197,50 @@ def run(prepare, attack, p99_max_ms, seconds=SECONDS):
         (files > FILES, "a node nearly ran out of files"),
         (peak > MEMORY_MIB, f"a node had {peak:.0f} MiB"),
         (STRICT and growth > GROWTH_MIB, "a node grew too much"),
-        (STRICT and kept > KEPT_MIB, "a node kept too much memory"),
         (STRICT and p99 > p99_max_ms, "the bystander waited too long"),
     ]
     disk_p99 = quantile(of_disk.get(timeout=PATIENCE_S), 0.99)
     figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"
     figures += f", {files} files, {growth:+.0f} MiB"
-    if STRICT:
-        figures += f", {kept:+.0f} MiB after {time.monotonic() - end:.0f} s"
     if refusal.value:
         figures += f"; refused: {refusal.value.decode(errors='replace')}"
-    return [text for has_failed, text in checks if has_failed], figures, p99
+    outcome.wrong = [text for has_failed, text in checks if has_failed]
+    outcome.figures, outcome.p99, outcome.ended = figures, p99, end if STRICT else None
+
+
+def alternating(names):
+    """The first cases take much memory and the last ones little. In this order, the nodes recover during the light ones."""
+    pairs = zip(names, reversed(names))
+    return list(itertools.chain.from_iterable(pairs))[: len(names)]
 
 
 def main():
     if sys.argv[1:] == ["--list"]:
         print("\n".join(CASES))
         return 0
-    names = sys.argv[1:] or list(CASES)
+    names = sys.argv[1:] or alternating(list(CASES))
     unknown = [name for name in names if name not in CASES]
     if unknown:
         print(f"No such case: {', '.join(unknown)}; --list shows them", file=sys.stderr)
         return 64
-    _, figures, alone_ms = run(None, None, LATENCY_MS, min(SECONDS, 2))
-    print(f"nobody attacks: {figures}", flush=True)
-    failed = 0
+    alone = Outcome("nobody attacks")
+    run(alone, None, None, None, LATENCY_MS, min(SECONDS, 2))
+    print(f"{alone.name}: {alone.figures}", flush=True)
+    failed, earlier = 0, None
     for name in names:
+        prepare, attack = CASES[name]
+        # Filling a queue also takes time.
+        if earlier and (prepare or SECONDS > OVERLAP_S or not earlier.is_open()):
+            failed, earlier = failed + earlier.report(), None
+        outcome = Outcome(name, earlier)
         try:
-            wrong, figures, _ = run(*CASES[name], max(LATENCY_MS, 5 * alone_ms))
+            run(outcome, earlier, prepare, attack, max(LATENCY_MS, 5 * alone.p99))
         except (Closed, OSError) as error:
-            wrong, figures = [str(error)], "the cluster does not answer"
-        failed += bool(wrong)
-        print(f"{'FAILED' if wrong else 'ok    '} {name}: {'; '.join([figures, *wrong])}", flush=True)
+            outcome.wrong.append(str(error))
+        if earlier:
+            failed += earlier.report()
+        earlier = outcome
+    failed += earlier.report()
     print(f"{len(names) - failed} passed, {failed} failed")
     return 1 if failed else 0
 

@@ -16,6 +16,13 @@ mod throttle;
 
 pub(super) use throttle::Demand;
 
+/// A larger batch can take so long to commit that its session sends it again. Logging the copy would delay the next batch,
+/// which would then be sent again too.
+const LARGE_BYTES: usize = 512 << 10;
+
+/// A batch's session and the sequence number of its first command.
+type BatchId = (SessionId, u64);
+
 #[derive(Default)]
 pub(super) struct PendingBatches {
     /// Settlements, starts and ends of consumers, system commands.
@@ -29,6 +36,8 @@ pub(super) struct PendingBatches {
     bytes: usize,
     /// The batches of an entry that Raft did not accept. They go first.
     rejected: Vec<Bytes>,
+    /// The large batches that were proposed lately, with the indexes of their entries.
+    proposed: Vec<(u64, BatchId)>,
     throttle: PublishThrottle,
 }
 
@@ -128,6 +137,28 @@ impl PendingBatches {
         self.bytes += entry.iter().map(Bytes::len).sum::<usize>();
         self.rejected = entry;
     }
+
+    /// Records that the batches were proposed as the entry at `index`.
+    pub(super) fn proposed(&mut self, entry: &[Bytes], index: u64) {
+        let large = entry.iter().filter_map(|batch| id_if_large(batch));
+        self.proposed.extend(large.map(|id| (index, id)));
+    }
+
+    /// Whether the batch repeats a large one that waits here, or in an entry after `applied`.
+    pub(super) fn is_large_duplicate(&mut self, batch: &[u8], applied: u64) -> bool {
+        let Some(id) = id_if_large(batch) else { return false };
+        self.proposed.retain(|(index, _)| *index > applied);
+        self.proposed.iter().any(|(_, other)| *other == id)
+            || self.bulk.iter().any(|other| id_if_large(other) == Some(id))
+    }
+}
+
+fn id_if_large(bytes: &[u8]) -> Option<BatchId> {
+    if bytes.len() <= LARGE_BYTES {
+        return None;
+    }
+    let batch = record::batches(bytes).next()?.ok()?;
+    (batch.session != SessionId::SYSTEM).then_some((batch.session, batch.first_seq))
 }
 
 #[cfg(test)]

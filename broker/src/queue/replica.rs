@@ -500,7 +500,10 @@ impl QueueReplica {
                 break;
             }
             match self.shell.propose(&entry, now_ms) {
-                Ok(()) => self.proposed_ms = now_ms,
+                Ok(()) => {
+                    self.proposed_ms = now_ms;
+                    self.pending.proposed(&entry, self.shell.status().last_index);
+                }
                 Err(ProposeError::Full) => {
                     self.pending.put_back(entry);
                     break;
@@ -730,6 +733,9 @@ impl QueueReplica {
         }
         // A late batch from an ended process would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
+            return;
+        }
+        if self.pending.is_large_duplicate(&bytes, self.shell.status().applied) {
             return;
         }
         self.tail.sample(&bytes, now_ms);

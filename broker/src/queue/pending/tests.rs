@@ -268,3 +268,24 @@ fn publishes_are_throttled_while_dead_letters_pile_up() {
     assert_eq!(pending.take(ALL, demand).len(), 10);
     assert_eq!(pending.take(10 * ALL, NO_CONSUMERS).len(), 90);
 }
+
+#[test]
+fn a_large_batch_is_a_duplicate_until_its_first_copy_is_applied() {
+    let large = |first_seq| {
+        let mut batch = BatchWriter::new(session(1), first_seq);
+        batch.publish(&Publish {
+            body: &[Bytes::from(vec![0; LARGE_BYTES])],
+            ..Publish::default()
+        });
+        batch.finish()
+    };
+    let mut pending = PendingBatches::default();
+    pending.push(large(1));
+    assert!(pending.is_large_duplicate(&large(1), 6));
+    assert!(!pending.is_large_duplicate(&large(2), 6));
+    let entry = pending.take(ALL, NO_CONSUMERS);
+    pending.proposed(&entry, 7);
+    assert!(pending.is_large_duplicate(&large(1), 6));
+    // The answer may have been lost, and only applying the copy repeats it.
+    assert!(!pending.is_large_duplicate(&large(1), 7));
+}

@@ -16,10 +16,12 @@ use crate::session::limits::REQUESTS_MAX;
 const LIMITED: [(u16, u16); 6] = [(40, 10), (40, 30), (50, 10), (50, 20), (60, 20), (60, 70)];
 /// A request counts for this long at most, so that a queue without a leader does not block the other channels.
 const COUNTED_MS: u64 = 1_000;
+/// A request counts once more for each this many bytes, because its arguments are written to the logs.
+const WEIGHT_BYTES: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The channels that have started a request, and when. Some may have their answer already.
+    /// The channels that have started a request, and when; several times for a large one. Some may have their answer already.
     started: Vec<(u16, u64)>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,
@@ -50,7 +52,8 @@ impl Connection {
         }
         let mut started = std::mem::take(&mut self.requests.started);
         started.retain(|request| self.is_in_flight(request));
-        started.push((number, self.client.session.now_ms));
+        let weight = REQUESTS_MAX.min(1 + frame.payload.len() / WEIGHT_BYTES);
+        started.extend(std::iter::repeat_n((number, self.client.session.now_ms), weight));
         self.requests.started = started;
         true
     }

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
-use crate::amqp::{Method, Properties, frame, put_method};
+use crate::amqp::{Method, Properties, Value, frame, put_method};
 use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
 use crate::session::memory::NodeMemory;
 
@@ -120,6 +120,26 @@ fn gets_on_many_channels_wait_until_the_client_reads() {
     broker.bytes(at, &gets);
     assert_eq!(broker.stats("q").unacked, REQUESTS_MAX as u64);
     assert_eq!(read(&mut broker, at).len(), 200);
+}
+
+#[test]
+fn requests_with_large_arguments_go_one_at_a_time() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    broker.send(at, 1, &declare("q"));
+    broker.send(at, 2, &Method::ChannelOpen {});
+    let mut request = consume("q", "t", false);
+    if let Method::BasicConsume { arguments, .. } = &mut request {
+        arguments.insert("a", Value::LongStr(vec![0; 100_000].into()));
+    }
+    broker.wire.is_full = true;
+    for channel in [1, 2] {
+        broker.send(at, channel, &request);
+    }
+    assert_eq!(broker.clients[at].core.describe().connection.unapplied_commands, 1);
+    broker.wire.is_full = false;
+    broker.tick(20);
+    assert_eq!(broker.stats("q").consumers, 2);
 }
 
 #[test]

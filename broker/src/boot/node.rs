@@ -18,7 +18,7 @@ use super::serving::Member;
 use super::{Certificates, Orders};
 use crate::admin::definitions::First;
 use crate::admin::{Admin, Parts};
-use crate::alarms::{Alarms, Bounds};
+use crate::alarms::{Alarms, Bounds, memory_bytes};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::clock;
 use crate::config::{Address, Config};
@@ -358,9 +358,14 @@ fn bootstrap(config: &Config, first: &First) -> Bootstrap {
 /// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues crash
 /// on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
+    let defaults = Options::default();
+    // A lagging follower holds the appends in flight in memory. Those of one queue get a sixteenth of a small node.
+    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
+    let appends = node_memory.unwrap_or(u64::MAX) / 16 / defaults.append_bytes_max;
     Options {
+        appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),
         panics_on: std::env::var("WARREN_TEST_PANICS_ON").ok().map(Into::into),
-        ..Options::default()
+        ..defaults
     }
 }

@@ -467,7 +467,9 @@ impl Channel {
     /// One queue's verdict on the publishes with these sequence numbers.
     pub(crate) fn on_verdict(&mut self, client: &mut Client, range: NumberRange, verdict: Verdict) {
         if let Some(transaction) = &mut self.transaction {
-            // A transaction succeeds without a queue that has ended, as if it had been deleted before.
+            if verdict == Verdict::Lost {
+                transaction.lost(range);
+            }
             return transaction.answered(range, verdict != Verdict::Refused);
         }
         self.ledger.on_verdict(range, verdict);

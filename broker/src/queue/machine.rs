@@ -35,6 +35,7 @@ mod consumers;
 mod dead_letters;
 mod delayed;
 mod details;
+mod disposal;
 mod events;
 mod live_entries;
 mod messages;
@@ -79,7 +80,8 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
 /// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
-/// same thread have their turn. Queues with length limits or deduplication remove all of them at once.
+/// same thread have their turn. Commands that depend on the ready messages remove all of them at once, so the
+/// leader holds commands back while there are many: see [`QueueMachine::has_expiry_backlog`].
 const EXPIRED_MAX: usize = 10_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
@@ -358,10 +360,10 @@ impl QueueMachine {
             }
             self.term = meta.term;
         }
-        self.expired_left = if self.config.depends_on_ready() {
-            usize::MAX
-        } else {
+        self.expired_left = if self.may_expire_in_steps(payload) {
             EXPIRED_MAX
+        } else {
+            usize::MAX
         };
         self.advance_time(out);
         if had_expired_left {
@@ -456,9 +458,7 @@ impl QueueMachine {
                 let Ok(message) = Stored::decode(payload) else {
                     return false;
                 };
-                // A publish to a deleted queue is confirmed, as RabbitMQ does: the message has the same fate as those
-                // that the queue held when it was deleted.
-                if !self.ended && !self.publish(LogRef { index, offset, len }, &message) {
+                if self.ended || !self.publish(LogRef { index, offset, len }, &message) {
                     self.record_refused(slot, seq);
                 }
             }
@@ -528,9 +528,14 @@ impl QueueMachine {
 
     /// Repeats the refusals that the session may not have received. Must precede [`Effect::Applied`] and
     /// [`Effect::Gap`], which would otherwise confirm the refused publishes.
+    ///
+    /// A deleted queue says so with its refusals, because these must not fail a publish that another queue holds.
     #[inline]
     fn report_refused(&self, slot: u32, out: &mut Vec<Effect>) {
         let Session { id, refused, .. } = &self.sessions[slot];
+        if self.ended && !refused.is_empty() {
+            self.reply(slot, 0, ReplyKind::Deleted(queue::Deleted { count: 0 }), out);
+        }
         out.extend(refused.iter().map(|range| Effect::Refused {
             session: *id,
             range: *range,

@@ -300,7 +300,7 @@ impl QueueReplica {
 
     /// Whether Raft ticks are needed.
     pub fn needs_ticks(&self) -> bool {
-        self.shell.core().is_active() || !self.pending.is_empty()
+        self.shell.core().is_active() || !self.pending.is_empty() || self.must_step_down()
     }
 
     /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the time of the next
@@ -476,6 +476,9 @@ impl QueueReplica {
 
     /// Whether the next entry may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
+        if self.must_step_down() {
+            return false;
+        }
         let core = self.shell.core();
         let is_due = now_ms < self.proposed_ms || now_ms >= self.proposed_ms + PROPOSE_INTERVAL_MS;
         core.in_flight() < ENTRIES_AT_ONCE || (is_due && core.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX)
@@ -484,6 +487,12 @@ impl QueueReplica {
     fn propose(&mut self, now_ms: u64) {
         while !self.pending.is_empty() && self.role == Role::Leader && self.may_propose(now_ms) {
             let machine = self.shell.core().machine();
+            if machine.has_expiry_backlog(now_ms) {
+                if self.shell.core().in_flight() == 0 && self.shell.propose(&[system(&Command::Tick)], now_ms).is_ok() {
+                    self.proposed_ms = now_ms;
+                }
+                break;
+            }
             let demand = Demand {
                 now_ms,
                 settled: machine.settled_total(),
@@ -499,7 +508,10 @@ impl QueueReplica {
                 break;
             }
             match self.shell.propose(&entry, now_ms) {
-                Ok(()) => self.proposed_ms = now_ms,
+                Ok(()) => {
+                    self.proposed_ms = now_ms;
+                    self.pending.proposed(&entry, self.shell.status().last_index);
+                }
                 Err(ProposeError::Full) => {
                     self.pending.put_back(entry);
                     break;
@@ -516,7 +528,7 @@ impl QueueReplica {
             _ if self.pending.is_empty() => None,
             true => Some(now_ms + self.pending.throttle_ms()),
             false if now_ms < interval_ends_ms => Some(interval_ends_ms),
-            // Too many bytes are uncommitted. The next commit lets the leader go on.
+            // The next commit, or the return of a peer, lets the leader go on.
             false => None,
         };
     }
@@ -729,6 +741,9 @@ impl QueueReplica {
         }
         // A late batch from an ended process would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
+            return;
+        }
+        if self.pending.is_large_duplicate(&bytes, self.shell.status().applied) {
             return;
         }
         self.tail.sample(&bytes, now_ms);

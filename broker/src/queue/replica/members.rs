@@ -11,10 +11,15 @@ use crate::metadata::Change;
 impl QueueReplica {
     /// Checks whether the group's members or its leader have to change.
     pub(super) fn check_placement(&mut self, reason: TransferReason, now_ms: u64) {
-        let catalog = self.metadata.view().catalog();
         let own = self.io.node;
-        let drains = catalog.nodes().any(|(node, known)| node == own && known.draining);
+        let drains = self.drains(own);
         self.placement.changed(&self.queue, own, drains, reason, now_ms);
+    }
+
+    /// Whether the node should lead only if no other can: it is in maintenance mode, or its clock is far off.
+    fn drains(&self, node: NodeId) -> bool {
+        let catalog = self.metadata.view().catalog();
+        catalog.node(node).is_some_and(|known| known.draining) || self.directory.is_skewed(node)
     }
 
     /// Changes the group's members step by step, until they are the decided ones.
@@ -54,6 +59,17 @@ impl QueueReplica {
         self.placement.reconfigured();
     }
 
+    /// Whether this replica leads a queue with `x-expires` and has lost its quorum. An idle leader would keep its term, and
+    /// the outage would count as time in which the queue was unused. So it ticks until Raft's quorum check deposes it.
+    pub(super) fn must_step_down(&self) -> bool {
+        if self.role != Role::Leader || self.queue.settings.expires_ms.is_none() {
+            return false;
+        }
+        let core = self.shell.core();
+        let down = core.members().iter().filter(|node| core.is_down(**node)).count();
+        2 * down >= core.members().len()
+    }
+
     /// Transfers leadership if another replica should lead.
     pub(super) fn transfer_leadership(&mut self, now_ms: u64) {
         let is_due = self
@@ -64,16 +80,17 @@ impl QueueReplica {
             return;
         }
         let core = self.shell.core();
-        let catalog = self.metadata.view().catalog();
         let voter = |node: &NodeId| Voter {
             node: *node,
             is_up: !core.is_down(*node),
             has_caught_up: core.has_caught_up(*node),
+            drains: self.drains(*node),
         };
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
+        let is_draining = self.drains(self.io.node);
         let target = self
             .placement
-            .transfer_target(&self.queue, &catalog, self.io.node, &voters, now_ms);
+            .transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
         if let Some(target) = target {
             tracing::debug!(queue = %self.queue.name, target, "transfers leadership");
             self.shell.handle(Event::TransferLeader(target));

@@ -466,12 +466,6 @@ impl Model {
         self.active != Some((consumer.session, consumer.attach.consumer)) || is_preempted
     }
 
-    fn report_refused(&mut self, session: SessionId) {
-        for range in self.refused.get(&session).cloned().unwrap_or_default() {
-            self.effects.push(Effect::Refused { session, range });
-        }
-    }
-
     fn attached(&self) -> impl Iterator<Item = &ModelConsumer> {
         self.consumers.iter().filter(|consumer| !consumer.cancelled)
     }

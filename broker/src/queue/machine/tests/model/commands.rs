@@ -39,8 +39,10 @@ impl Model {
     fn command(&mut self, session: SessionId, seq: u64, command: &Command<'_>, log_ref: LogRef) {
         match command {
             Command::Publish { payload, .. } => {
-                if !self.ended {
-                    self.publish(session, seq, payload, log_ref);
+                if self.ended {
+NumberRange::push(self.refused.entry(session).or_default(), seq);
+} else {
+ self.publish(session, seq, payload, log_ref);
                 }
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}

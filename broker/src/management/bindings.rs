@@ -72,12 +72,10 @@ impl Bound {
 
 /// Form encoding: keeps letters, digits, `.`, `-` and `_`, writes a space as `+` and everything else as `%XX`.
 fn escaped(text: &str) -> String {
-    text.replace(' ', "\0")
-        .bytes()
-        .fold(String::new(), |out, byte| match byte {
-            0 => out + "+",
-            byte => push(out, byte, b".-_"),
-        })
+    text.bytes().fold(String::new(), |out, byte| match byte {
+        b' ' => out + "+",
+        byte => push(out, byte, b".-_"),
+    })
 }
 
 /// Percent-encodes a path segment. Unlike [`escaped`], it writes a space as `%20` and keeps `~`.
@@ -282,6 +280,7 @@ mod tests {
             ("a.b-c_1", "a.b-c_1"),
             ("a b~c", "a+b%7Ec"),
             ("#", "%23"),
+            ("a\0b", "a%00b"),
             ("ä/+", "%C3%A4%2F%2B"),
         ] {
             assert_eq!(properties_key(routing_key, &none), expected, "{routing_key}");

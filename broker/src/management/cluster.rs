@@ -10,6 +10,7 @@ use warren_cluster::NodeId;
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};
 use super::objects::fields;
+use super::outage::need_majority;
 use super::request::Call;
 use super::{Api, figures, list};
 use crate::RABBITMQ_VERSION;
@@ -54,7 +55,7 @@ fn listener(listener: &Listener) -> Value {
         "ip_address": listener.interface,
         "port": listener.port,
         "socket_opts": {},
-        "tls": matches!(listener.protocol.as_str(), "amqp/ssl" | "https"),
+        "tls": matches!(listener.protocol.as_str(), "amqp/ssl" | "https" | "https/prometheus"),
     })
 }
 
@@ -436,6 +437,7 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
 
 /// Responds at once and rebalances in the background.
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
+    need_majority(&api)?;
     actix_rt::spawn(async move {
         let request = Request::Rebalance {
             kind: QueueKind::All,

@@ -101,6 +101,7 @@ fn connection(row: &ConnectionRow, figures: &Figures) -> Value {
         "peer_cert_issuer": or_null(&row.peer_cert_issuer),
         "peer_cert_validity": or_null(&row.peer_cert_validity),
     }));
+    object.retain(|_, value| !value.is_null());
     let counted = figures.get(&row.pid).map(|counted| counted.traffic.clone());
     let traffic = Reading {
         now: Traffic {
@@ -251,7 +252,7 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
     }
     let figures = api.client_figures(figures::spans(&call)?).await;
     let mut row = channel_row(found, &clients, &figures);
-    let all = all_consumers(&api, &call, &clients, |_| true).await?;
+    let all = all_consumers(&api, &call, &clients, |vhost| vhost == found.vhost.as_str()).await?;
     let own = all
         .into_iter()
         .filter(|consumer| consumer["channel_details"]["name"] == found.name.as_str());
@@ -350,9 +351,7 @@ async fn all_consumers(
     let vhosts = catalog.vhosts().filter(|vhost| is_meant(&vhost.name));
     let queues: Vec<&Arc<Queue>> = vhosts.flat_map(|vhost| catalog.queues(&vhost.name)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
-    let replicas = api
-        .replicas_of(&queues, &leaders, |_, led| led.row.gauges.consumers > 0)
-        .await;
+    let replicas = api.replicas_with_consumers(&queues, &leaders).await;
     let mut rows = Vec::new();
     for queue in queues {
         let leader = replicas.get(&queue.group).and_then(|replicas| leader_of(replicas));

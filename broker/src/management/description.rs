@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::Api;
@@ -46,6 +47,10 @@ fn operation(route: &Route) -> Value {
         "parameters": parameters.collect::<Vec<_>>(),
         "responses": {"default": {"description": "An error is an object with the texts error and reason."}},
     });
+    // Generated clients and API explorers cannot send a body unless it is declared.
+    if route.method == Method::PUT || route.method == Method::POST || route.path.ends_with("/replicas/delete") {
+        operation["requestBody"] = json!({"content": {"application/json": {"schema": {"type": "object"}}}});
+    }
     if route.access != Access::Anybody {
         operation["security"] = json!([{"basic": []}]);
     }
@@ -62,6 +67,8 @@ mod tests {
         assert_eq!(description["servers"][0]["url"], "/x/api");
         let operation = &description["paths"]["/queues/{vhost}/{queue}"]["put"];
         assert_eq!(operation["parameters"][1]["name"], "queue");
+        assert!(operation["requestBody"].is_object());
+        assert!(description["paths"]["/queues"]["get"]["requestBody"].is_null());
         let paths = description["paths"].as_object().expect("an object");
         let count: usize = paths.values().filter_map(Value::as_object).map(Map::len).sum();
         assert_eq!(count, ROUTES.len());

@@ -19,7 +19,7 @@ use crate::statistics::{
     VhostRow, What,
 };
 
-/// The maximum number of queues whose replicas are queried for a list. Each replica takes a separate query.
+/// The maximum number of queues whose replicas are queried for a queue list. Each replica takes a separate query.
 const QUERIED_MAX: usize = 500;
 
 /// Longer lists use statistics up to this age at once, and refresh them in the background.
@@ -191,6 +191,13 @@ impl Api {
         rows.into_values().flatten().map(|row| (row.group, row)).collect()
     }
 
+    /// Queries the replicas of all `queues` that may have consumers, however many there are.
+    pub(super) async fn replicas_with_consumers(&self, queues: &[&Arc<Queue>], leaders: &Leaders) -> Rc<Replicas> {
+        let groups = queues.iter().map(|queue| queue.group);
+        let is_consumed = |group: &GroupId| leaders.get(group).is_none_or(|led| led.row.gauges.consumers > 0);
+        self.query_replicas(groups.filter(is_consumed).collect()).await
+    }
+
     /// Queries replicas for their live status. With few queues in the cluster, this is cheap and covers all of them.
     /// Otherwise it covers up to [`QUERIED_MAX`] of `queues`: those without statistics and those that `needs_query`
     /// selects.
@@ -200,9 +207,6 @@ impl Api {
         leaders: &Leaders,
         needs_query: impl Fn(&Queue, &LeaderStats) -> bool,
     ) -> Rc<Replicas> {
-        if self.admin.catalog().all_queues().take(QUERIED_MAX + 1).count() <= QUERIED_MAX {
-            return self.replicas().await;
-        }
         let is_asked = |queue: &&&Arc<Queue>| {
             let led = leaders.get(&queue.group);
             led.is_none_or(|led| needs_query(queue, led))
@@ -213,6 +217,14 @@ impl Api {
             .take(QUERIED_MAX)
             .map(|queue| queue.group)
             .collect();
+        self.query_replicas(asked).await
+    }
+
+    /// Queries the replicas of `asked`, or those of all queues if the cluster has few.
+    async fn query_replicas(&self, asked: Vec<GroupId>) -> Rc<Replicas> {
+        if self.admin.catalog().all_queues().take(QUERIED_MAX + 1).count() <= QUERIED_MAX {
+            return self.replicas().await;
+        }
         if asked.is_empty() {
             return Rc::default();
         }

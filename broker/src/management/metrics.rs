@@ -180,6 +180,11 @@ impl Scrape {
         if self.wanted.families.is_none() {
             self.ungrouped_metrics(&node);
         }
+        if self.wanted.endpoint == "memory-breakdown" {
+            let help = "All resident memory: there is no finer breakdown";
+            self.text.metric("memory_other_system_bytes", Type::Gauge, help);
+            self.text.series("", Number::Integer(node.facts.memory));
+        }
         self.put(NODE, std::iter::once(("", &node)), None).await;
         self.queues(&node.totals).await;
         self.exchanges(&node.totals).await;

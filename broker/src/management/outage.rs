@@ -39,6 +39,14 @@ pub(super) fn has_majority(api: &Api) -> bool {
     2 * unreachable(api).len() < api.admin.nodes().len()
 }
 
+/// Fails with 503 without a majority. For bulk changes, whose response does not report the outcome for each queue.
+pub(super) fn need_majority(api: &Api) -> Result<(), Answer> {
+    if has_majority(api) {
+        return Ok(());
+    }
+    Err(Answer::unavailable("no queue was changed"))
+}
+
 fn unreachable(api: &Api) -> Vec<String> {
     let running = api.admin.running();
     let mut names: Vec<String> = api.admin.nodes().into_values().collect();

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use super::answer::{Answer, Answered};
+use super::outage::need_majority;
 use super::request::{Call, Fields};
 use super::{Api, queues};
 use crate::admin::protocol::{Growth, Request};
@@ -75,12 +76,20 @@ pub(super) async fn grow(api: Rc<Api>, call: Call) -> Answered {
         queue_pattern: pattern("queue_pattern")?,
         errors_only: true,
     };
-    api.admin.perform(request).await?;
-    Ok(Answer::done())
+    change_many(&api, request).await
 }
 
 pub(super) async fn shrink(api: Rc<Api>, call: Call) -> Answered {
     let (node, errors_only) = (named(&api, &call)?, true);
-    api.admin.perform(Request::Shrink { node, errors_only }).await?;
+    change_many(&api, Request::Shrink { node, errors_only }).await
+}
+
+/// Grows or shrinks queues. The response is 204 even if that fails for some of them, so failures are logged.
+async fn change_many(api: &Api, request: Request) -> Answered {
+    need_majority(api)?;
+    let failures = api.admin.perform(request).await?;
+    if let Some(first) = failures.first() {
+        tracing::warn!(queues = failures.len(), %first, "the replicas of some queues were not changed");
+    }
     Ok(Answer::done())
 }

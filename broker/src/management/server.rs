@@ -348,6 +348,13 @@ impl Server {
             outlet: ChunkSink::default(),
         };
         self.name_default_vhost(&mut call);
+        let form_names = form_segments.and_then(|segments| match routes::find(method, &segments) {
+            Found::Route(_, names) => Some(names),
+            Found::Methods(_) | Found::Nothing => None,
+        });
+        if let Some(form_names) = &form_names {
+            self.resolve_form_names(route, &mut call, form_names);
+        }
         // Held while the request is handled.
         let _large_body;
         if route.access != Access::Anybody {
@@ -365,8 +372,7 @@ impl Server {
         let answer = run(call.clone()).await;
         // Some clients form-encode names in the path, so retry with `+` decoded as a space.
         if matches!(&answer, Err(answer) if answer.status == 404)
-            && let Some(form_segments) = form_segments
-            && let Found::Route(_, names) = routes::find(&route.method, &form_segments)
+            && let Some(names) = form_names
         {
             call.names = names;
             self.name_default_vhost(&mut call);
@@ -376,6 +382,24 @@ impl Server {
             return run(call).await;
         }
         answer
+    }
+
+    /// Reads `+` as a space in the name of a virtual host or queue that exists only with spaces, unless the request may
+    /// create it. A retry after a 404 misses these: access is checked first, and some handlers answer 400 or `[]`.
+    fn resolve_form_names(&self, route: &Route, call: &mut Call, form_names: &[(&'static str, String)]) {
+        let catalog = self.api.admin.catalog();
+        let creates_vhost = route.method == Method::PUT && route.path == "/vhosts/{vhost}";
+        for (key, spaced) in form_names {
+            let exists = |name: &str| match *key {
+                "vhost" if !creates_vhost => catalog.vhost(name).is_some(),
+                "queue" if route.method == Method::GET => catalog.queue(call.name("vhost"), name).is_some(),
+                _ => false,
+            };
+            let is_meant = exists(spaced) && !exists(call.name(key));
+            if is_meant && let Some((_, name)) = call.names.iter_mut().find(|(known, _)| known == key) {
+                name.clone_from(spaced);
+            }
+        }
     }
 
     /// Treats an empty virtual host name as `/`. The name ends up empty when a proxy decodes `%2F`.

@@ -37,8 +37,12 @@ fn row(api: &Api, vhost: &Vhost, figures: Option<&VhostRow>) -> Value {
     row.insert("protected_from_deletion".to_owned(), vhost.is_protected.into());
     row.insert("metadata".to_owned(), metadata.into());
     row.insert("tracing".to_owned(), api.admin.is_traced(&vhost.name).into());
-    let running = api.admin.running().into_iter();
-    let state: Map<String, Value> = running.map(|node| (node, "running".into())).collect();
+    let running = api.admin.running();
+    let mut state: Map<String, Value> = Map::new();
+    for node in api.admin.nodes().into_values() {
+        let text = if running.contains(&node) { "running" } else { "nodedown" };
+        state.insert(node, text.into());
+    }
     row.insert("cluster_state".to_owned(), state.into());
     let figures = figures.cloned().unwrap_or_default();
     figures.lengths.write(&mut row);

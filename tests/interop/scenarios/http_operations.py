@@ -18,6 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
+import pika
+
 from common import check, equal
 from private_cluster import NODES, PATIENCE, Cluster, make_certificate, node_name, run, until
 
@@ -38,6 +40,9 @@ WRITES = [
     ("POST", "/queues/%2F/q0/get", {"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"}),
     ("DELETE", "/queues/%2F/q1/contents", None),
     ("DELETE", "/queues/%2F/q2", None),
+    ("POST", "/queues/quorum/replicas/on/%s/grow" % node_name(1), {"strategy": "all"}),
+    ("DELETE", "/queues/quorum/replicas/on/%s/shrink" % node_name(3), None),
+    ("POST", "/rebalance/queues", {}),
 ]
 # More than a node lists without its cache.
 MANY = 520
@@ -104,6 +109,34 @@ def cached_responses_follow_changes(cluster):
         cluster.api("DELETE", "/vhosts/" + vhost)
 
 
+def the_consumers_of_many_queues_are_all_listed(cluster):
+    cluster.api("PUT", "/vhosts/consumed")
+    cluster.api("POST", "/definitions/consumed", {"queues": [{"name": str(number), "durable": False} for number in range(MANY)]})
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", virtual_host="consumed", heartbeat=0)) as connection:
+        channel = connection.channel()
+        for number in range(MANY):
+            channel.basic_consume(str(number), print)
+        until("every consumer is listed", lambda: len(cluster.api("GET", "/consumers/consumed")) == MANY)
+        [row] = cluster.api("GET", "/vhosts/consumed/connections")
+        equal([key for key, value in row.items() if value is None], [], "the connection's fields that are null")
+    cluster.api("DELETE", "/vhosts/consumed")
+
+
+def form_encoded_names_are_found(cluster):
+    cluster.api("PUT", "/vhosts/a%20b")
+    cluster.api("PUT", "/users/keda", {"password": "secret", "tags": "management"})
+    cluster.api("PUT", "/permissions/a+b/keda", {"configure": "", "write": "", "read": ""})
+    cluster.api("POST", "/definitions/a+b", {"queues": [{"name": "c d"}]})
+    equal(len(cluster.api("GET", "/definitions/a+b")["queues"]), 1, "the exported queues")
+    equal(len(cluster.api("GET", "/queues/a+b/c+d/bindings")), 1, "the queue's bindings")
+    equal(fetch("GET", "/api/queues/a+b/c+d", "keda:secret")[0], 200, "the status for a user who is no administrator")
+    equal(cluster.request("PUT", "/vhosts/a+b")[0], 201, "the status for a new name with a plus sign")
+    equal(cluster.api("GET", "/queues/a+b"), [], "the queues of the virtual host with the literal name")
+    equal(fetch("GET", "/api/queues/a+b", "keda:secret")[0], 404, "the status without access to it")
+    for vhost in ("a%2Bb", "a%20b"):
+        cluster.api("DELETE", "/vhosts/" + vhost)
+
+
 def public_routes_need_no_credentials(_):
     await_health(200, *PUBLIC_CHECKS)
     await_health(401, "alarms")
@@ -160,11 +193,12 @@ def a_drained_node_is_out_of_service(cluster):
 
 
 def metrics_are_per_object_if_configured(_):
-    def scrape(node):
-        with urllib.request.urlopen("http://127.0.0.%d:15692/metrics" % node, timeout=PATIENCE) as response:
+    def scrape(node, path=""):
+        with urllib.request.urlopen("http://127.0.0.%d:15692/metrics%s" % (node, path), timeout=PATIENCE) as response:
             return response.read()
 
     until("/metrics names the queue", lambda: any(b'_messages{vhost="/",queue="moved"}' in scrape(node) for node in NODES))
+    check(b"\nrabbitmq_memory_other_system_bytes " in scrape(1, "/memory-breakdown"), "the memory breakdown has its own metric")
 
 
 def tools_run_through_symlinks_without_an_environment(_):
@@ -208,6 +242,8 @@ def without_a_majority_reads_work_and_writes_say_why_not(cluster):
     await_health(503, "reached-target-cluster-size")
     until("a queue is in the minority", lambda: cluster.api("GET", "/queues/%2F/q0")["state"] == "minority")
     equal([node["running"] for node in read_everything(cluster)["/nodes"]], [True, False, False], "the running nodes")
+    states = cluster.api("GET", "/vhosts/%2F")["cluster_state"]
+    equal([states[node_name(node)] for node in NODES], ["running", "nodedown", "nodedown"], "the virtual host's states")
     responses = concurrently(lambda write: (write[:2], *cluster.request(*write)), WRITES)
     missing = "%s, %s" % (node_name(2), node_name(3))
     unexplained = [
@@ -224,6 +260,7 @@ with Cluster({"management.path_prefix": "/mq", "cluster.silence_ms": 5000, "amqp
     for step in (
         an_import_spreads_leaders,
         cached_responses_follow_changes,
+        the_consumers_of_many_queues_are_all_listed,
         a_renewed_certificate_is_served,
         a_silent_node_leaves_its_rows_marked,
         without_a_majority_reads_work_and_writes_say_why_not,
@@ -238,6 +275,7 @@ with Cluster({"management.path_prefix": "/mq", "prometheus.return_per_object_met
         public_routes_need_no_credentials,
         replicas_are_added_and_removed,
         definitions_can_be_downloaded,
+        form_encoded_names_are_found,
         metrics_are_per_object_if_configured,
         tools_run_through_symlinks_without_an_environment,
         a_drained_node_is_out_of_service,

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Stock AMQP clients against running brokers.
 
-    run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only TEXT] [--jobs N]
+    run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only TEXT] [--jobs N] [--dashboards DIRECTORY]
 
 Installs and builds what it needs (Debian packages when run as root, everything else below ~/.cache/warren-interop,
 keyed by content), runs every program with a time limit, and prints a line for each:
@@ -11,6 +11,7 @@ keyed by content), runs every program with a time limit, and prints a line for e
 The exit status is 0 only if all ran and passed. Case n speaks to node n first and to the next ones after it.
 --ctl is the operator's command line, such as "warren ctl --node 127.0.0.1:7101"; WARREN_TEST_CTL says the same.
 WARREN_TEST_NODES is a command that takes `kill N` and `start N`, for what kills nodes: deploy/cluster.sh.
+--dashboards or WARREN_TEST_DASHBOARDS names copies of RabbitMQ's dashboards and alert rules: see tests/README.md.
 """
 
 import argparse
@@ -34,6 +35,7 @@ BUILD_LIMIT = 900
 ANSIBLE = "ansible==12.3.0"
 # Crates whose own tests are run: name, version and SHA-256.
 RABBITMQADMIN = ("rabbitmqadmin", "2.35.0", "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a")
+# The version that rabbitmqadmin needs. 0.93.0 has the same tests, and changes only an endpoint of Tanzu RabbitMQ.
 HTTP_CLIENT = ("rabbitmq_http_client", "0.92.0", "192e5766214e54f9da22528e204858817675b47409de0033a325c224a76998d5")
 
 
@@ -370,6 +372,10 @@ def cases(ctl):
         return [python(HERE / "python" / "requirements-amqpstorm.txt"), HERE / "scenarios" / "amqpstorm_management.py"]
 
     yield Case("scenario amqpstorm", apart([], amqpstorm), limit=300, environment=http)
+    yield Case(
+        "scenario amqpstorm reliability", apart([], lambda: [*amqpstorm(), "reliability"]), limit=600,
+        environment=lambda: dict(http(), **certificates()),
+    )
     yield Case("scenario watermill", apart([url], lambda: [watermill(), *go_flags]), limit=900, environment=with_ctl)
     # Left out: what is not about RabbitMQ, and a test that a slow machine fails whatever the broker.
     notify = ("simple", "multiple_topics", "multiple_servers", "independent_topics", "all_categories", "compression")
@@ -427,7 +433,12 @@ def main():
     parser.add_argument("--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line")
     parser.add_argument("--only", help="run the cases with this in their name")
     parser.add_argument("--jobs", type=int, default=1, help="how many clients' own cases may run at once")
+    parser.add_argument(
+        "--dashboards", default=os.environ.get("WARREN_TEST_DASHBOARDS"), help="RabbitMQ's dashboards and alert rules",
+    )
     arguments = parser.parse_args()
+    if arguments.dashboards:
+        os.environ["WARREN_TEST_DASHBOARDS"] = os.path.abspath(arguments.dashboards)
     if not arguments.amqp:
         parser.error("--amqp or WARREN_TEST_AMQP must name the brokers")
 

@@ -1,6 +1,6 @@
 """The conditions of RabbitMQ's alert rules, evaluated by Prometheus: false on a healthy cluster, true after their cause.
 
-The ranges are shorter than in the rules. The prediction of disk space over a day is not provoked.
+The conditions here are equivalents with shorter ranges; upstream.py replaces them with the originals if they are given.
 """
 
 import os
@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pika
 
-from common import equal
-from private_cluster import NODES, Cluster, until
-from prometheus_server import JOBS, for_alert, prometheus, query
+import upstream
+from common import check, equal
+from private_cluster import NODES, Cluster, run, until
+from prometheus_server import for_alert, prometheus, query
 
 
 def total(expression):
@@ -38,15 +39,31 @@ RULES = {
     "InsufficientEstablishedErlangDistributionLinks":
         'count(erlang_vm_dist_node_state{job="aggregated"} == 3) < %d' % (len(NODES) * (len(NODES) - 1)),
 }
+if upstream.DIRECTORY:
+    originals = upstream.rules()
+    check(RULES.keys() <= originals.keys(), "%s has the rules %s" % (upstream.DIRECTORY, sorted(RULES)))
+    RULES = originals
+# Extrapolated from seconds to a day, any write to the disk can fire it on a healthy cluster.
+PREDICTION = "LowDiskWatermarkPredicted"
+# Neither Warren nor RabbitMQ 4 has this alarm.
+NEVER_FIRES = "RabbitmqFileDescriptorAlarm"
+# The paths that RabbitMQ's Kubernetes operator scrapes.
+JOBS = ("aggregated", "detailed")
+fired = set()
 
-with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for node in NODES]) as address:
+with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for node in NODES], JOBS) as address:
 
     def firing():
-        return {name for name, rule in RULES.items() if query(address, rule)}
+        return {name for name, rule in RULES.items() if name != PREDICTION and query(address, rule)}
 
-    def expect(*names):
+    def expect(*names, repeating=lambda: None):
+        def fires(name):
+            repeating()
+            return query(address, RULES[name])
+
         for name in names:
-            until(name + " fires", lambda: query(address, RULES[name]))
+            until(name + " fires", lambda: fires(name))
+            fired.add(name)
 
     def connect():
         return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", heartbeat=0))
@@ -56,16 +73,21 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
     until("the queue is scraped", lambda: query(address, "rabbitmq_detailed_queue_messages"))
     until("no rule fires on a healthy cluster", lambda: not firing())
 
-    channel = connect().channel()
-    for _ in range(20):
-        channel.basic_publish("", "unread", b"")
-        channel.basic_publish("", "nowhere", b"")
-        connect().close()
-    expect("UnroutableMessages", "HighConnectionChurn", "QueueIsGrowing", "QueueHasNoConsumers")
+    # The original rule ignores churn below 100 connections.
+    connections = [connect() for _ in range(100)]
+    channel = connections[0].channel()
+
+    def traffic():
+        for _ in range(20):
+            channel.basic_publish("", "unread", b"")
+            channel.basic_publish("", "nowhere", b"")
+            connect().close()
+
+    expect("UnroutableMessages", "HighConnectionChurn", "QueueIsGrowing", "QueueHasNoConsumers", repeating=traffic)
 
     cluster.ctl(1, "set_vm_memory_high_watermark", "absolute", "1MB")
     cluster.ctl(2, "set_disk_free_limit", "1000000GB")
-    expect("MemoryAlarm", "RabbitmqDiskAlarm")
+    expect("MemoryAlarm", "RabbitmqDiskAlarm", *RULES.keys() & {PREDICTION})
     equal(cluster.request("GET", "/health/checks/alarms")[0], 503, "the health check during an alarm")
 
     pid = cluster.processes[3].pid
@@ -73,5 +95,11 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, limit))
     expect("FileDescriptorsNearLimit")
 
-    cluster.kill(3)
+    if upstream.DIRECTORY:
+        # The original counts only the nodes that are scraped, so it takes a partition.
+        run("iptables", "-A", "INPUT", "-p", "tcp", "-d", "127.0.0.2", "--dport", "7101", "-j", "DROP")
+    else:
+        cluster.kill(3)
     expect("InsufficientEstablishedErlangDistributionLinks")
+    equal(fired, RULES.keys() - {NEVER_FIRES}, "the rules that have fired")
+    print("fired:", ", ".join(sorted(fired)))

@@ -1,6 +1,7 @@
 """A Prometheus reads all nodes, and finds data for every panel of RabbitMQ's dashboards and every alert rule.
 
 WARREN_TEST_METRICS names the nodes' metrics, PROMETHEUS is the directory with the programs `prometheus` and `promtool`.
+The expressions here are equivalents; upstream.py adds the originals if they are given.
 """
 
 import os
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pika
 
+import upstream
 from programs import URLS, Scenario, check, name, url
 from prometheus_server import JOBS, PATIENCE, PROGRAMS, for_alert, prometheus, query
 
@@ -127,6 +129,10 @@ def publisher(node, stopped):
         connection.close()
 
 
+def has_data(address, expression):
+    return any(series["value"][1] != "NaN" for series in query(address, expression))
+
+
 def read(path):
     with urllib.request.urlopen("http://%s%s" % (NODES[0], path), timeout=PATIENCE) as answer:
         return answer.read()
@@ -146,9 +152,9 @@ with Scenario(queues=[IDLE]) as scenario, tempfile.TemporaryDirectory() as scrat
         thread.start()
     try:
         with prometheus(Path(scratch), NODES) as address:
-            expressions = [*dashboards(), *alert_rules()]
+            expressions = [*dashboards(), *alert_rules(), *(upstream.panels(CLUSTER, IDLE) if upstream.DIRECTORY else [])]
             empty, deadline = expressions, time.monotonic() + PATIENCE
-            while empty := [expression for expression in empty if not query(address, expression)]:
+            while empty := [expression for expression in empty if not has_data(address, expression)]:
                 check(time.monotonic() < deadline, "%d of %d expressions find nothing:\n%s" % (
                     len(empty), len(expressions), "\n".join(empty),
                 ))

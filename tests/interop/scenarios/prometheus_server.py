@@ -17,6 +17,8 @@ PATIENCE = 60
 # Each path is a job of its own, as the dashboards expect.
 JOBS = {"aggregated": "/metrics", "per-object": "/metrics/per-object", "detailed": "/metrics/detailed"}
 FAMILIES = ["queue_coarse_metrics", "queue_metrics"]
+# An alert rule counts the nodes by this metric, so a second path must not repeat it.
+DROP_BUILD_INFO = {"source_labels": ["__name__"], "regex": "rabbitmq_build_info", "action": "drop"}
 
 
 def for_alert(metric):
@@ -26,16 +28,17 @@ def for_alert(metric):
 
 
 @contextmanager
-def prometheus(directory, nodes):
+def prometheus(directory, nodes, job_names=tuple(JOBS)):
     """Runs a Prometheus that scrapes all nodes every second, and yields its address."""
     jobs = [
         {
             "job_name": job,
-            "metrics_path": path,
+            "metrics_path": JOBS[job],
             "params": {"family": FAMILIES} if job == "detailed" else {},
+            "metric_relabel_configs": [DROP_BUILD_INFO] if job == "detailed" else [],
             "static_configs": [{"targets": nodes, "labels": {"namespace": ""}}],
         }
-        for job, path in JOBS.items()
+        for job in job_names
     ]
     settings = {"global": {"scrape_interval": "1s", "scrape_timeout": "1s"}, "scrape_configs": jobs}
     # JSON is YAML.

@@ -34,6 +34,14 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
     )))
 }
 
+/// Fails with 503 without a majority. For bulk changes, whose response does not report the outcome for each queue.
+pub(super) fn need_majority(api: &Api) -> Result<(), Answer> {
+    if api.admin.has_majority() {
+        return Ok(());
+    }
+    Err(Answer::unavailable("no queue was changed"))
+}
+
 fn unreachable(api: &Api) -> Vec<String> {
     let running = api.admin.running();
     let mut names: Vec<String> = api.admin.nodes().into_values().collect();

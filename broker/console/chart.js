@@ -70,6 +70,7 @@ function drawEvents(chart) {
   ctx.restore();
 }
 
+const AXIS_FONT = "11px Inter, system-ui, sans-serif";
 /** Charts are taller on wide screens. */
 const TALL = Math.min(300, Math.max(190, Math.round(innerWidth / 9)));
 /** Steps of an axis for sizes: powers of two. */
@@ -77,7 +78,7 @@ const SIZES = [0, 1, 2, 3, 4].flatMap((power) => [1, 2, 4, 8, 16, 32, 64, 128, 2
 const COUNTS = Array.from({ length: 13 }, (_, power) => [1, 2, 5].map((part) => part * 10 ** power)).flat();
 
 function options(width, series, format, height) {
-  const axis = { stroke: () => colour("muted"), grid: { stroke: () => colour("line"), width: 1 }, ticks: { show: false } };
+  const axis = { font: AXIS_FONT, stroke: () => colour("muted"), grid: { stroke: () => colour("line"), width: 1 }, ticks: { show: false } };
   return {
     width,
     height,
@@ -86,7 +87,7 @@ function options(width, series, format, height) {
     cursor: { sync: { key: "all" }, drag: { x: false, y: false }, points: { size: 7 } },
     scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } },
     axes: [
-      { ...axis, size: 28, space: 70, values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
+      { ...axis, size: 28, space: width < 400 ? 40 : 70, values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
       { ...axis, size: format === bytes ? 64 : 52, space: 30, ...(format === bytes && { incrs: SIZES }), ...(format !== bytes && format !== rate && { incrs: COUNTS }), values: (_, splits) => splits.map((value) => format(value)) },
     ],
     series: [
@@ -157,13 +158,13 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   return html`<figure class="chart">
     <figcaption>
       ${isPart ? html`<h3>${title}</h3>` : html`<h2>${title}</h2>`}
-      <ul>
+      ${series.length === 1 ? html`<b class="number">${format(series[0].values[place] ?? 0)}</b>` : html`<ul>
         ${series.map(
           ({ label, colour: name, values }) => html`<li key=${label}>
             <i style=${{ background: `var(--${name})` }}></i>${label} <b>${format(values[place] ?? 0)}</b>
           </li>`,
         )}
-      </ul>
+      </ul>`}
     </figcaption>
     <div ref=${element} style=${{ height: `${height}px` }} role="img" aria-label=${`${title}: ${now}`}></div>
   </figure>`;

@@ -41,10 +41,10 @@ export function Palette({ pages }) {
   const list = useId();
   useLayoutEffect(() => {
     if (isOpen.value) {
-      text.value = "";
       dialog.current.showModal();
     } else {
       dialog.current.close();
+      text.value = "";
     }
   }, [isOpen.value]);
   useLayoutEffect(() => {

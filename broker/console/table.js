@@ -16,10 +16,11 @@ const compare = (one, other) =>
   typeof one === "number" && typeof other === "number" ? one - other : String(one ?? "").localeCompare(String(other ?? ""));
 
 /**
- * `columns`: `{ name, title, cell(row), value(row), isNumber, rank }`. Those of rank 2 and 3 are left out where there is no
- * room. With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
+ * `columns`: `{ name, title, cell(row), value(row), isNumber, rank, widthEm }`. Those of rank 2 and 3 are left out where there
+ * is no room. If all but the first have `widthEm`, the layout is fixed: it is faster, and columns do not move when figures change.
+ * With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
  * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.
- * `topPx` estimates where the table starts on the page. Rows below the screen get only their first cell until the first paint.
+ * `topPx` estimates where the table starts on the page. Rows below the screen are added after the first paint.
  */
 export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, query, topPx = 180, empty = "There are none." }) {
   const own = useSignal({ sort: undefined, isReversed: false });
@@ -63,21 +64,21 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
   const classes = (column) => `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
   // Cells are the hot path, so they skip the template interpreter.
   const attributes = columns.map((column) => ({ class: classes(column) }));
-  const line = (row, place) => {
-    const isDeferred = !isPainted && place >= onScreen && rows.length > onScreen;
-    const cells = (isDeferred ? columns.slice(0, 1) : columns).map((column, at) => h("td", attributes[at], column.cell(row)));
+  const line = (row) => {
+    const cells = columns.map((column, at) => h("td", attributes[at], column.cell(row)));
     return h("tr", { key: slots.get(keyOf(row)), class: row.isGone ? "gone" : undefined }, cells);
   };
+  const rendered = isPainted || rows.length <= onScreen ? shown : shown.slice(0, onScreen);
   if (rows.length === 0) return html`<${Empty}>${empty}<//>`;
   return html`<div class="table" tabindex="0" role="group" aria-label=${caption}>
-    <table>
+    <table class=${columns.at(-1).widthEm ? "fixed" : "auto"}>
       <caption class="hidden">${caption}</caption>
       <thead>
         <tr>
           ${columns.map((column) => {
             const isSorted = by.sort === column.name;
             const direction = by.isReversed ? "descending" : "ascending";
-            return html`<th key=${column.name} scope="col" class=${classes(column)} aria-sort=${isSorted ? direction : undefined}>
+            return html`<th key=${column.name} scope="col" class=${classes(column)} style=${column.widthEm && { width: `${column.widthEm}em` }} aria-sort=${isSorted ? direction : undefined}>
               ${(onSort ? column.isSortable !== false : column.value)
                 ? html`<button type="button" onClick=${() => choose(column)}>${column.title}<i aria-hidden="true">${
                     isSorted ? (by.isReversed ? "↓" : "↑") : ""}</i></button>`
@@ -86,7 +87,7 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
           })}
         </tr>
       </thead>
-      <tbody ref=${body}>${shown.map(line)}</tbody>
+      <tbody ref=${body}>${rendered.map(line)}</tbody>
     </table>
   </div>`;
 }

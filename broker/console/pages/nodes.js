@@ -112,7 +112,7 @@ function Node({ node, placed }) {
   const aside =
     isAdministrator.value &&
     html`<button type="button" onClick=${() => ask(node.being_drained ? revive(node.name) : drain(node.name))}>${node.being_drained ? "Revive" : "Drain"} …</button>`;
-  return html`<${Card} title=${title} aside=${aside}>
+  return html`<${Card} title=${title} aside=${aside} class="node-card">
     <div class="meters">
       <${Meter} label="Memory" value=${node.mem_used} max=${node.mem_limit} text=${`${bytes(node.mem_used)} of ${bytes(node.mem_limit)}`} />
       <${Meter} label="Connections" value=${node.sockets_used} max=${node.sockets_total} text=${`${count(node.sockets_used)} of ${count(node.sockets_total)}`} />
@@ -120,10 +120,10 @@ function Node({ node, placed }) {
     </div>
     <${Facts}
       of=${[
-        ["Free disk", html`${bytes(node.disk_free)} <small class="muted">alarm below ${bytes(node.disk_free_limit)}</small>`],
         ["Leaders", count(placed?.leaders)],
         ["Replicas", count(placed?.replicas)],
         ["Up for", duration(node.uptime)],
+        ["Free disk", html`${bytes(node.disk_free)} <small class="muted">alarm at ${bytes(node.disk_free_limit)}</small>`],
         ["Processors", count(node.processors)],
         ["Process", node.os_pid],
       ]}
@@ -154,7 +154,7 @@ function Placement({ nodes, search, state }) {
       <span class="muted">${data?.matched > data?.items.length && `The ${data.items.length} busiest of ${count(data.matched)} queues. `}Lag is counted in log entries.</span>
     </div>
     ${data
-      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${850} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
+      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${820} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }

@@ -196,7 +196,7 @@ export function Queue({ vhost, name }) {
   const state = usePoll(path(place, spans("msg_rates", "lengths")));
   const findings = usePoll(path(["warren", ...place, "findings"]));
   const { data: queue, error } = state.value;
-  const isPainted = usePainted(queue);
+  const isPainted = usePainted(queue && (findings.value.data ?? findings.value.error));
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}`;
   if (!queue) {
     return html`<${Page} title=${name} above=${above}>

@@ -1,8 +1,8 @@
 // All queues: searched, sorted and counted by the node, which sends one screen of them.
-import { html, useMemo } from "../lib.js";
+import { h, html, useMemo } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
-import { bytes, count, many, rate, short } from "../format.js";
+import { bytes, count, many, rate } from "../format.js";
 import { canDeclare } from "../rights.js";
 import { adjust, route } from "../route.js";
 import { Table } from "../table.js";
@@ -27,10 +27,11 @@ const COLUMNS = [
     title: "Name",
     cell: ({ vhost, name }) => Named({ kind: "queues", vhost, name }),
   },
-  { name: "type", title: "Type", rank: 3, cell: ({ type, exclusive }) => (exclusive ? `${type} · exclusive` : type) },
+  { name: "type", title: "Type", widthEm: 6.5, rank: 3, cell: ({ type, exclusive }) => (exclusive ? "exclusive" : type) },
   {
     name: "attention",
     title: "State",
+    widthEm: 11,
     isDescendingFirst: true,
     rank: 2,
     cell: ({ attention, messages, rate_in: incoming }) =>
@@ -38,20 +39,21 @@ const COLUMNS = [
         ? html`<${Attention} names=${attention} />`
         : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
   },
-  { name: "messages_ready", title: "Ready", isNumber: true, cell: (queue) => count(queue.messages_ready) },
+  { name: "messages_ready", title: "Ready", widthEm: 8, isNumber: true, cell: (queue) => count(queue.messages_ready) },
   {
     name: "messages_unacknowledged",
     title: "Unacked",
+    widthEm: 7.5,
     isNumber: true,
     rank: 2,
     cell: (queue) => count(queue.messages_unacknowledged),
   },
-  { name: "curve", title: "5 minutes", isSortable: false, rank: 3, cell: ({ curve }) => Spark({ values: curve }) },
-  { name: "rate_in", title: "In", isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
-  { name: "rate_out", title: "Out", isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
-  { name: "consumers", title: "Consumers", isNumber: true, rank: 2, cell: ({ consumers }) => count(consumers) },
-  { name: "message_bytes", title: "Size", isNumber: true, rank: 3, cell: (queue) => bytes(queue.message_bytes) },
-  { name: "leader", title: "Leader", rank: 3, cell: ({ leader }) => leader || "–" },
+  { name: "curve", title: "5 minutes", widthEm: 8, isSortable: false, rank: 3, cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }) },
+  { name: "rate_in", title: "In", widthEm: 6, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
+  { name: "rate_out", title: "Out", widthEm: 6, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
+  { name: "consumers", title: "Consumers", widthEm: 8.5, isNumber: true, rank: 2, cell: ({ consumers }) => count(consumers) },
+  { name: "message_bytes", title: "Size", widthEm: 6.5, isNumber: true, rank: 3, cell: (queue) => bytes(queue.message_bytes) },
+  { name: "leader", title: "Leader", widthEm: 8, rank: 3, cell: ({ leader }) => h("span", { title: leader }, leader || "–") },
 ];
 
 function Chip({ name, number }) {

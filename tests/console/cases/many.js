@@ -5,7 +5,7 @@ import { limit, timingLimit, until } from "../stage.js";
 
 const QUEUES = 10_000;
 const CHANNELS = 48;
-const ROUNDS = 3;
+const ROUNDS = 5;
 /** The polling rounds over which the cost of open pages is measured. */
 const POLLS = 3;
 
@@ -13,22 +13,25 @@ const FIRST_ROW = "tbody td a";
 const menu = (place) => ({ click: `nav a[href="#/${place}"]` });
 const search = (text) => ({ type: "main input[type=search]", text });
 
-/** Name, action, and the element and text that show the result. Starts and ends on the overview. */
+/**
+ * Name, action, and the element and text or pattern that show the result. For a new table, that is its last row on the screen.
+ * Starts and ends on the overview.
+ */
 const INTERACTIONS = [
-  ["open the queue list", menu("queues"), "tbody tr:nth-child(50)", "many."],
+  ["open the queue list", menu("queues"), "tbody tr:nth-child(20)", "many."],
   ["search, 1 match", search("many.07777"), FIRST_ROW, "many.07777"],
   ["search, 10,000 matches", search("many."), FIRST_ROW, "many.00000"],
   ["next page", { click: ".pager button:last-child" }, FIRST_ROW, "many.00050"],
   ["sort by name", { click: "th:first-child button" }, FIRST_ROW, "many.09999"],
   ["sort by length", { click: "th.number button" }, FIRST_ROW, "many.04242"],
-  ["filter by chip", { click: ".chip.warn" }, ".page-head [role=status]", "1 queue"],
-  ["open a queue", { click: FIRST_ROW }, ".findings", "1 message"],
+  ["filter by chip", { click: ".chip.warn" }, ".page-head [role=status]", /^1 queue$/],
+  ["open a queue", { click: FIRST_ROW }, ".findings", /\b1 message waits/],
   ["browse its messages", { click: "a.button.main" }, ".messages li", "needle"],
   ["open Ctrl-K", { click: "button.search" }, ".palette li", "Overview"],
   ["search with Ctrl-K", { type: ".palette input", text: "many.0999" }, ".palette li", "many.09990"],
   ["search again", { type: ".palette input", text: "many.01234" }, ".palette li", "many.01234"],
   ["open the result", { click: ".palette li" }, ".findings", "empty"],
-  ["open the nodes", menu("nodes"), "tbody tr:nth-child(20)", "many."],
+  ["open the nodes", menu("nodes"), "tbody tr", "many."],
   ["open the topology", menu("topology"), "main select", "many"],
   ["draw the virtual host", { type: "main select", text: "many" }, ".topology", "many."],
   ["open the overview", menu(""), ".longest", "many.04242"],
@@ -39,7 +42,8 @@ async function interact([action, selector, text]) {
   const shown = new Promise((resolve, reject) => {
     setTimeout(() => reject(new Error(`${selector} shows "${document.querySelector(selector)?.textContent}", not "${text}"`)), 90_000);
     const observer = new MutationObserver(() => {
-      if (!document.querySelector(selector)?.textContent.includes(text)) return;
+      const content = document.querySelector(selector)?.textContent ?? "";
+      if (!(typeof text === "string" ? content.includes(text) : text.test(content))) return;
       observer.disconnect();
       requestAnimationFrame(() => setTimeout(resolve));
     });

@@ -16,7 +16,14 @@ const TAGS = [
   ["administrator", "administrator: may do everything"],
 ];
 
-const setTags = (user, tag) => ["set_user_tags", user, ...(tag ? [tag] : [])];
+const setTags = (user, ...tags) => ["set_user_tags", user, ...tags.filter(Boolean)];
+
+/** The highest console role among a user's tags. */
+const roleOf = ({ tags }) => TAGS.findLast(([tag]) => tags.includes(tag))?.[0] ?? "";
+
+/** The user's tags with another console role. Tags such as impersonator stay. */
+const withRole = (user, role) =>
+  role === roleOf(user) ? user.tags : [role, ...user.tags.filter((tag) => !TAGS.some(([known]) => known === tag))].filter(Boolean);
 
 const USERS = [
   { name: "name", title: "User", value: ({ name }) => name, cell: ({ name }) => html`<${Link} class="name" at=${["admin", "users", name]}>${name}<//>` },
@@ -48,7 +55,10 @@ export function Users() {
         { name: "password", label: "Password", type: "password", isRequired: true },
         { name: "tags", label: "Console role", options: TAGS },
       ]}
-      request=${({ name, password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
+      request=${({ name, password, tags }) => {
+        if (rows.some((user) => user.name === name)) throw new Error(`The user ${name} exists already.`);
+        return ["PUT", path(["users", name]), { password, tags }];
+      }}
       ctl=${({ name, tags }) => [["add_user", name], setTags(name, tags)]}
     />`;
 }
@@ -156,6 +166,8 @@ export function User({ name }) {
       done: `${name} was deleted.`,
       then: () => go(["admin", "users"]),
     });
+  // A request with neither a password nor a hash would clear the password.
+  const samePassword = { password_hash: user.password_hash, hashing_algorithm: user.hashing_algorithm };
   const set = Object.entries(limits.value.data?.[0]?.value ?? {});
   return html`<${Page} title=${name} above=${above} aside=${html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}>
     <${Card} title="Permissions">
@@ -187,16 +199,17 @@ export function User({ name }) {
       />
       ${vhosts.value.data && html`<${SetTopicPermissions} user=${name} vhosts=${vhosts.value.data} />`}
       <${Form}
-        title="Change password or tags"
+        key=${`role ${roleOf(user)}`}
+        title="Change password or role"
         button="Change"
         done="The user was updated."
-        start=${{ tags: user.tags[0] ?? "" }}
+        start=${{ tags: roleOf(user) }}
         fields=${[
-          { name: "password", label: "New password", type: "password", isRequired: true },
+          { name: "password", label: "New password", type: "password", hint: "unchanged" },
           { name: "tags", label: "Console role", options: TAGS },
         ]}
-        request=${({ password, tags }) => ["PUT", path(["users", name]), { password, tags }]}
-        ctl=${({ tags }) => [["change_password", name], setTags(name, tags)]}
+        request=${({ password, tags }) => ["PUT", path(["users", name]), { ...(password ? { password } : samePassword), tags: withRole(user, tags) }]}
+        ctl=${({ password, tags }) => [...(password ? [["change_password", name]] : []), setTags(name, ...withRole(user, tags))]}
       />
       <${Form} ...${limit("user-limits", name, [["max-connections", "connections"], ["max-channels", "channels"]], ["set_user_limits", name])}>
         ${() => set.length > 0 && html`<p class="muted">Now: ${set.map(([key, value]) => `${key} ${count(value)}`).join(", ")}</p>`}
@@ -263,7 +276,7 @@ export function Vhosts() {
           { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
         ]}
         request=${({ vhost, limit: which, value }) => ["PUT", path(["vhost-limits", vhost, which]), { value: Number(value) }]}
-        ctl=${({ vhost, limit: which, value }) => ["-p", vhost, "set_vhost_limits", JSON.stringify({ [which]: Number(value) })]}
+        ctl=${({ vhost, limit: which, value }) => ["-p", vhost, "set_vhost_limits", JSON.stringify({ ...Object.fromEntries(of(vhost)), [which]: Number(value) })]}
       />
     </div>`;
 }

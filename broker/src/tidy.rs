@@ -1,5 +1,5 @@
 //! Checks the source text for what the compiler does not check: which module may use which, who may know the store,
-//! whether the cores are pure, and whether every file is compiled.
+//! whether the cores are pure, whether the session is free of protocols, and whether every file is compiled.
 //!
 //! A module is a file or folder directly below `src`. Tests may use everything.
 
@@ -12,18 +12,19 @@ const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 /// All that these modules may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "config data_dir files"),
-    ("amqp", ""),
+    ("amqp", "model"),
     ("data_dir", "clock"),
     (
         "directory",
         "amqp direct_reply mailbox metadata name queue/client queue/machine statistics",
     ),
-    ("exchange", "amqp name pattern"),
+    ("exchange", "model name pattern"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),
-    ("message", "amqp"),
-    ("metadata", "amqp auth exchange mailbox name pattern queue_settings"),
+    ("message", "model"),
+    ("metadata", "auth exchange mailbox model name pattern queue_settings"),
+    ("model", ""),
     ("node", "admin alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
     ("queue/machine", "message queue_settings"),
@@ -34,18 +35,19 @@ const MAY_USE: &[(&str, &str)] = &[
         "amqp clock contain directory exchange fatal mailbox metadata queue",
     ),
     ("reset", "data_dir stage"),
-    ("statistics", "alarms amqp clock metadata name"),
+    ("statistics", "alarms clock metadata name"),
 ];
 
 /// What only `boot` may name: the store, its writes, and how the links are made.
 const OF_BOOT: [&str; 5] = ["RocksStore", "LogStore", "log::Write", "Writer::start", "GrpcTransport"];
 
 /// The pure cores, each with all its submodules except those in [`SHELLS`].
-const PURE: [&str; 6] = [
+const PURE: [&str; 7] = [
     "amqp",
     "channel",
     "exchange",
     "metadata",
+    "model",
     "queue/client",
     "queue/machine",
 ];
@@ -55,6 +57,12 @@ const SHELLS: [&str; 2] = ["metadata/client", "metadata/orphans"];
 
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
 const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
+
+/// The modules, each with its submodules, that must not contain [`OF_AMQP`].
+const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
+
+/// The codec's module, and its types in case another module re-exports them.
+const OF_AMQP: [&str; 6] = ["amqp", "Fault", "Frame", "Header", "Method", "ReplyCode"];
 
 /// The source text of each file, without comments and tests, by its path below `src` without the extension.
 fn sources() -> BTreeMap<String, String> {
@@ -101,8 +109,11 @@ fn is_within(file: &str, module: &str) -> bool {
 
 /// The identifiers of [`IMPURE`] that a text contains as whole words.
 fn impure_names(text: &str) -> BTreeSet<&str> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| IMPURE.contains(word)).collect()
+    words(text).filter(|word| IMPURE.contains(word)).collect()
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
 }
 
 fn code(path: &Path) -> String {
@@ -252,6 +263,23 @@ fn cores_name_no_runtime_store_or_clock() {
         }
     }
     assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));
+}
+
+#[test]
+fn the_session_knows_no_protocol() {
+    let sources = sources();
+    let mut wrong = BTreeSet::new();
+    for module in PROTOCOL_FREE {
+        assert!(sources.contains_key(module), "there is no module {module}");
+        for (file, text) in sources.iter().filter(|(file, _)| is_within(file, module)) {
+            let named = words(text).filter(|word| OF_AMQP.contains(word));
+            wrong.extend(named.map(|word| format!("{file}.rs names {word}")));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "{wrong:?}: translate that in `channel` or `connection`"
+    );
 }
 
 #[test]

@@ -59,7 +59,7 @@ async function request(method, where, body, signal) {
   }
   isConnected.value = true;
   if (answer.ok) return text ? JSON.parse(text) : null;
-  if (answer.status === 401 && failure.error === "not_authorized") expire();
+  if (answer.status === 401 && failure.error === "not_authorized") expire(headers.authorization);
   throw new Refused(answer.status, failure.reason ?? `The node answered with status ${answer.status}.`);
 }
 

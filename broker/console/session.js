@@ -1,10 +1,8 @@
-// Who is signed in. Every request carries the user's name and password, and nothing is sent by itself: so no other site can
-// act with them. They live in this tab, and in others that it hands them to; they end with the last tab, after eight hours,
-// or when the user signs out.
+// Who is signed in. The node exchanges the password for a token, which the console's tabs share. It is not a cookie, so the
+// browser never sends it for another site.
 import { computed, effect, signal } from "./lib.js";
 
 const KEY = "warren.session";
-const LASTS_MS = 8 * 3_600_000;
 
 function stored() {
   try {
@@ -52,7 +50,7 @@ const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(te
 /** Signs in; fails with a text for the user. */
 export async function signIn(name, password) {
   const authorization = `Basic ${base64(`${name}:${password}`)}`;
-  const answer = await fetch("api/whoami", { headers: { authorization }, credentials: "omit", cache: "no-store" });
+  const answer = await fetch("api/warren/session", { method: "POST", headers: { authorization }, credentials: "omit", cache: "no-store" });
   const body = await answer.json().catch(() => ({}));
   if (answer.status === 401) {
     const texts = {
@@ -64,16 +62,20 @@ export async function signIn(name, password) {
   }
   if (!answer.ok) throw new Error(body.reason ?? `The node answered with status ${answer.status}.`);
   farewell.value = "";
-  session.value = { authorization, name: body.name, tags: body.tags, until: Date.now() + LASTS_MS };
+  session.value = { authorization: `Bearer ${body.token}`, name: body.name, tags: body.tags, until: Date.now() + body.expires_in * 1000 };
 }
 
-export function signOut() {
+export async function signOut() {
+  const { authorization } = session.value;
   tabs.postMessage({ ends: true });
   end("");
+  const options = { method: "DELETE", headers: { authorization }, credentials: "omit", keepalive: true };
+  const answer = await fetch("api/warren/session", options).catch(() => null);
+  if (!answer?.ok && answer?.status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
 }
 
-/** The node does not know these credentials any more. */
-export const expire = () => end("Your password has changed, or the user is gone. Sign in again.");
+/** The node has refused this authorization. A late answer to an earlier session does not end the current one. */
+export const expire = (authorization) => authorization === session.value?.authorization && end("Your session has ended. Sign in again.");
 
 const has = (...tags) => computed(() => tags.some((tag) => session.value?.tags.includes(tag)));
 export const isAdministrator = has("administrator");

@@ -61,6 +61,7 @@ mod replays;
 mod report;
 mod settings;
 mod shrink;
+pub(crate) mod sign_ins;
 mod statistics;
 
 pub(crate) use api::NodeFacts;
@@ -206,6 +207,7 @@ struct Inner {
     balancing: AtomicBool,
     events: events::Events,
     replays: replays::Replays,
+    sign_ins: sign_ins::SignIns,
     /// Holds the first order.
     orders: watch::Sender<Option<Order>>,
 }
@@ -265,6 +267,7 @@ impl Admin {
                 balancing: AtomicBool::new(false),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
+                sign_ins: sign_ins::SignIns::default(),
                 orders: watch::Sender::new(None),
             }),
         }

@@ -59,6 +59,7 @@ mod replicas;
 mod request;
 mod routes;
 mod server;
+mod sign_in;
 mod stream;
 mod vhosts;
 

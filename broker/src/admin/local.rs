@@ -9,7 +9,9 @@ use warren_proto::record::SessionId;
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
+use super::sign_ins::SignIn;
 use super::{Inner, NODES_TIMEOUT, json};
+use crate::clock;
 use crate::connection::{Certificate, Description as Connection, TlsInfo};
 use crate::directory::{Description, Inbound};
 use crate::mailbox::Post;
@@ -49,6 +51,8 @@ pub(super) enum Question {
     StopReplay { id: u32 },
     /// Keep a copy of this progress report. No rows.
     ReplayProgress { row: Box<ReplayRow> },
+    /// Merge this copy of a sign-in. One row with that node's [`SignIn`], if it has one.
+    SignIn { id: String, copy: Option<SignIn> },
     /// Messages of a queue, if that node leads it: see [`Projection`].
     Browse {
         group: u64,
@@ -268,6 +272,10 @@ impl Inner {
                     self.replays.insert_copy((**row).clone());
                 }
                 Vec::new()
+            }
+            Question::SignIn { id, copy } => {
+                let own = self.sign_ins.merge(id, copy.as_ref(), clock::wall_ms());
+                own.iter().map(json).collect()
             }
             Question::StopReplay { id } => {
                 self.replays.stop(*id);

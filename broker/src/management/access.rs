@@ -1,4 +1,4 @@
-//! Authentication and authorisation: Basic authentication, user tags, and access to virtual hosts.
+//! Authentication and authorisation: Basic authentication, the console's tokens, user tags, and access to virtual hosts.
 //!
 //! Password guessing is throttled: an address with many failed logins gets one check per second. Credentials that
 //! recently succeeded from that address are exempt, so that a monitor behind the same proxy keeps working.
@@ -18,6 +18,8 @@ use warren_cluster::admission::source_of;
 
 use super::answer::Answer;
 use super::request::{Call, Login};
+use super::sign_in;
+use crate::admin::Admin;
 use crate::auth::{Passwords, may_connect_from};
 use crate::metadata::{Catalog, User, View};
 use crate::statistics::Statistics;
@@ -168,18 +170,27 @@ impl Logins {
     }
 
     /// Authenticates a request by its `Authorization` header.
-    pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Answer> {
+    pub(super) async fn login(
+        &self,
+        admin: &Admin,
+        peer: IpAddr,
+        authorization: Option<&str>,
+    ) -> Result<Login, Answer> {
         let challenge = |answer: Answer| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
-        let refused = || Answer::error(401, "not_authorized", "Not_Authorized");
         let Some(authorization) = authorization else {
             return Err(challenge(refused()));
         };
+        if let Some(id) = sign_in::id_in(authorization) {
+            return self.login_with_token(admin, peer, &id).await;
+        }
         let Some((name, password)) = credentials(authorization) else {
             return Err(refused());
         };
         let digest = self.digest(peer, &name, &password);
         let source = source_of(peer);
         self.throttle(source, &digest).await?;
+        // Read before the check, so that an old password cannot get a token that is bound to the new one.
+        let user = self.view.user(&name);
         let attempt = self.view.catalog().login_attempt(peer, &name, password.as_bytes());
         let is_right = self.passwords.is_known(&attempt) || {
             // Count the attempt as failed until it is verified. Otherwise a client could guess without limit by
@@ -192,14 +203,12 @@ impl Logins {
             is_right
         };
         // The user may have been deleted meanwhile.
-        let user = self.view.user(&name).filter(|_| is_right);
+        let user = user.filter(|_| is_right && self.view.user(&name).is_some());
         self.statistics.http_login(peer, &name, user.is_some());
         let Some(user) = user else {
             return Err(refused());
         };
-        if !may_connect_from(&name, peer, &self.loopback_users) {
-            return Err(Answer::not_authorised("User can only log in via localhost"));
-        }
+        self.check_address(&name, peer)?;
         let mut known = self.known.borrow_mut();
         if known.len() >= REMEMBERED_MAX && !known.contains_key(&digest) {
             let now = Instant::now();
@@ -209,6 +218,28 @@ impl Logins {
             known.insert(digest, Instant::now() + EXEMPTION_TTL);
         }
         Ok(Login { user })
+    }
+
+    async fn login_with_token(&self, admin: &Admin, peer: IpAddr, id: &str) -> Result<Login, Answer> {
+        // An unknown token costs a query of all nodes, so it is throttled like a guessed password.
+        let (source, is_unknown) = (source_of(peer), !admin.knows_sign_in(id));
+        if is_unknown {
+            self.throttle(source, &self.digest(peer, "", id)).await?;
+            self.failed(source);
+        }
+        let user = sign_in::user(admin, id).await.ok_or_else(refused)?;
+        if is_unknown {
+            self.undo_failure(source);
+        }
+        self.check_address(user.name.as_str(), peer)?;
+        Ok(Login { user })
+    }
+
+    fn check_address(&self, user: &str, peer: IpAddr) -> Result<(), Answer> {
+        if !may_connect_from(user, peer, &self.loopback_users) {
+            return Err(Answer::not_authorised("User can only log in via localhost"));
+        }
+        Ok(())
     }
 
     fn digest(&self, peer: IpAddr, name: &str, password: &str) -> [u8; 32] {
@@ -270,6 +301,10 @@ impl Logins {
     }
 }
 
+fn refused() -> Answer {
+    Answer::error(401, "not_authorized", "Not_Authorized")
+}
+
 /// Removes the address whose last failure is the oldest. Addresses with waiting requests are evicted last.
 fn evict_oldest(failures: &mut FxHashMap<IpAddr, Failures>) {
     let oldest = failures
@@ -291,7 +326,7 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// User and password of Basic authentication. There is no backend for bearer tokens.
+/// User and password of Basic authentication.
 fn credentials(authorization: &str) -> Option<(String, String)> {
     let (scheme, value) = authorization.trim().split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {

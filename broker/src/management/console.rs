@@ -1,7 +1,7 @@
 //! The web console: the files of `broker/console`, embedded in the binary.
 //!
 //! They are served unchanged at `/`. The page is self-contained: it calls the same node's HTTP API with the user's
-//! credentials, and its content security policy allows no other source of scripts, styles or data. The endpoints that
+//! token, and its content security policy allows no other source of scripts, styles or data. The endpoints that
 //! it needs beyond RabbitMQ's API are under `/api/warren`, with their handlers in the submodules.
 
 use std::io::Write as _;

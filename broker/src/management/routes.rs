@@ -13,7 +13,7 @@ use super::console::{inspect, messages as browsing, queues as queue_table, repla
 use super::request::Call;
 use super::{
     Api, accounts, bindings, cluster, connections, definitions, description, exchanges, health, messages, policies,
-    queues, replicas, vhosts,
+    queues, replicas, sign_in, vhosts,
 };
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>;
@@ -186,6 +186,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/all-configuration" Administrator definitions::export "The older name of definitions";
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
+    small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
+    small DELETE "/warren/session" Management sign_in::end "Invalidate the bearer token of this request";
     small GET "/warren/events" Monitoring inspect::events "What happened in the cluster lately";
     small GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     small GET "/warren/queues/{vhost}/{queue}/findings" Vhost inspect::findings "Why the messages of a queue move or do not";

@@ -351,7 +351,8 @@ impl Server {
         // Held while the request is handled.
         let _large_body;
         if route.access != Access::Anybody {
-            let login = self.api.logins.login(peer, call.header("authorization")).await?;
+            let authorization = call.header("authorization");
+            let login = Box::pin(self.api.logins.login(&self.api.admin, peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);

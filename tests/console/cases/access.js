@@ -1,6 +1,15 @@
 // Who gets in, for how long, and from where.
 import assert from "node:assert/strict";
 import { createServer, request } from "node:http";
+import { until } from "../stage.js";
+
+const authorizationOf = (page) => page.evaluate(() => JSON.parse(sessionStorage.getItem("warren.session")).authorization);
+
+async function statusWith(stage, authorization, node, method = "GET", path = "whoami") {
+  const answer = await fetch(`${stage.address(node)}api/${path}`, { method, headers: { authorization, connection: "close" } });
+  await answer.text();
+  return answer.status;
+}
 
 /** A proxy that adds a path prefix, as many companies have one. */
 async function proxied(stage, prefix) {
@@ -42,7 +51,29 @@ export default {
     await page.getByRole("button", { name: "Sign out" }).click();
     await page.getByRole("heading", { name: "Sign in" }).waitFor();
     await other.getByText("You have signed out in another tab.").waitFor();
-    assert.equal(await page.evaluate(() => JSON.stringify([{ ...localStorage }, { ...sessionStorage }]).includes("Basic")), false);
+    assert.equal(await page.evaluate(() => JSON.stringify([{ ...localStorage }, { ...sessionStorage }]).includes("Bearer")), false);
+  },
+
+  async "a token works on every node, survives a restart, and ends with the sign-out"(stage) {
+    const page = await stage.open();
+    const authorization = await authorizationOf(page);
+    const statuses = () => Promise.all([1, 2, 3].map((node) => statusWith(stage, authorization, node)));
+    stage.undo(() => stage.nodes("start", 3));
+    await stage.nodes("kill", 3);
+    await stage.nodes("start", 3);
+    await stage.ready();
+    assert.deepEqual(await statuses(), [200, 200, 200]);
+    assert.equal(await statusWith(stage, `${authorization}x`, 1), 401);
+    assert.equal(await statusWith(stage, authorization, 1, "POST", "warren/session"), 401);
+    await page.getByRole("button", { name: "Sign out" }).click();
+    await until(async () => (await statuses()).every((status) => status === 401), "every node to refuse the token");
+  },
+
+  async "a token expires on the nodes"(stage) {
+    assert.equal((await stage.api("POST", "warren/session", { expires_in: 1e9 })).expires_in, 8 * 3600);
+    const { token } = await stage.api("POST", "warren/session", { expires_in: 5 });
+    assert.equal(await statusWith(stage, `Bearer ${token}`, 2), 200);
+    await until(async () => (await statusWith(stage, `Bearer ${token}`, 2)) === 401, "the token to expire");
   },
 
   async "a user without rights is told so"(stage) {

@@ -35,28 +35,26 @@ function ctlLine(ctl) {
   return commands.map((words) => ["warrenctl", ...words].map(quoted).join(" ")).join(" && ");
 }
 
-function adminLine([command, { vhost, ...options }]) {
-  // With `=`, a value may start with a dash.
-  const option = ([name, value]) => `--${name}=${quoted(typeof value === "string" ? value : JSON.stringify(value))}`;
-  const given = (values) => Object.entries(values).filter(([, value]) => value !== undefined).map(option);
-  return ["rabbitmqadmin", ...given({ vhost }), command, ...given(options)].join(" ");
+/** The words of a command that runs with the user's permissions. Empty options are left out, and `true` stands for a flag. */
+export function asUser(vhost, command, names, options = {}) {
+  const words = Object.entries({ user: session.value?.name, ...options }).flatMap(([name, value]) => {
+    if (!value || JSON.stringify(value) === "{}") return [];
+    if (value === true) return `--${name}`;
+    const text = typeof value === "string" ? value : JSON.stringify(value);
+    return text.startsWith("-") ? `--${name}=${text}` : [`--${name}`, text];
+  });
+  return ["-p", vhost, command, ...(names.some((name) => name.startsWith("-")) ? [...words, "--", ...names] : [...names, ...words])];
 }
 
-/** The `admin` command that declares or deletes a binding, given in the API's format. */
-export const bindingCommand = (verb, { vhost, source, destination_type: type, destination, routing_key: key, arguments: table }) => [
-  `${verb} binding`,
-  { vhost, source, "destination-type": type, destination, "routing-key": key, arguments: table },
-];
+/** The command that declares or deletes a binding, given in the API's format. */
+export const bindingCommand = (verb, { vhost, source, destination_type: type, destination, routing_key: key, arguments: table }) =>
+  asUser(vhost, `${verb}_binding`, [source, destination], { "to-exchange": type === "exchange", "routing-key": key, arguments: table });
 
-/**
- * How to do the same without this page. `ctl` has the words after `warrenctl`, or a list of such commands. Where warrenctl has no
- * equivalent, `admin` is `[command, options]` for rabbitmqadmin v2.
- */
-export function Same({ request, ctl, admin }) {
+/** How to do the same without this page. `ctl` has the words after `warrenctl`, or a list of such commands. */
+export function Same({ request, ctl }) {
   return html`<details class="same">
     <summary>Show as a command</summary>
     ${ctl && html`<${Copied} label="warrenctl" text=${ctlLine(ctl)} />`}
-    ${admin && html`<${Copied} label="rabbitmqadmin" text=${adminLine(admin)} />`}
     ${request && html`<${Copied} label="curl" text=${curlLine(request)} />`}
   </details>`;
 }
@@ -64,7 +62,7 @@ export function Same({ request, ctl, admin }) {
 const asked = signal(null);
 
 /**
- * Asks before something is changed, and changes it: `{ title, text, content, button, isDangerous, typed, request, ctl, admin,
+ * Asks before something is changed, and changes it: `{ title, text, content, button, isDangerous, typed, request, ctl,
  * done, then }`. `typed` is a name that the user has to type first; `request` is `[method, path, body]`. Where `content` has fields of
  * its own, `request`, `ctl`, `button`, `isDangerous` and `typed` may be functions.
  */
@@ -114,7 +112,7 @@ function Question() {
         <input value=${typed.value} onInput=${(event) => (typed.value = event.target.value)} autocomplete="off" />
       </label>`}
       <${Failure} error=${error.value} />
-      <${Same} request=${now(action.request)} ctl=${now(action.ctl)} admin=${action.admin} />
+      <${Same} request=${now(action.request)} ctl=${now(action.ctl)} />
       <footer>
         <button type="button" class="quiet" onClick=${() => (asked.value = null)}>Cancel</button>
         <button class=${now(action.isDangerous) ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${now(action.button)}</button>

@@ -33,6 +33,7 @@ use crate::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use crate::session::trace::Traces;
 use protocol::{Listener, Request, status};
 
+mod actions;
 mod api;
 pub(crate) mod browse;
 mod changes;
@@ -208,6 +209,7 @@ struct Inner {
     events: events::Events,
     replays: replays::Replays,
     sign_ins: sign_ins::SignIns,
+    actions_tx: actions::Sender,
     /// Holds the first order.
     orders: watch::Sender<Option<Order>>,
 }
@@ -268,6 +270,7 @@ impl Admin {
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
                 sign_ins: sign_ins::SignIns::default(),
+                actions_tx: actions::Sender::new(),
                 orders: watch::Sender::new(None),
             }),
         }
@@ -440,6 +443,7 @@ impl Inner {
             Request::FindNode { name } => self.find_node(&name),
             Request::Check(call) => self.check(call).await,
             Request::Inspect(call) => self.inspect(call).await,
+            Request::Act(call) => self.act(*call).await,
             Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
             Request::ClusterStatus => self.cluster_status(),

@@ -35,6 +35,7 @@ use crate::session::{Progress, Refusal, Session};
 
 mod access;
 mod accounts;
+mod actions;
 mod answer;
 mod bindings;
 mod body;

@@ -83,8 +83,7 @@ function Connection({ name }) {
       button: "Close the connection",
       isDangerous: true,
       request: ["DELETE", path(["connections", name])],
-      // warrenctl needs the pid of the connection, which the HTTP API does not report.
-      admin: ["close connection", { name }],
+      ctl: ["close_connection", name, "Closed by an operator"],
       done: "The connection was closed.",
       then: () => go(["connections"]),
     });

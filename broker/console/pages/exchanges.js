@@ -6,7 +6,7 @@ import { canDeclare, canWrite, may } from "../rights.js";
 import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Named, Page } from "../ui.js";
-import { ask, bindingCommand } from "../actions.js";
+import { ask, asUser, bindingCommand } from "../actions.js";
 import { Form, settingsFrom } from "./forms.js";
 import { Publisher } from "./messages.js";
 import { ExchangeTail } from "./tail.js";
@@ -47,7 +47,7 @@ function New({ vhosts }) {
       { name: "settings", label: "Arguments, one per line", type: "lines", isWide: true, hint: "alternate-exchange: unrouted" },
     ]}
     request=${({ name, vhost, type, settings }) => ["PUT", path(["exchanges", vhost, name]), { type, durable: true, arguments: settingsFrom(settings) }]}
-    admin=${({ name, vhost, type, settings }) => ["declare exchange", { vhost, name, type, durable: true, arguments: settingsFrom(settings) }]}
+    ctl=${({ name, vhost, type, settings }) => asUser(vhost, "declare_exchange", [name], { type, arguments: settingsFrom(settings) })}
   />`;
 }
 
@@ -108,7 +108,7 @@ const BINDINGS = [
           button: "Delete binding",
           isDangerous: true,
           request: ["DELETE", path(["bindings", row.vhost, "e", row.source, kind, row.destination, row.properties_key])],
-          admin: bindingCommand("delete", row),
+          ctl: bindingCommand("delete", row),
           done: "The binding was deleted.",
         });
       return row.source && may("read", row.vhost, row.source) && may("write", row.vhost, row.destination) && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
@@ -127,7 +127,7 @@ function Bind({ vhost, name }) {
       text: `Messages with the key '${key}' will go to ${queue} as well.`,
       button: "Bind",
       request: ["POST", path(["bindings", vhost, "e", name, "q", queue]), { routing_key: key }],
-      admin: bindingCommand("declare", { vhost, source: name, destination_type: "queue", destination: queue, routing_key: key }),
+      ctl: bindingCommand("declare", { vhost, source: name, destination_type: "queue", destination: queue, routing_key: key }),
       done: `${queue} was bound.`,
     });
   };
@@ -159,7 +159,7 @@ function Exchange({ vhost, name }) {
       isDangerous: true,
       typed: name,
       request: ["DELETE", path(place)],
-      admin: ["delete exchange", { vhost, name }],
+      ctl: asUser(vhost, "delete_exchange", [name]),
       done: `${name} was deleted.`,
       then: () => go(["exchanges"]),
     });

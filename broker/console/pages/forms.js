@@ -5,10 +5,10 @@ import { Card, Failure, tell } from "../ui.js";
 import { Same } from "../actions.js";
 
 /**
- * `fields`: `{ name, label, type, hint, options, isWide, isRequired }`; `request`, `ctl` and `admin` map the values to the
+ * `fields`: `{ name, label, type, hint, options, isWide, isRequired }`; `request` and `ctl` map the values to the
  * properties of `Same`. What was typed stays if the node refuses it.
  */
-export function Form({ title, fields, start = {}, button, request, ctl, admin, done, children }) {
+export function Form({ title, fields, start = {}, button, request, ctl, done, children }) {
   const empty = Object.fromEntries(fields.map(({ name }) => [name, start[name] ?? ""]));
   const values = useSignal(empty);
   const error = useSignal(null);
@@ -43,7 +43,7 @@ export function Form({ title, fields, start = {}, button, request, ctl, admin, d
       ${children?.(values.value)}
       <${Failure} error=${error.value} />
       <footer>
-        ${!(line instanceof Error) && html`<${Same} request=${line} ctl=${ctl?.(values.value)} admin=${admin?.(values.value)} />`}
+        ${!(line instanceof Error) && html`<${Same} request=${line} ctl=${ctl?.(values.value)} />`}
         <button class="main">${button}</button>
       </footer>
     </form>

@@ -5,7 +5,7 @@ import { bytes, count, date, many, time } from "../format.js";
 import { may } from "../rights.js";
 import { route, to } from "../route.js";
 import { Badge, Card, Empty, Facts, Failure, Link, Page, tell, usePainted } from "../ui.js";
-import { Same } from "../actions.js";
+import { asUser, Same } from "../actions.js";
 import { endedReplays, mayReplay, replay, Replays } from "./replay.js";
 
 const SCREEN = 50;
@@ -262,7 +262,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
       },
     },
   ];
-  const admin = ["publish message", { vhost, exchange: chosen || undefined, "routing-key": key, payload: body, properties: request[2].properties }];
+  const ctl = asUser(vhost, "publish_message", [chosen || "amq.default"], { "routing-key": key, payload: body, properties: request[2].properties });
   const publish = async (event) => {
     event.preventDefault();
     error.value = null;
@@ -296,7 +296,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
       <label>Headers, one per line<textarea rows="2" value=${headers} onInput=${set("headers")} placeholder="name: value" spellcheck=${false}></textarea></label>
       <label class="check"><input type="checkbox" checked=${isPersistent} onChange=${set("isPersistent")} /> Persistent</label>
       <${Failure} error=${error.value} />
-      <footer><${Same} request=${request} admin=${admin} /><button class="main">Publish</button></footer>
+      <footer><${Same} request=${request} ctl=${ctl} /><button class="main">Publish</button></footer>
     </form>
   <//>`;
 }

@@ -38,7 +38,7 @@ const unbind = (binding, queue) =>
     button: "Delete binding",
     isDangerous: true,
     request: ["DELETE", path(["bindings", binding.vhost, "e", binding.source, "q", queue, binding.properties_key])],
-    admin: bindingCommand("delete", binding),
+    ctl: bindingCommand("delete", binding),
     done: "The binding was deleted.",
   });
 

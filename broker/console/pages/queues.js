@@ -7,6 +7,7 @@ import { canDeclare } from "../rights.js";
 import { adjust, route } from "../route.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Empty, Failure, Named, Page } from "../ui.js";
+import { asUser } from "../actions.js";
 import { ATTENTION } from "./overview.js";
 import { Form, settingsFrom } from "./forms.js";
 import { Messages } from "./messages.js";
@@ -99,7 +100,7 @@ function New({ vhosts }) {
       { name: "settings", label: "Settings, one per line", type: "lines", isWide: true, hint: "max-length: 100000\ndead-letter-exchange: dead" },
     ]}
     request=${(values) => ["PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) }]}
-    admin=${(values) => ["declare queue", { vhost: values.vhost, name: values.name, type: values.type, durable: values.lives === "durable", arguments: argumentsOf(values) }]}
+    ctl=${(values) => asUser(values.vhost, "declare_queue", [values.name], { transient: values.lives !== "durable", arguments: argumentsOf(values) })}
   />`;
 }
 

@@ -4,7 +4,7 @@ import { get, path, send, usePoll } from "../api.js";
 import { count, date, many } from "../format.js";
 import { may } from "../rights.js";
 import { Badge, Card, Failure, tell } from "../ui.js";
-import { ask } from "../actions.js";
+import { ask, asUser, Same } from "../actions.js";
 
 const options = signal({});
 
@@ -125,6 +125,12 @@ export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
       const body = { ...chosen, to, ...(to === "queue" && { queue: target }), ...(pace && { per_second: Number(pace) }), ...(limit && { limit: Number(limit) }) };
       return ["POST", path(["warren", "queues", vhost, queue, "replay"]), body];
     },
+    ctl: () => {
+      const { to, queue: target, per_second: pace, limit } = options.value;
+      const destination = { "to-origin": to === "origin", "to-queue": to === "queue" && target, discard: to === "nowhere" };
+      const filter = { origin: chosen.origin, search: chosen.search, digests: chosen.digests?.join() };
+      return asUser(vhost, "replay_messages", [queue], { ...destination, ...filter, limit, "per-second": pace });
+    },
   });
 }
 
@@ -136,7 +142,8 @@ function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } 
 const isResumable = ({ vhost, queue, state, moved, request: { digests, search, limit = Infinity } }) =>
   !["running", "done"].includes(state) && !digests && !search && moved < limit && mayReplay(vhost, queue);
 
-const stop = ({ id }) => send("DELETE", path(["warren", "replays", String(id)])).catch((error) => tell(error.message, "bad"));
+const stopRequest = ({ id }) => ["DELETE", path(["warren", "replays", String(id)])];
+const stop = (row) => send(...stopRequest(row)).catch((error) => tell(error.message, "bad"));
 
 const TONES = { done: "good", stopped: "warn", failed: "bad", interrupted: "bad" };
 
@@ -158,13 +165,15 @@ export function Replays({ vhost, name }) {
     <ul class="replays">
       ${rows.filter((row, at) => at < 5 || row.state === "running").map((row) => {
         const deletes = row.request.to === "nowhere";
+        const mayStop = row.state === "running" && mayReplay(row.vhost, row.queue);
         return html`<li key=${row.id}>
           <span><b>${row.queue}</b>${!deletes && ` to ${row.target}`} <${Badge} tone=${TONES[row.state]}>${row.state}<//></span>
           <span class="number">${count(row.moved)} ${deletes ? "deleted" : "moved"}, ${count(row.looked_at)} of ${count(row.total)} scanned</span>
           <progress value=${row.state === "done" ? 1 : row.looked_at / (row.total || 1)} max="1" aria-label=${`Replay of ${row.queue}`}></progress>
-          ${row.state === "running" && mayReplay(row.vhost, row.queue) ? html`<button type="button" onClick=${() => stop(row)}>Stop</button>`
+          ${mayStop ? html`<button type="button" onClick=${() => stop(row)}>Stop</button>`
             : isResumable(row) && !resumed.has(row.id) ? html`<button type="button" onClick=${() => resume(row)}>Resume …</button>`
             : html`<span class="muted">${date(row.started_at)}</span>`}
+          ${mayStop && html`<${Same} request=${stopRequest(row)} ctl=${["stop_replay", String(row.id)]} />`}
           ${row.state === "interrupted" && html`<p class="muted">Node ${row.node} stopped responding; these are its last figures. Messages that it had not moved stay in the queue.</p>`}
           ${row.reason && html`<p class="muted">${row.reason}${row.left > 0 && `: ${many(row.left, "message")} stayed`}.</p>`}
         </li>`;

@@ -11,7 +11,7 @@ use crate::amqp::ReplyCode;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ConnectionFilter {
-    /// The connection's pid, as shown in listings.
+    /// The connection's pid or name, as shown in listings.
     pub(super) pid: Option<String>,
     pub(super) vhost: Option<String>,
     pub(super) user: Option<String>,
@@ -63,7 +63,10 @@ impl Inner {
             for description in registry.describe().await {
                 let connection = &description.connection;
                 let pid = self.pid(connection.session);
-                let is_meant = meant.pid.as_ref().is_none_or(|wanted| *wanted == pid)
+                let is_meant = meant
+                    .pid
+                    .as_ref()
+                    .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
                     && meant
                         .vhost
                         .as_ref()

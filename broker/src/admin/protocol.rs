@@ -18,6 +18,7 @@
 //! | `list_certificates` | a [`CertificateRow`] per certificate that the node shows clients or other nodes |
 //! | `quorum_status` | a [`ReplicaRow`] per replica of the queue; [`status::DATA`] if there is no such queue |
 //! | `inspect` | see [`InspectCall`]; [`status::DATA`] without the queue or vhost that it names |
+//! | `act` | see [`ActionCall`]; [`status::NO_USER`] without the user, [`status::DATA`] if it is refused |
 //! | `node` | see [`NodeCall`] |
 //! | `list_queues` ... `list_consumers` | one row per object, ordered by name; an unknown vhost has none |
 //! | `list_permissions`, `list_policies`, `list_vhost_limits`, ... | the same; [`status::DATA`] without the vhost |
@@ -60,6 +61,7 @@ use crate::model::{
     table::{Table, Value as Field},
 };
 
+mod actions;
 mod checks;
 mod clients;
 mod inspect;
@@ -69,6 +71,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use self::actions::{Action, ActionCall};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow};
 pub use self::inspect::{
@@ -107,6 +110,7 @@ pub enum Request {
     AwaitStartup,
     Check(CheckCall),
     Inspect(InspectCall),
+    Act(Box<ActionCall>),
     ClusterStatus,
     ListCertificates,
     ListFeatureFlags,
@@ -513,6 +517,7 @@ rows!(
     FindingRow,
     SettingRow,
     NodeLossRow,
+    ReplayRow,
     RouteRow
 );
 

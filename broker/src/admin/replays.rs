@@ -1,6 +1,6 @@
 //! The progress of replays, and requests to stop them.
 //!
-//! A replay runs on the node whose HTTP API received the request. That node sends its progress to all others, which keep a copy
+//! A replay runs on the node that received the request. That node sends its progress to all others, which keep a copy
 //! in memory. If only copies of a running replay are left, its node has died, and the replay is reported as interrupted.
 
 use std::collections::BTreeMap;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::{ArgAction, Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 
+mod actions;
 mod checks;
 mod inspect;
 mod members;
@@ -11,6 +12,7 @@ mod node;
 mod plugins;
 mod settings;
 
+pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
 pub(super) use self::checks::{ByteUnit, Diagnostic, Encrypted, Query, SuiteFormat};
 pub(super) use self::inspect::Inspection;
 pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord};
@@ -372,6 +374,8 @@ pub(super) enum Command {
     Plugins(Plugins),
     #[command(flatten)]
     Inspection(Inspection),
+    #[command(flatten)]
+    ClientAction(ClientAction),
     #[command(flatten)]
     Membership(Membership),
     #[command(flatten)]

@@ -14,6 +14,7 @@ use crate::{
     config::Secret,
 };
 
+mod actions;
 mod checks;
 mod inspect;
 mod members;
@@ -237,6 +238,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             plan.framed().with_banner(banner)
         }
         Command::Inspection(command) => inspect::plan(command, vhost)?,
+        Command::ClientAction(command) => actions::plan(command, vhost)?,
         Command::Membership(command) => members::plan(command, vhost)?,
         Command::Node(command) => node::plan(command, vhost)?,
         Command::ListQueues {

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Exit, Failure, Invocation, Next};
 use crate::admin::protocol::{Growth, QueueKind, Request};
 
+mod actions;
 mod node;
 mod scripts;
 

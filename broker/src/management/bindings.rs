@@ -210,6 +210,20 @@ fn named(api: &Api, call: &Call) -> Result<Bound, Answer> {
     found.ok_or_else(Answer::not_found)
 }
 
+/// Like [`unbind`], but the body has the routing key and arguments, as for [`bind`]. They are compared as JSON, which
+/// does not keep the types that a `properties_key` depends on.
+pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Answered {
+    let fields = call.fields()?;
+    let (routing_key, arguments) = (fields.text("routing_key")?, Value::Object(fields.object("arguments")?));
+    let bound = found(&api, &call).into_iter().find(|bound| {
+        let row = bound.row();
+        row["routing_key"] == routing_key && row["arguments"] == arguments
+    });
+    let key = bound.ok_or_else(Answer::not_found)?.key();
+    call.names.push(("properties", key));
+    Box::pin(unbind(api, call)).await
+}
+
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&named(&api, &call)?.row()))
 }

@@ -34,7 +34,7 @@ use super::body::{self, Body, ChunkSink};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
 use super::stream::Stream;
-use super::{Api, console, metrics};
+use super::{Api, actions, console, metrics};
 use crate::admin::Admin;
 use crate::config::Config;
 use crate::contain::contain_future;
@@ -123,6 +123,7 @@ pub fn start(
             large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
+        actix_rt::spawn(actions::serve(server.api.clone()));
         for listener in listeners {
             actix_rt::spawn(server.clone().accept(listener));
         }

@@ -85,7 +85,7 @@ export default {
     await page.getByText("It goes to orders").waitFor();
     await form.getByLabel("Body").fill('{"total": 12}');
     await form.getByLabel("Headers, one per line").fill("priority: 5\ncustomer: north: west");
-    await form.getByText(`publish message --exchange=shop --routing-key=order.new --payload='{"total": 12}'`).waitFor({ state: "attached" });
+    await form.getByText(`publish_message shop --user guest --routing-key order.new --payload '{"total": 12}'`).waitFor({ state: "attached" });
     await form.getByRole("button", { name: "Publish" }).click();
     await page.getByText("The message was published.").waitFor();
     const message = await until(() => channel.get("orders", { noAck: true }), "the message");

@@ -76,7 +76,7 @@ export default {
     await form.getByLabel("Settings").fill("max-length: 5\noverflow: reject-publish");
     await stage.accessible(page, "the form for a queue");
     await form.getByText("Show as a command").click();
-    await form.getByText(`rabbitmqadmin --vhost='${vhost}' declare queue --name=fresh --type=quorum --durable=true`).waitFor();
+    await form.getByText(`warrenctl -p '${vhost}' declare_queue fresh --user guest`).waitFor();
     await form.getByRole("button", { name: "Declare" }).click();
     await page.getByRole("link", { name: "fresh" }).click();
     await page.locator("tr", { hasText: "max-length" }).getByText("argument").waitFor();

@@ -137,7 +137,7 @@ pub(in crate::ctl) enum Setting {
     ClearGlobalParameter { name: String },
     /// Global runtime parameters
     ListGlobalParameters,
-    /// Closes a connection, by its pid in list_connections
+    /// Closes a connection, by its pid or name in list_connections
     CloseConnection { pid: String, reason: String },
     /// Closes the connections of the virtual host, or all
     CloseAllConnections {

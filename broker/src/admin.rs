@@ -33,6 +33,7 @@ use crate::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use crate::session::trace::Traces;
 use protocol::{Listener, Request, status};
 
+mod actions;
 mod api;
 pub(crate) mod browse;
 mod changes;
@@ -61,6 +62,7 @@ mod replays;
 mod report;
 mod settings;
 mod shrink;
+pub(crate) mod sign_ins;
 mod statistics;
 
 pub(crate) use api::NodeFacts;
@@ -206,6 +208,8 @@ struct Inner {
     balancing: AtomicBool,
     events: events::Events,
     replays: replays::Replays,
+    sign_ins: sign_ins::SignIns,
+    actions_tx: actions::Sender,
     /// Holds the first order.
     orders: watch::Sender<Option<Order>>,
 }
@@ -265,6 +269,8 @@ impl Admin {
                 balancing: AtomicBool::new(false),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
+                sign_ins: sign_ins::SignIns::default(),
+                actions_tx: actions::Sender::new(),
                 orders: watch::Sender::new(None),
             }),
         }
@@ -437,6 +443,7 @@ impl Inner {
             Request::FindNode { name } => self.find_node(&name),
             Request::Check(call) => self.check(call).await,
             Request::Inspect(call) => self.inspect(call).await,
+            Request::Act(call) => self.act(*call).await,
             Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
             Request::ClusterStatus => self.cluster_status(),

@@ -35,6 +35,7 @@ use crate::session::{Progress, Refusal, Session};
 
 mod access;
 mod accounts;
+mod actions;
 mod answer;
 mod bindings;
 mod body;
@@ -59,6 +60,7 @@ mod replicas;
 mod request;
 mod routes;
 mod server;
+mod sign_in;
 mod stream;
 mod vhosts;
 

@@ -108,8 +108,12 @@ suite() {
 
 # The tests inside the crates. Optimizing a second copy of the broker for them would take longer than they run.
 crate_tests() {
-  cargo test --release --workspace --config profile.release.package.warren-broker.opt-level=0 \
-    --config profile.release.package.warren-broker.debug=false --no-fail-fast --lib "$@"
+  local crate options=()
+  for crate in core runtime perf broker; do
+    options+=(--config "profile.release.package.warren-$crate.opt-level=0")
+    options+=(--config "profile.release.package.warren-$crate.debug=false")
+  done
+  cargo test --release --workspace "${options[@]}" --no-fail-fast --lib "$@"
 }
 
 unit() {

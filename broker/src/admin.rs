@@ -12,26 +12,28 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use futures_util::future::LocalBoxFuture;
+use protocol::{Listener, Request, status};
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{AdminAnswer, AdminHandler, Transport};
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::View;
+use warren_core::name::{UserName, VhostName};
 use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
+use warren_runtime::alarms::Alarms;
+use warren_runtime::connection::registry::Registry;
+use warren_runtime::contain::contain_future;
+use warren_runtime::directory::Directory;
+use warren_runtime::listener;
+use warren_runtime::metadata::client::MetadataClient;
+use warren_runtime::node::Forwarded;
+use warren_runtime::passwords::Passwords;
+use warren_runtime::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
+use warren_runtime::session::trace::Traces;
 
-use crate::alarms::Alarms;
-use crate::auth::{Algorithm, PasswordHash, Passwords};
 use crate::config::Config;
-use crate::connection::registry::Registry;
-use crate::contain::contain_future;
-use crate::directory::Directory;
-use crate::listener;
-use crate::metadata::View;
-use crate::metadata::client::MetadataClient;
-use crate::name::{UserName, VhostName};
-use crate::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
-use crate::session::trace::Traces;
-use protocol::{Listener, Request, status};
 
 mod actions;
 mod api;
@@ -78,14 +80,6 @@ tokio::task_local! {
 /// Runs a request that may ask all nodes several times, and waits for a silent node only the first time.
 pub(crate) async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
     TIMED_OUT.scope(RefCell::default(), request).await
-}
-
-/// Receives admin queries and answers from other nodes.
-pub trait Forwarded: Send + Sync {
-    /// Another node queries this node's local state.
-    fn asked(&self, from: NodeId, forward: AdminForward);
-    /// Another node answers a query of this node.
-    fn answered(&self, from: NodeId, rows: AdminRows);
 }
 
 /// The error text for calls that need a majority and do not get one.
@@ -143,7 +137,7 @@ struct Facts {
     /// The default number of replicas of a queue.
     group_size: usize,
     /// The type of queues that are declared without one.
-    default_queue_type: crate::metadata::Kind,
+    default_queue_type: warren_core::metadata::Kind,
     /// Maximum number of virtual hosts; 0: no limit.
     vhosts_max: u64,
     /// For new passwords.
@@ -151,7 +145,7 @@ struct Facts {
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
-    /// See [`Limits::consumer_timeout_ms`](crate::session::Limits).
+    /// See [`Limits::consumer_timeout_ms`](warren_runtime::session::Limits).
     consumer_timeout_ms: Arc<AtomicU64>,
     /// How long another node may be silent before it counts as down, in seconds; at least 1.
     silence_s: u64,
@@ -229,7 +223,7 @@ impl Admin {
             .cluster
             .seeds
             .iter()
-            .map(|member| (crate::name::node_id(&member.name), member.name.clone()))
+            .map(|member| (warren_core::name::node_id(&member.name), member.name.clone()))
             .collect();
         names.insert(directory.node(), config.node.name.clone());
         let facts = Facts {

@@ -13,6 +13,7 @@ use std::pin::Pin;
 
 use anyhow::Context as _;
 use warren_cluster::tls::{Callers, Credentials};
+use warren_runtime::stage::Stage;
 
 use self::data::Data;
 use self::node::{Joining, Node};
@@ -20,7 +21,6 @@ use crate::admin::{Admin, Order};
 use crate::config::Config;
 use crate::process::terminated;
 use crate::renewal;
-use crate::stage::Stage;
 
 mod data;
 mod node;

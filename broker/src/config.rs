@@ -13,12 +13,12 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::auth::{Algorithm, CertName, Credentials};
-use crate::files;
-use crate::metadata::Kind as QueueType;
-use crate::metadata::arguments::LeaderLocator;
 use warren_cluster::tls::{Callers, Files};
+use warren_core::auth::{Algorithm, CertName, Credentials};
+use warren_core::metadata::Kind as QueueType;
+use warren_core::metadata::arguments::LeaderLocator;
+use warren_runtime::alarms::Watermark;
+use warren_runtime::files;
 
 mod options;
 mod sources;
@@ -27,7 +27,7 @@ mod tests;
 mod values;
 
 pub use sources::CONFIG_VARIABLE;
-pub use values::{Address, LogFormat, Member, Secret, Watermark};
+pub use values::{Address, LogFormat, Member, Secret};
 
 /// The exit status of a node whose configuration is wrong (`EX_CONFIG`).
 pub const EXIT_CONFIG: u8 = 78;

@@ -14,17 +14,15 @@ use std::{
 use clap::error::ErrorKind;
 use serde_json::{Value, json};
 use warren_cluster::tls::Files;
+use warren_core::auth::{Algorithm, PasswordHash};
 
-use crate::{
-    admin::naming,
-    admin::protocol::{
-        CertificateRow, ClusterStatusRow, ImportedRow, Listener, MemberRow, NodeCall, ProcessRow, Request, StatusRow,
-        status,
-    },
-    auth::{Algorithm, PasswordHash},
-    config::{self, Address, Config, Secret},
-    recovery,
+use crate::admin::naming;
+use crate::admin::protocol::{
+    CertificateRow, ClusterStatusRow, ImportedRow, Listener, MemberRow, NodeCall, ProcessRow, Request, StatusRow,
+    status,
 };
+use crate::config::{self, Address, Config, Secret};
+use crate::recovery;
 
 mod checks;
 mod encryption;
@@ -42,7 +40,6 @@ use format::{Style, plain_lines};
 use line::{Diagnostic, Plugins};
 use plan::{Plan, Show};
 use plugins::EnabledPlugins;
-
 pub use plugins::PluginChange;
 
 /// A parsed command line: the node to call, the request, and how to format the answer.
@@ -114,7 +111,7 @@ impl Invocation {
         let line = line::Line::read(args).map_err(|error| match error.kind() {
             ErrorKind::DisplayVersion => Exit {
                 status: 0,
-                text: format!("{}\n", crate::RABBITMQ_VERSION),
+                text: format!("{}\n", warren_runtime::RABBITMQ_VERSION),
             },
             ErrorKind::DisplayHelp => Exit {
                 status: 0,

@@ -15,13 +15,13 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{AdminError, Peer, Secret, admin_call};
+use warren_core::metadata::Catalog;
+use warren_core::name::node_id;
+use warren_runtime::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
+use warren_runtime::reset;
 
 use crate::admin::protocol::{JoinedRow, MemberRow, Request, status};
 use crate::config::{Address, Config};
-use crate::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
-use crate::metadata::Catalog;
-use crate::name::node_id;
-use crate::reset;
 
 /// The pause between two rounds of join requests to the seeds.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -2,8 +2,7 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
-
-use crate::model::table::DEPTH_MAX;
+use warren_core::model::table::DEPTH_MAX;
 
 /// The nesting limit: two JSON levels for each level of the deepest field table, plus the enclosing document.
 const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;

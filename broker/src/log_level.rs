@@ -25,8 +25,8 @@ pub(crate) fn set(level: &str) -> Result<(), String> {
 
 fn directives(level: &str) -> Option<&'static str> {
     Some(match level {
-        // Debug messages of libraries would hide those of the broker.
-        "debug" => "info,warren=debug,warren_broker=debug,warren_cluster=debug",
+        // Debug messages of libraries would hide those of the broker. A target matches by its prefix.
+        "debug" => "info,warren=debug",
         "info" | "notice" => "info",
         "warning" => "warn",
         "error" | "critical" | "alert" | "emergency" => "error",

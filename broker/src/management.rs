@@ -19,6 +19,10 @@ use std::rc::Rc;
 
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
+use warren_core::model::Table;
+use warren_core::queue::client::ChannelId;
+use warren_runtime::listener::Inside;
+use warren_runtime::session::{Progress, Refusal, Session};
 
 use self::answer::Answer;
 use self::cache::Cache;
@@ -28,10 +32,6 @@ use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
 use crate::admin::{Admin, NodeFacts};
 use crate::config::Config;
-use crate::listener::Inside;
-use crate::model::Table;
-use crate::queue::client::ChannelId;
-use crate::session::{Progress, Refusal, Session};
 
 mod access;
 mod accounts;

@@ -9,7 +9,7 @@
 //!                   ─▶ the others are forgotten, queues go on with the replicas that are left
 //! ```
 //!
-//! [`Change::ForceRecovery`]: crate::metadata::Change::ForceRecovery
+//! [`Change::ForceRecovery`]: warren_core::metadata::Change::ForceRecovery
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -23,14 +23,14 @@ use warren_cluster::offline::Replicas;
 use warren_cluster::tls::{Callers, Credentials};
 use warren_cluster::transport::{Secret, admin_call};
 use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::GROUP;
+use warren_core::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
+use warren_core::name::node_id;
+use warren_runtime::data_dir::{self, LOG, RECOVERED};
+use warren_runtime::replicas::metadata::Recovery;
 
 use crate::admin::protocol::{Request, status};
 use crate::config::Config;
-use crate::data_dir::{self, LOG, RECOVERED};
-use crate::metadata::GROUP;
-use crate::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
-use crate::name::node_id;
-use crate::replicas::metadata::Recovery;
 
 /// The timeout for pinging a node that is about to be abandoned.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);

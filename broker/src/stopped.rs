@@ -12,20 +12,20 @@ use warren_cluster::tls::{Callers, Credentials};
 use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
+use warren_core::metadata::GROUP;
+use warren_core::metadata::MetadataMachine;
+use warren_core::name::node_id;
+use warren_runtime::clock;
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, next_incarnation, store_number, stored_number};
+use warren_runtime::reset;
+use warren_runtime::stage::Stage;
 
 use crate::admin::protocol::{MemberRow, NodeCall, ProcessRow, Request, StatusRow, status};
 use crate::admin::{environment, naming};
-use crate::clock;
 use crate::config::Config;
-use crate::data_dir::{DIRECTORY, INCARNATION, LOG, next_incarnation, store_number, stored_number};
 use crate::joining::{self, Joined};
-use crate::metadata::GROUP;
-use crate::metadata::MetadataMachine;
-use crate::name::node_id;
 use crate::process::terminated;
 use crate::renewal;
-use crate::reset;
-use crate::stage::Stage;
 
 /// Calls that may wait while another one is handled.
 const CALLS_MAX: usize = 16;
@@ -208,7 +208,7 @@ impl StoppedNode {
     fn status(&self) -> StatusRow {
         StatusRow {
             node: self.config.node.name.clone(),
-            rabbitmq_version: crate::RABBITMQ_VERSION.to_owned(),
+            rabbitmq_version: warren_runtime::RABBITMQ_VERSION.to_owned(),
             pid: u64::from(std::process::id()),
             data_directory: self.config.node.data_dir.display().to_string(),
             ..StatusRow::default()

@@ -1,17 +1,31 @@
 //! Checks the source text for what the compiler does not check: which module may use which, who may know the store,
-//! whether the cores are pure, whether the session is free of protocols, and whether every file is compiled.
+//! whether the cores are pure, whether the session is free of protocols, whether every file is compiled, and whether
+//! the paths in the README exist.
 //!
-//! A module is a file or folder directly below `src`. Tests may use everything.
+//! A module is a file or folder directly below one of [`ROOTS`]. `metadata` and `queue` have a core and a shell in
+//! different crates, which count as one module. Tests may use everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+/// The sources of a node's crates. Paths here are relative to `broker`.
+const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
+
+/// All that these crates may depend on, outside their tests.
+const MAY_DEPEND_ON: [(&str, &str); 2] = [
+    (
+        "core",
+        "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 prost rustc-hash serde serde_json sha2 subtle thiserror",
+    ),
+    ("perf", "warren-core bytes clap hdrhistogram serde thiserror tokio"),
+];
 
 /// Parts of a module that count as modules of their own, because they know nothing of the module around them.
 const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 
 /// All that these modules may use.
 const MAY_USE: &[(&str, &str)] = &[
-    ("alarms", "config data_dir files"),
+    ("alarms", "data_dir files"),
     ("amqp", "model"),
     ("data_dir", "clock"),
     (
@@ -25,7 +39,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("message", "model"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),
     ("model", ""),
-    ("node", "admin alarms clock directory fatal mailbox replicas"),
+    ("node", "alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
     ("queue/machine", "message queue_settings"),
     ("queue_settings", "name"),
@@ -41,20 +55,6 @@ const MAY_USE: &[(&str, &str)] = &[
 /// What only `boot` may name: the store, its writes, and how the links are made.
 const OF_BOOT: [&str; 5] = ["RocksStore", "LogStore", "log::Write", "Writer::start", "GrpcTransport"];
 
-/// The pure cores, each with all its submodules except those in [`SHELLS`].
-const PURE: [&str; 7] = [
-    "amqp",
-    "channel",
-    "exchange",
-    "metadata",
-    "model",
-    "queue/client",
-    "queue/machine",
-];
-
-/// Submodules of a pure core that talk to its actor.
-const SHELLS: [&str; 2] = ["metadata/client", "metadata/orphans"];
-
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
 const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
 
@@ -64,9 +64,13 @@ const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
 /// The codec's module, and its types in case another module re-exports them.
 const OF_AMQP: [&str; 6] = ["amqp", "Fault", "Frame", "Header", "Method", "ReplyCode"];
 
-/// The source text of each file, without comments and tests, by its path below `src` without the extension.
-fn sources() -> BTreeMap<String, String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+fn broker() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// The source text of each file, without comments and tests, by its path below `root` without the extension.
+fn sources(root: &str) -> BTreeMap<String, String> {
+    let root = broker().join(root);
     let mut sources = BTreeMap::new();
     let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
@@ -91,7 +95,7 @@ fn sources() -> BTreeMap<String, String> {
 /// The source text of each module, without comments and tests.
 fn modules() -> BTreeMap<String, String> {
     let mut modules: BTreeMap<String, String> = BTreeMap::new();
-    for (file, text) in sources() {
+    for (file, text) in ROOTS.into_iter().flat_map(sources) {
         modules.entry(module_of(&file).to_owned()).or_default().push_str(&text);
     }
     modules
@@ -125,10 +129,11 @@ fn code(path: &Path) -> String {
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The modules that a text names by `crate::`.
+/// The modules that a text names by their crate.
 fn used(text: &str) -> BTreeSet<String> {
     let mut used = BTreeSet::new();
-    for rest in text.split("crate::").skip(1) {
+    let crates = ["crate::", "warren_core::", "warren_runtime::"];
+    for rest in crates.into_iter().flat_map(|name| text.split(name).skip(1)) {
         let names: Vec<&str> = match rest.strip_prefix('{') {
             Some(group) => top_level(group),
             None => vec![rest],
@@ -250,24 +255,48 @@ fn only_boot_knows_the_store() {
 
 #[test]
 fn cores_name_no_runtime_store_or_clock() {
-    let sources = sources();
-    for name in PURE.into_iter().chain(SHELLS) {
-        assert!(sources.contains_key(name), "there is no module {name}");
-    }
+    let mut channel = sources("runtime/src");
+    channel.retain(|file, _| is_within(file, "channel"));
+    assert!(!channel.is_empty(), "there is no module channel");
     let mut wrong = Vec::new();
-    for (file, text) in &sources {
-        if PURE.iter().any(|core| is_within(file, core)) && !SHELLS.contains(&file.as_str()) {
-            for name in impure_names(text) {
-                wrong.push(format!("{file}.rs names {name}"));
-            }
-        }
+    for (file, text) in sources("core/src").into_iter().chain(channel) {
+        wrong.extend(impure_names(&text).iter().map(|name| format!("{file}.rs names {name}")));
     }
     assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));
 }
 
 #[test]
+fn crates_depend_only_on_what_they_may() {
+    for (package, allowed) in MAY_DEPEND_ON {
+        let text = std::fs::read_to_string(broker().join(package).join("Cargo.toml")).expect("it has a manifest");
+        let manifest: toml::Table = text.parse().expect("the manifest is valid");
+        for (name, options) in manifest["dependencies"].as_table().expect("it has dependencies") {
+            // A feature can add dependencies, as `grpc` of warren-proto does.
+            let may = allowed.split(' ').any(|other| other == name) && options.get("features").is_none();
+            assert!(
+                may,
+                "{package} depends on {name}: see MAY_DEPEND_ON in broker/src/tidy.rs"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_paths_in_the_readme_exist() {
+    let readme = std::fs::read_to_string(broker().join("README.md")).expect("the README is there");
+    let quoted = readme.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    let paths: Vec<&str> = quoted
+        .filter(|text| text.ends_with(".rs") || text.ends_with('/'))
+        .collect();
+    assert!(!paths.is_empty(), "the README names no path");
+    let exists = |path: &str| broker().join(path).exists() || broker().join("..").join(path).exists();
+    let missing: Vec<&str> = paths.into_iter().filter(|path| !exists(path)).collect();
+    assert!(missing.is_empty(), "broker/README.md names {missing:?}");
+}
+
+#[test]
 fn the_session_knows_no_protocol() {
-    let sources = sources();
+    let sources: BTreeMap<_, _> = ROOTS.into_iter().flat_map(sources).collect();
     let mut wrong = BTreeSet::new();
     for module in PROTOCOL_FREE {
         assert!(sources.contains_key(module), "there is no module {module}");
@@ -292,11 +321,8 @@ fn impure_names_are_found_as_whole_words() {
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();
-    for package in ["broker", "cluster", "proto"] {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("..")
-            .join(package)
-            .join("src");
+    for package in [".", "core", "perf", "runtime", "../cluster", "../proto"] {
+        let root = broker().join(package).join("src");
         let mut folders = vec![root.clone()];
         while let Some(folder) = folders.pop() {
             let parent = if folder == root {
@@ -324,7 +350,8 @@ fn every_source_file_is_a_module() {
 
 #[test]
 fn uses_are_found_in_all_forms() {
-    let text = "use crate::a::{b, c};\nuse crate::{d, e::{f, g}, queue::machine::LogRef};\ncrate::queue::actor();";
+    let text =
+        "use warren_core::a::{b, c};\nuse crate::{d, e::{f, g}, queue::machine::LogRef};\ncrate::queue::actor();";
     let expected = ["a", "d", "e", "queue", "queue/machine"].map(str::to_owned);
     assert_eq!(used(text), BTreeSet::from(expected));
 }

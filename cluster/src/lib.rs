@@ -7,13 +7,9 @@ pub mod admission;
 pub mod group;
 pub mod liveness;
 pub mod log;
-pub mod machine;
 pub mod offline;
 pub mod tls;
 pub mod transport;
 pub mod version;
 
-/// A node of the cluster. Never 0.
-pub type NodeId = u64;
-/// A replicated group. Never reused.
-pub type GroupId = u64;
+pub use warren_proto::{GroupId, NodeId, machine};

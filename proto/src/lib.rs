@@ -1,13 +1,21 @@
-//! The binary formats that nodes exchange or store.
+//! The binary formats that nodes exchange or store, and the interface between a log and its state machine.
 //!
 //! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may gain fields, but
 //! existing fields never change.
 
 pub mod buffer;
+pub mod machine;
 pub mod record;
+pub mod version;
+
+/// A node of the cluster. Never 0.
+pub type NodeId = u64;
+/// A replicated group. Never reused.
+pub type GroupId = u64;
 
 /// Generated from `schema/transport.proto`: links between nodes, snapshot transfers, operators' calls, the state of
 /// replicas.
+#[cfg(feature = "grpc")]
 pub mod transport {
     #![allow(
         clippy::all,
@@ -16,7 +24,7 @@ pub mod transport {
         unused_qualifications,
         reason = "generated code"
     )]
-    tonic::include_proto!("warren.transport");
+    include!(concat!(env!("OUT_DIR"), "/warren.transport.rs"));
 }
 
 /// Generated from `schema/queue.proto`: the less frequent commands and replies of a queue's state machine.
@@ -27,7 +35,7 @@ pub mod queue {
         unreachable_pub,
         reason = "generated code"
     )]
-    tonic::include_proto!("warren.queue");
+    include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 }
 
 /// Generated from `schema/node.proto`: other messages between nodes.
@@ -38,5 +46,5 @@ pub mod node {
         unreachable_pub,
         reason = "generated code"
     )]
-    tonic::include_proto!("warren.node");
+    include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 }

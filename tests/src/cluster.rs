@@ -2,7 +2,7 @@
 //!
 //! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
 //! The binaries come from `WARREN_BIN`, or else from the last release build. `WARREN_TEST_LOG` sets their log filter
-//! (`debug`, `warn,warren_broker=debug`).
+//! (`debug`, `warn,warren_runtime=debug`).
 //!
 //! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
 //! [`Cluster::prepare_alone`] is for a test that they could disturb.

@@ -1,19 +1,19 @@
-//! The broker's AMQP codec by itself, without the broker it belongs to: fuzzing must not build RocksDB.
+//! The broker's AMQP codec by itself, without the rest of `warren_core`, so that the instrumented build is small.
 
-#[path = "../../src/amqp/content.rs"]
+#[path = "../../core/src/amqp/content.rs"]
 pub mod content;
-#[path = "../../src/amqp/frame.rs"]
+#[path = "../../core/src/amqp/frame.rs"]
 pub mod frame;
-#[path = "../../src/amqp/method.rs"]
+#[path = "../../core/src/amqp/method.rs"]
 pub mod method;
-#[path = "../../src/amqp/output.rs"]
+#[path = "../../core/src/amqp/output.rs"]
 pub mod output;
-#[path = "../../src/amqp/reply_code.rs"]
+#[path = "../../core/src/amqp/reply_code.rs"]
 pub mod reply_code;
-#[path = "../../src/amqp/wire.rs"]
+#[path = "../../core/src/amqp/wire.rs"]
 pub mod wire;
 
-#[path = "../../src/model"]
+#[path = "../../core/src/model"]
 pub mod model {
     pub mod encoding;
     pub mod properties;

@@ -10,14 +10,14 @@ use std::sync::{Arc, PoisonError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use warren_cluster::NodeId;
+use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
+use warren_core::name::VhostName;
+use warren_runtime::alarms::host;
+use warren_runtime::statistics::Statistics;
 
 use super::local::{Question, Replica};
 use super::protocol::{ChannelRow, ConnectionRow, Listener, Request};
 use super::{Admin, Failure, Inner, shrink};
-use crate::alarms::host;
-use crate::metadata::{Catalog, Change, GROUP, Queue, View};
-use crate::name::VhostName;
-use crate::statistics::Statistics;
 
 /// A node's status and resource usage. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

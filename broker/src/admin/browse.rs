@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
+use warren_core::model::{Properties, Table, Value};
+use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_proto::record::Stored;
+use warren_runtime::directory::Inbound;
 
 use super::definitions::arguments::properties_to_json;
 use super::local::Question;
 use super::protocol::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan, status};
 use super::{Failure, Inner, Rows, json};
-use crate::directory::Inbound;
-use crate::model::{Properties, Table, Value};
-use crate::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 
 /// After this time a scan returns its results so far. The requesting node does not wait much longer.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -320,7 +320,7 @@ mod tests {
         let mut headers = Table::new();
         for (name, text) in fields {
             headers.insert(
-                crate::model::ShortStr::cut(name),
+                warren_core::model::ShortStr::cut(name),
                 Value::LongStr((*text).to_owned().into()),
             );
         }

@@ -2,16 +2,19 @@
 
 use std::net::Ipv4Addr;
 
+use warren_core::auth::PasswordHash;
+use warren_core::metadata::{
+    AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions,
+};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
+use warren_runtime::passwords::Passwords;
 
 use super::local::Replica;
 use super::one_shot::ask_queue;
 use super::protocol::{DeletedRow, Request, status};
 use super::settings::check_queue_type;
 use super::{Failure, Inner, Rows, json};
-use crate::auth::{PasswordHash, Passwords};
-use crate::metadata::{AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions};
 
 impl Inner {
     pub(super) async fn change(&self, request: Request) -> Rows {

@@ -2,13 +2,14 @@
 
 use std::fs;
 
+use warren_core::metadata::GROUP;
+use warren_core::metadata::Kind;
+use warren_core::pattern::Pattern;
+
 use super::members::leader_of;
 use super::protocol::{CheckCall, MemberRow, ThreadRow, status};
 use super::{Failure, Inner, Rows, json, naming};
 use crate::log_line::recent;
-use crate::metadata::GROUP;
-use crate::metadata::Kind;
-use crate::pattern::Pattern;
 
 /// Maximum number of queues that a failed check lists by name.
 const NAMED_MAX: usize = 20;

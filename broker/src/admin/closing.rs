@@ -1,11 +1,11 @@
 //! Closes connections on any node at an operator's request.
 
 use serde::{Deserialize, Serialize};
+use warren_core::amqp::ReplyCode;
 
 use super::local::Question;
 use super::protocol::{ClosedRow, status};
 use super::{Failure, Inner, Open, Rows, json};
-use crate::amqp::ReplyCode;
 
 /// Selects the connections to close. A field that is `None` matches all.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use warren_core::metadata::{Change, Queue};
+
 use super::local::Question;
 use super::members::{POLL_INTERVAL, leader_of};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
-use crate::metadata::{Change, Queue};
 
 /// How long to wait for the leader of a resumed queue.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
+use warren_runtime::metadata::client::MetadataClient;
 
 use super::protocol::{ImportedRow, status};
 use super::{Admin, Failure, Inner, Rows, json};
-use crate::metadata::client::MetadataClient;
-use crate::metadata::{Change, NodeIncarnation, Outcome, Refusal};
 
 pub(crate) mod arguments;
 mod document;
@@ -154,7 +154,7 @@ impl Inner {
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
-fn dry_run(catalog: &crate::metadata::Catalog, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
+fn dry_run(catalog: &warren_core::metadata::Catalog, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
     let mut changes: Vec<&Staged> = stages.values().flatten().collect();
     while let Err(refused) = catalog.dry_run(changes.iter().map(|staged| &staged.change)) {
         let (at, refusal) = *refused;

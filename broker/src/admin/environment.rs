@@ -1,8 +1,9 @@
 //! The node's configuration for `rabbitmqctl environment`, with the names that scripts know from RabbitMQ.
 
 use serde_json::{Value, json};
+use warren_runtime::alarms::Watermark;
 
-use crate::config::{Address, Config, Watermark};
+use crate::config::{Address, Config};
 
 /// One object for each application: `rabbit` with RabbitMQ's settings, and `warren` with those that RabbitMQ does not have.
 /// Contains no secrets.
@@ -17,9 +18,9 @@ pub(crate) fn of(config: &Config) -> Value {
         if max == 0 { json!("infinity") } else { json!(max) }
     };
     let cert_login_from = match config.tls.cert_name.from {
-        crate::auth::CertLogin::DistinguishedName => "distinguished_name",
-        crate::auth::CertLogin::CommonName => "common_name",
-        crate::auth::CertLogin::SubjectAlternativeName => "subject_alternative_name",
+        warren_core::auth::CertLogin::DistinguishedName => "distinguished_name",
+        warren_core::auth::CertLogin::CommonName => "common_name",
+        warren_core::auth::CertLogin::SubjectAlternativeName => "subject_alternative_name",
     };
     json!({
         "rabbit": {

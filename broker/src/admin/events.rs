@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use rustc_hash::FxHashSet;
 use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::Catalog;
+use warren_runtime::clock;
+use warren_runtime::statistics::Spans;
 
 use super::local::Question;
 use super::protocol::EventRow;
 use super::{Admin, Inner, Rows, json};
-use crate::clock;
-use crate::metadata::Catalog;
-use crate::statistics::Spans;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events that a node keeps.

@@ -1,7 +1,10 @@
 //! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
 
 use serde_json::Value;
+use warren_core::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
+use warren_core::metadata::{Kind, Queue};
 use warren_proto::record::SessionId;
+use warren_runtime::statistics::{Ask, Figures as _, Messages, QueueRow, Spans, What};
 
 use super::browse::Projection;
 use super::definitions::arguments::to_json;
@@ -9,9 +12,6 @@ use super::local::{Question, Replica};
 use super::members::leader_of;
 use super::protocol::{ConnectionRow, FindingRow, InspectCall, OverruledRow, SettingRow, Severity, status};
 use super::{Inner, Rows, json};
-use crate::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
-use crate::metadata::{Kind, Queue};
-use crate::statistics::{Ask, Figures as _, Messages, QueueRow, Spans, What};
 
 /// The state of a consumer that may explain a backlog.
 #[derive(Clone, Debug, Default)]

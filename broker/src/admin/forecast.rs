@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
+use warren_core::exchange::{Arrival, Work};
+use warren_core::metadata::{Purpose, Queue, Unroutable};
+use warren_core::model::Properties;
 
 use super::definitions::arguments::from_json;
 use super::members::{has_quorum_without, leader_of};
 use super::protocol::{ConnectionRow, NodeLossRow, ResourceRow, RouteRow, status};
 use super::{Failure, Inner, Rows, json};
-use crate::exchange::{Arrival, Work};
-use crate::metadata::{Purpose, Queue, Unroutable};
-use crate::model::Properties;
 
 /// Maximum number of queue names in a list.
 const NAMED_MAX: usize = 100;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use warren_cluster::NodeId;
+use warren_core::metadata::GROUP;
+use warren_core::metadata::{Catalog, Change};
+use warren_runtime::directory::Inbound;
 
 use super::local::Question;
 use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
-use crate::directory::Inbound;
-use crate::metadata::GROUP;
-use crate::metadata::{Catalog, Change};
 
 /// How often the metadata's leader is told that the node leaves. Without a reminder it would add the node again.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,6 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use warren_core::metadata::{Access, Policy, Queue};
+use warren_core::model::Table;
+use warren_runtime::alarms::Watermark;
+use warren_runtime::alarms::{host, resident_bytes};
+use warren_runtime::clock;
+use warren_runtime::connection::Certificate;
 
 use super::local::{Question, Replica};
 use super::plugins::BUILT_IN;
@@ -13,12 +19,6 @@ use super::protocol::{
     PermissionRow, Processes, ReplicaRow, StatusRow, Totals, UserRow, Version, VhostMetadata, VhostRow, status,
 };
 use super::{Failure, Inner, Rows, json};
-use crate::alarms::{host, resident_bytes};
-use crate::clock;
-use crate::config::Watermark;
-use crate::connection::Certificate;
-use crate::metadata::{Access, Policy, Queue};
-use crate::model::Table;
 
 /// The product name in status rows.
 const PRODUCT: &str = "Warren";
@@ -291,7 +291,7 @@ impl Inner {
             node: self.facts.name.clone(),
             product_name: PRODUCT.to_owned(),
             product_version: env!("CARGO_PKG_VERSION").to_owned(),
-            rabbitmq_version: crate::RABBITMQ_VERSION.to_owned(),
+            rabbitmq_version: warren_runtime::RABBITMQ_VERSION.to_owned(),
             pid: u64::from(std::process::id()),
             os: host::system(),
             is_running,
@@ -351,7 +351,8 @@ impl Inner {
                 "not under maintenance"
             }
         };
-        let row = |(id, node): (u64, &Arc<crate::metadata::Node>)| (self.name_of(id), text(node.draining).to_owned());
+        let row =
+            |(id, node): (u64, &Arc<warren_core::metadata::Node>)| (self.name_of(id), text(node.draining).to_owned());
         catalog.nodes().map(row).collect()
     }
 
@@ -365,7 +366,7 @@ impl Inner {
             product_name: PRODUCT.to_owned(),
             product_version: env!("CARGO_PKG_VERSION").to_owned(),
             rabbitmq_name: "RabbitMQ".to_owned(),
-            rabbitmq_version: crate::RABBITMQ_VERSION.to_owned(),
+            rabbitmq_version: warren_runtime::RABBITMQ_VERSION.to_owned(),
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Ok(vec![json(&ClusterStatusRow {

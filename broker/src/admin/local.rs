@@ -4,19 +4,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
+use warren_runtime::clock;
+use warren_runtime::connection::{Certificate, Description as Connection, TlsInfo};
+use warren_runtime::directory::{Description, Inbound};
+use warren_runtime::mailbox::Post;
+use warren_runtime::statistics::Ask;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use super::sign_ins::SignIn;
 use super::{Inner, NODES_TIMEOUT, json};
-use crate::clock;
-use crate::connection::{Certificate, Description as Connection, TlsInfo};
-use crate::directory::{Description, Inbound};
-use crate::mailbox::Post;
-use crate::metadata::GROUP;
-use crate::statistics::Ask;
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub(super) enum Question {
     Statistics(Ask),
     /// Reset that node's counters of login attempts. No rows.
     ForgetLogins { node: u64 },
-    /// One row with this node's [`LimitUsage`](crate::session::counts::LimitUsage).
+    /// One row with this node's [`LimitUsage`](warren_runtime::session::counts::LimitUsage).
     Count { vhost: String, user: String },
 }
 

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use warren_cluster::NodeId;
+use warren_core::metadata::{Change, Kind, Queue};
+use warren_core::pattern::Pattern;
 
 use super::local::Replica;
 use super::protocol::{BalanceRow, Growth, MoveRow, QueueKind, status};
 use super::{Failure, Inner, Rows, json};
-use crate::metadata::{Change, Kind, Queue};
-use crate::pattern::Pattern;
 
 /// How long a call waits for a queue to move. The move continues after the timeout.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);

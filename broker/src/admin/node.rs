@@ -3,14 +3,14 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::Value;
+use warren_core::metadata::Change;
+use warren_runtime::alarms::Watermark;
+use warren_runtime::alarms::memory_bytes;
+use warren_runtime::stage::Stage;
 
 use super::protocol::{NodeCall, ProcessRow, status};
 use super::{Failure, Inner, Order, Rows, json};
-use crate::alarms::memory_bytes;
-use crate::config::Watermark;
 use crate::log_level;
-use crate::metadata::Change;
-use crate::stage::Stage;
 
 impl Inner {
     pub(super) async fn answer_node(&self, call: NodeCall) -> Rows {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
+use warren_core::metadata::GROUP;
+use warren_core::metadata::{Catalog, Change, Queue, recovery_epoch_of};
+use warren_core::name::node_id;
+use warren_runtime::directory::{Description, Inbound};
 
 use super::members::{BATCH, MOVE_TIMEOUT, Move, POLL_INTERVAL, leader_of, row};
 use super::protocol::{JoinedRow, MemberRow, status};
 use super::{Failure, Inner, Rows, json, shrink};
 use crate::config::Address;
-use crate::directory::{Description, Inbound};
-use crate::metadata::GROUP;
-use crate::metadata::{Catalog, Change, Queue, recovery_epoch_of};
-use crate::name::node_id;
 
 /// How long to wait for a node to be marked as down. A node that was just killed still counts as running.
 const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -74,7 +74,7 @@ impl Inner {
             let text = format!("node '{name}' is part of the cluster already, and runs");
             return Err(Failure::new(status::TEMPORARY, text));
         }
-        let is_there = |known: &std::sync::Arc<crate::metadata::Node>| known.address == address;
+        let is_there = |known: &std::sync::Arc<warren_core::metadata::Node>| known.address == address;
         // This node's view of a returning member may be stale: committing the join shows whether it was forgotten.
         if !is_needed || !catalog.node(node).is_some_and(is_there) {
             self.submit(Change::JoinNode {

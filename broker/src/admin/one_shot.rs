@@ -8,8 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, SessionId};
-
-use crate::directory::{Directory, Leader, SessionEvent};
+use warren_runtime::directory::{Directory, Leader, SessionEvent};
 
 /// The interval at which the command is resent.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);

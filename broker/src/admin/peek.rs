@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use warren_core::metadata::Kind;
+use warren_core::model::Properties;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Stored};
 
@@ -9,8 +11,6 @@ use super::definitions::arguments::properties_to_json;
 use super::one_shot::ask_for_message;
 use super::protocol::status;
 use super::{Failure, Inner, Rows, json};
-use crate::metadata::Kind;
-use crate::model::Properties;
 
 /// Bytes of the body that are shown.
 const SHOWN: usize = 64;

@@ -54,12 +54,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use warren_core::model::ShortStr;
+use warren_core::model::table::{Table, Value as Field};
 
 use crate::config::Secret;
-use crate::model::{
-    ShortStr,
-    table::{Table, Value as Field},
-};
 
 mod actions;
 mod checks;
@@ -454,8 +452,8 @@ pub enum QueueKind {
 }
 
 impl QueueKind {
-    pub(super) fn holds(self, kind: crate::metadata::Kind) -> bool {
-        use crate::metadata::Kind;
+    pub(super) fn holds(self, kind: warren_core::metadata::Kind) -> bool {
+        use warren_core::metadata::Kind;
         match self {
             Self::All => true,
             Self::Quorum => kind == Kind::Quorum,
@@ -626,7 +624,7 @@ pub struct StatusRow {
     pub node: String,
     pub product_name: String,
     pub product_version: String,
-    /// [`RABBITMQ_VERSION`](crate::RABBITMQ_VERSION).
+    /// [`RABBITMQ_VERSION`](warren_runtime::RABBITMQ_VERSION).
     pub rabbitmq_version: String,
     pub pid: u64,
     pub os: String,

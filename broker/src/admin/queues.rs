@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
+use warren_core::metadata::Queue;
 
 use super::listings::name_of;
 use super::local::{Replica, session_pid};
 use super::members::leader_of;
 use super::protocol::{Arguments, QueueRow, UnresponsiveRow, Which};
 use super::{Inner, NODES_TIMEOUT, Rows, json};
-use crate::metadata::Queue;
 
 impl Inner {
     pub(super) async fn list_queues(&self, vhost: &str, columns: &[String], only: Option<Which>) -> Rows {

@@ -1,14 +1,14 @@
 //! Policies, limits, topic permissions, parameters and vhosts' descriptions: set, cleared and listed.
 
 use serde_json::Value;
-
-use super::protocol::{ParameterRow, PolicyRow, Request, TopicPermissionRow, UserLimitsRow, VhostLimitsRow, status};
-use super::{Failure, Inner, Rows, json};
-use crate::metadata::{
+use warren_core::metadata::{
     Access, ApplyTo, Change, DescribeVhost, Limits, Parameter, SetPolicy, SetTopicPermission, TopicPermission,
     USER_LIMITS, VHOST_LIMITS,
 };
-use crate::name::VhostName;
+use warren_core::name::VhostName;
+
+use super::protocol::{ParameterRow, PolicyRow, Request, TopicPermissionRow, UserLimitsRow, VhostLimitsRow, status};
+use super::{Failure, Inner, Rows, json};
 
 /// Component and name of the runtime parameter that holds a vhost's limits in RabbitMQ.
 const LIMITS_OF_VHOST: (&str, &str) = ("vhost-limits", "limits");
@@ -180,7 +180,7 @@ impl Inner {
     pub(super) fn list_policies(&self, vhost: &str, operator: bool) -> Rows {
         self.known_vhost(vhost)?;
         let catalog = self.view.catalog();
-        let row = |policy: &std::sync::Arc<crate::metadata::Policy>| PolicyRow {
+        let row = |policy: &std::sync::Arc<warren_core::metadata::Policy>| PolicyRow {
             vhost: vhost.to_owned(),
             name: policy.set.name.clone(),
             pattern: policy.set.pattern.clone(),
@@ -212,7 +212,7 @@ impl Inner {
     pub(super) fn list_user_limits(&self, user: Option<&str>) -> Rows {
         user.map(|user| self.known_user(user)).transpose()?;
         let catalog = self.view.catalog();
-        let wanted = |known: &crate::metadata::User| match user {
+        let wanted = |known: &warren_core::metadata::User| match user {
             Some(user) => *known.name == *user,
             None => !known.limits.0.is_empty(),
         };
@@ -269,7 +269,7 @@ impl Inner {
 
 /// Validates a vhost's default queue type.
 pub(super) fn check_queue_type(name: &str) -> Result<(), Failure> {
-    if name.is_empty() || crate::metadata::Kind::from_name(name).is_some() {
+    if name.is_empty() || warren_core::metadata::Kind::from_name(name).is_some() {
         return Ok(());
     }
     Err(Failure::new(

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
+use warren_runtime::clock;
 
 use super::Admin;
 use super::local::Question;
-use crate::clock;
 
 const SYNC_INTERVAL_MS: u64 = 10_000;
 /// Beyond this number, the user with the most sign-ins loses the oldest one.

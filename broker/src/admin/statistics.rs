@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use warren_cluster::NodeId;
+use warren_runtime::statistics::Ask;
 
 use super::local::Question;
 use super::{Admin, Inner};
-use crate::statistics::Ask;
 
 impl Admin {
-    /// Each node's answer to `ask`, in rows of the type that [`What`](crate::statistics::What) specifies. A node that
+    /// Each node's answer to `ask`, in rows of the type that [`What`](warren_runtime::statistics::What) specifies. A node that
     /// does not answer in time is left out.
     pub async fn statistics<T: DeserializeOwned>(&self, ask: Ask) -> BTreeMap<NodeId, Vec<T>> {
         self.inner.statistics(ask).await

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::{self, Identity, LogStore};
+use warren_runtime::alarms::Reserve;
+use warren_runtime::alarms::memory_bytes;
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
+use warren_runtime::replicas::metadata::Recovery;
+use warren_runtime::{fatal, files, stage};
 
 use super::Certificates;
-use crate::alarms::Reserve;
-use crate::alarms::memory_bytes;
 use crate::config::Config;
-use crate::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
 use crate::joining::{self, Joined};
-use crate::replicas::metadata::Recovery;
-use crate::{fatal, files, recovery, stage};
+use crate::recovery;
 
 /// The open data directory.
 pub(super) struct Data {

@@ -12,29 +12,29 @@ use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer};
 use warren_cluster::version::{self, Versions};
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
+use warren_core::name::node_id;
+use warren_runtime::alarms::{Alarms, Bounds, memory_bytes};
+use warren_runtime::clock;
+use warren_runtime::directory::Directory;
+use warren_runtime::fatal;
+use warren_runtime::metadata::client::MetadataClient;
+use warren_runtime::node::{NodeInbox, Reports};
+use warren_runtime::queue::transient::PagingFiles;
+use warren_runtime::replicas::actor::{Environment, ReplicasActor};
+use warren_runtime::replicas::metadata::News;
+use warren_runtime::session::counts::ConnectionCounts;
+use warren_runtime::stage::Stage;
+use warren_runtime::statistics;
 
 use super::data::Data;
 use super::serving::Member;
 use super::{Certificates, Orders};
 use crate::admin::definitions::First;
 use crate::admin::{Admin, Parts};
-use crate::alarms::{Alarms, Bounds, memory_bytes};
-use crate::auth::{Algorithm, PasswordHash};
-use crate::clock;
 use crate::config::{Address, Config};
-use crate::directory::Directory;
-use crate::fatal;
 use crate::joining;
-use crate::metadata::client::MetadataClient;
-use crate::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
-use crate::name::node_id;
-use crate::node::{NodeInbox, Reports};
-use crate::queue::transient::PagingFiles;
-use crate::replicas::actor::{Environment, ReplicasActor};
-use crate::replicas::metadata::News;
-use crate::session::counts::ConnectionCounts;
-use crate::stage::Stage;
-use crate::statistics;
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -221,12 +221,7 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
         };
         let alarms = Arc::new(Alarms::new(node, bounds));
-        actix::spawn(statistics::watch(
-            directory.statistics().clone(),
-            alarms.clone(),
-            view,
-            SAMPLE_INTERVAL,
-        ));
+        statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view, SAMPLE_INTERVAL);
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
             directory: directory.clone(),

@@ -9,21 +9,21 @@ use tokio::sync::Semaphore;
 use warren_cluster::admission::Admission;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
+use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch, memory_bytes};
+use warren_runtime::connection::Limits;
+use warren_runtime::connection::registry::{Registry, Total};
+use warren_runtime::directory::Directory;
+use warren_runtime::files::Sockets;
+use warren_runtime::listener::{Inside, Listener, Service};
+use warren_runtime::reset;
+use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
+use warren_runtime::session::memory::NodeMemory;
+use warren_runtime::stage::{self, Stage};
 
 use super::node::Shared;
 use super::{Certificates, Orders};
-use crate::alarms::{ActiveAlarms, Alarms, Changes, Watch, memory_bytes};
 use crate::config::Config;
-use crate::connection::Limits;
-use crate::connection::registry::{Registry, Total};
-use crate::directory::Directory;
-use crate::files::Sockets;
-use crate::listener::{Inside, Listener, Service};
 use crate::management;
-use crate::reset;
-use crate::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
-use crate::session::memory::NodeMemory;
-use crate::stage::{self, Stage};
 
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);

@@ -4,14 +4,13 @@ use std::{ops::RangeInclusive, path::PathBuf, sync::LazyLock};
 
 use tracing_subscriber::EnvFilter;
 use warren_cluster::version;
-
-use crate::metadata::Kind;
-use crate::metadata::arguments::LeaderLocator;
+use warren_core::metadata::Kind;
+use warren_core::metadata::arguments::LeaderLocator;
 
 use super::{
     Config,
     sources::Value,
-    values::{Address, Secret, check_name, size},
+    values::{Address, Secret, check_name, size, watermark},
 };
 
 /// The upper bound for options that are counts.
@@ -463,7 +462,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "PART|SIZE",
         "Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size (1GiB)",
         |c, v| {
-            let max = v.loose_text().and_then(|text| text.parse());
+            let max = v.loose_text().and_then(|text| watermark(&text));
             put(&mut c.limits.client_memory_max, max)
         },
     ),
@@ -473,7 +472,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "PART|SIZE",
         "Memory use above which publishers are blocked: a fraction of RAM (0.6) or a size (2GiB)",
         |c, v| {
-            let watermark = v.loose_text().and_then(|text| text.parse());
+            let watermark = v.loose_text().and_then(|text| watermark(&text));
             put(&mut c.limits.memory_high_watermark, watermark)
         },
     ),

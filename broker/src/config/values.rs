@@ -5,6 +5,7 @@ use std::{fmt, str::FromStr};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use warren_runtime::alarms::Watermark;
 
 /// `host:port`, the host a name, an IPv4 address, or an IPv6 address in brackets. Not resolved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -169,45 +170,23 @@ impl FromStr for LogFormat {
 
 const WATERMARK_BYTES_MIN: u64 = 1_000_000;
 
-/// A memory limit, relative or absolute.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Watermark {
-    /// Thousandths of the total memory.
-    Part(u16),
-    Bytes(u64),
-}
-
-impl Watermark {
-    /// In bytes, if `total` is known or not needed.
-    pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
-        match self {
-            Self::Part(part) => Some(total()? / 1_000 * u64::from(part)),
-            Self::Bytes(bytes) => Some(bytes),
-        }
+/// A memory limit. A number with a decimal point is a fraction: `0.6`, `1.0`.
+pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
+    if !text.contains('.') {
+        // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all publishers.
+        return match size(text)? {
+            1..WATERMARK_BYTES_MIN => Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into()),
+            bytes => Ok(Watermark::Bytes(bytes)),
+        };
     }
-}
-
-impl FromStr for Watermark {
-    type Err = String;
-
-    /// A number with a decimal point is a fraction: `0.6`, `1.0`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        if !text.contains('.') {
-            // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all publishers.
-            return match size(text)? {
-                1..WATERMARK_BYTES_MIN => Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into()),
-                bytes => Ok(Self::Bytes(bytes)),
-            };
-        }
-        let part = text.parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
-        let part = part.ok_or("must be a part from 0.0 to 1.0, or a size such as 2GiB")?;
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "at most a thousand"
-        )]
-        Ok(Self::Part((part * 1_000.0).round() as u16))
-    }
+    let part = text.parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
+    let part = part.ok_or("must be a part from 0.0 to 1.0, or a size such as 2GiB")?;
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "at most a thousand"
+    )]
+    Ok(Watermark::Part((part * 1_000.0).round() as u16))
 }
 
 /// Bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB (powers of 1,000).

@@ -3,9 +3,9 @@
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
 use serde_json::{Value, json};
+use warren_runtime::RABBITMQ_VERSION;
 
 use super::format::term;
-use crate::RABBITMQ_VERSION;
 use crate::admin::protocol::{NodeCall, Request};
 
 mod changes;

@@ -23,7 +23,7 @@ pub(super) use self::settings::{PolicyLine, Setting};
 #[derive(Debug, Parser)]
 #[command(
     name = "warrenctl",
-    version = crate::RABBITMQ_VERSION,
+    version = warren_runtime::RABBITMQ_VERSION,
     about = "Looks into and changes a running Warren cluster",
     args_override_self = true,
     disable_help_flag = true

@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::Exit;
 use super::expressions::{self, Expression};
 use super::line::{ByteUnit, Command, Diagnostic, Plugins};
-
 use crate::{
     admin::protocol::{
         BindingRow, ChannelRow, ConnectionRow, ConsumerRow, ExchangeRow, FeatureFlag, PermissionRow, QueueRow,
@@ -145,7 +144,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         },
         Command::Ping => Plan::result(Request::Ping, "Ping succeeded").with_banner("Will ping {node} ...".to_owned()),
         Command::Version => Plan {
-            show: Show::Text(format!("{}\n", crate::RABBITMQ_VERSION)),
+            show: Show::Text(format!("{}\n", warren_runtime::RABBITMQ_VERSION)),
             ..Plan::done(Request::Ping, "")
         },
         Command::Status { unit } => Plan {

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use warren_core::pattern::Pattern;
+use warren_runtime::RABBITMQ_VERSION;
 
 use super::Exit;
 use super::format::Style;
 use super::line::Plugins;
-use crate::RABBITMQ_VERSION;
 use crate::admin::plugins::{BUILT_IN, IMPLICIT, is_built_in};
 use crate::admin::protocol::{StatusRow, status};
-use crate::pattern::Pattern;
 
 /// The explicitly enabled plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]

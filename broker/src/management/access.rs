@@ -15,14 +15,15 @@ use rustc_hash::FxHashMap;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
 use warren_cluster::admission::source_of;
+use warren_core::auth::may_connect_from;
+use warren_core::metadata::{Catalog, User, View};
+use warren_runtime::passwords::Passwords;
+use warren_runtime::statistics::Statistics;
 
 use super::answer::Answer;
 use super::request::{Call, Login};
 use super::sign_in;
 use crate::admin::Admin;
-use crate::auth::{Passwords, may_connect_from};
-use crate::metadata::{Catalog, User, View};
-use crate::statistics::Statistics;
 
 /// An address is throttled after this many failed logins. The count resets after a [`WINDOW`] without failures.
 const FREE_FAILURES: u32 = 20;

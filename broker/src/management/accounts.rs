@@ -4,6 +4,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::{Access, AddUser, Catalog, Change, USER_LIMITS, User};
+use warren_core::name::UserName;
 
 use super::access::{is_administrator, is_monitor, user_of};
 use super::answer::{Answer, Answered};
@@ -11,9 +14,6 @@ use super::request::{Call, Fields};
 use super::vhosts::limit_value;
 use super::{Api, list};
 use crate::admin::protocol::Request;
-use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{Access, AddUser, Catalog, Change, USER_LIMITS, User};
-use crate::name::UserName;
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<User>, Answer> {
     catalog.user(call.name("user")).cloned().ok_or_else(Answer::not_found)

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
 use serde_json::Value;
+use warren_runtime::contain::contain_future;
 
 use super::answer::{Answer, Answered};
 use super::body::ChunkSink;
@@ -15,7 +16,6 @@ use super::request::{Call, Login};
 use super::{Api, bindings, exchanges, messages, outage, queues};
 use crate::admin::Failure;
 use crate::admin::protocol::{Action, ActionCall, status};
-use crate::contain::contain_future;
 
 /// Runs for as long as the API does.
 pub(super) async fn serve(api: Rc<Api>) {

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use serde_json::{Value, json};
+use warren_core::amqp::Fault;
+use warren_runtime::session::{Reason, Refusal};
 
 use super::body::Rest;
 use crate::admin::Failure;
-use crate::amqp::Fault;
-use crate::session::{Reason, Refusal};
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]

@@ -13,6 +13,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use warren_core::metadata::{Binding, Catalog, Destination};
+use warren_core::model::Table;
+use warren_core::name::{ExchangeName, QueueName};
+use warren_runtime::session::topology::without_line_breaks;
 
 use super::answer::{Answer, Answered};
 use super::client::short;
@@ -20,10 +24,6 @@ use super::request::Call;
 use super::{Api, list, queues};
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::protocol::Arguments;
-use crate::metadata::{Binding, Catalog, Destination};
-use crate::model::Table;
-use crate::name::{ExchangeName, QueueName};
-use crate::session::topology::without_line_breaks;
 
 /// A binding in a list. Every queue is implicitly bound to the default exchange.
 #[derive(Clone, Debug)]
@@ -110,7 +110,7 @@ fn properties_key(routing_key: &str, arguments: &Table) -> String {
 }
 
 fn implied(catalog: &Catalog, vhost: &str) -> Vec<Bound> {
-    let bound = |queue: &Arc<crate::metadata::Queue>| Bound::Implied {
+    let bound = |queue: &Arc<warren_core::metadata::Queue>| Bound::Implied {
         vhost: vhost.to_owned(),
         queue: queue.name.to_string(),
     };
@@ -264,8 +264,9 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::model::Value as Field;
+
     use super::*;
-    use crate::model::Value as Field;
 
     #[test]
     fn keys_are_rabbitmqs() {

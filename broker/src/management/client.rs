@@ -15,18 +15,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use warren_core::message::Invalid;
+use warren_core::model::{Properties, ShortStr, Table};
+use warren_core::queue::client::ChannelId;
 use warren_proto::record::Outcome as Settlement;
+use warren_runtime::alarms::Alarms;
+use warren_runtime::listener::Inside;
+use warren_runtime::session::consume::Consume;
+use warren_runtime::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags, opening};
 
 use self::state::{Reply, State};
 use self::task::Handle;
 use super::request::Call;
-use crate::alarms::Alarms;
-use crate::listener::Inside;
-use crate::message::Invalid;
-use crate::model::{Properties, ShortStr, Table};
-use crate::queue::client::ChannelId;
-use crate::session::consume::Consume;
-use crate::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags, opening};
 
 mod state;
 mod task;
@@ -257,9 +257,10 @@ fn check_encoded_len(what: &str, len: usize, limits: &Limits) -> Result<(), Refu
 
 #[cfg(test)]
 mod tests {
+    use warren_core::model::Value;
+    use warren_core::model::table::DEPTH_MAX;
+
     use super::*;
-    use crate::model::Value;
-    use crate::model::table::DEPTH_MAX;
 
     fn with_one(value: impl Into<Value>) -> Table {
         let mut table = Table::new();

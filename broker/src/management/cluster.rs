@@ -6,6 +6,12 @@ use std::sync::Arc;
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
 use warren_cluster::NodeId;
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::exchange::Kind;
+use warren_core::metadata::Queue;
+use warren_runtime::RABBITMQ_VERSION;
+use warren_runtime::contain::contain_future;
+use warren_runtime::statistics::{Ask, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, What};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -13,16 +19,10 @@ use super::objects::fields;
 use super::outage::need_majority;
 use super::request::Call;
 use super::{Api, figures, list};
-use crate::RABBITMQ_VERSION;
 use crate::admin::NodeFacts;
 use crate::admin::flags::DEPRECATED;
 use crate::admin::plugins::BUILT_IN;
 use crate::admin::protocol::{Listener, NodeCall, QueueKind, Request};
-use crate::auth::{Algorithm, PasswordHash};
-use crate::contain::contain_future;
-use crate::exchange::Kind;
-use crate::metadata::Queue;
-use crate::statistics::{Ask, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, What};
 
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";

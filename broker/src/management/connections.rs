@@ -7,6 +7,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use warren_core::metadata::Queue;
+use warren_core::model::Table;
+use warren_runtime::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
 
 use super::access::{is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};
@@ -16,9 +19,6 @@ use super::{Api, figures, list, queues};
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
 use crate::admin::protocol::{ChannelRow, ConnectionRow, Request};
-use crate::metadata::Queue;
-use crate::model::Table;
-use crate::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
 
 /// The close reason if the request has no `X-Reason` header.
 const REASON: &str = "Closed via management plugin";
@@ -314,8 +314,8 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, clients: &
         })
     });
     let own = arguments.get("x-consumer-timeout").and_then(|value| match value {
-        crate::model::Value::I64(timeout_ms) => u64::try_from(*timeout_ms).ok(),
-        crate::model::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),
+        warren_core::model::Value::I64(timeout_ms) => u64::try_from(*timeout_ms).ok(),
+        warren_core::model::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),
         _ => None,
     });
     let timeout_ms = own

@@ -25,7 +25,7 @@ fn description(prefix: &str) -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "RabbitMQ's HTTP API, served by Warren",
-            "version": crate::RABBITMQ_VERSION,
+            "version": warren_runtime::RABBITMQ_VERSION,
             "license": {"name": "Apache-2.0"},
         },
         "servers": [{"url": format!("{prefix}/api")}],

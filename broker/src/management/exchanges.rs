@@ -4,6 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use warren_core::metadata::Exchange;
+use warren_runtime::session::topology::NewExchange;
 
 use super::answer::{Answer, Answered};
 use super::client::short;
@@ -11,8 +13,6 @@ use super::objects::{fields, or_null};
 use super::request::Call;
 use super::{Api, figures, list, queues};
 use crate::admin::definitions::arguments::to_json;
-use crate::metadata::Exchange;
-use crate::session::topology::NewExchange;
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();

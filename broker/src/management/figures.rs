@@ -1,4 +1,4 @@
-//! Cluster-wide statistics. Each node keeps its own, see [`crate::statistics`]; this module adds them up.
+//! Cluster-wide statistics. Each node keeps its own, see [`warren_runtime::statistics`]; this module adds them up.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,16 +8,16 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::Queue;
+use warren_runtime::statistics::{
+    Ask, ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, Spans,
+    VhostRow, What,
+};
 
 use super::answer::Answer;
 use super::request::Call;
 use super::{Api, Replicas};
 use crate::admin::local::Replica;
-use crate::metadata::Queue;
-use crate::statistics::{
-    Ask, ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, Spans,
-    VhostRow, What,
-};
 
 /// The maximum number of queues whose replicas are queried for a queue list. Each replica takes a separate query.
 const QUERIED_MAX: usize = 500;

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use warren_core::metadata::Queue;
 
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::objects::fields;
 use super::request::Call;
 use crate::admin::protocol::{CertificateRow, Listener, Request};
-use crate::metadata::Queue;
 
 fn ok() -> Answered {
     Ok(Answer::text(r#"{"status":"ok"}"#))
@@ -218,11 +218,11 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
         "" => ".*",
         pattern => pattern,
     };
-    let pattern = crate::pattern::Pattern::new(pattern);
+    let pattern = warren_core::pattern::Pattern::new(pattern);
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))?;
     let catalog = api.admin.catalog();
     let is_meant = |queue: &&Arc<Queue>| {
-        queue.kind == crate::metadata::Kind::Quorum
+        queue.kind == warren_core::metadata::Kind::Quorum
             && !queue.is_hidden()
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
             && pattern.matches(&queue.name)

@@ -8,11 +8,11 @@ use std::rc::Rc;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant};
+use warren_core::pattern::Pattern;
 
 use super::answer::{Answer, Answered};
 use super::body::CHUNK_LEN;
 use super::request::Call;
-use crate::pattern::Pattern;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;

@@ -6,15 +6,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use warren_core::model::{Properties, ShortStr};
 use warren_proto::record::Outcome as Settlement;
+use warren_runtime::session::{Confirm, Reason, Refusal, Tags};
 
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::client::{Received, short};
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
-use crate::model::{Properties, ShortStr};
-use crate::session::{Confirm, Reason, Refusal, Tags};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;

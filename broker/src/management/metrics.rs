@@ -15,6 +15,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use regex::Regex;
 use warren_cluster::GroupId;
+use warren_core::metadata::{Catalog, Kind, Placement};
+use warren_runtime::RABBITMQ_VERSION;
+use warren_runtime::statistics::{
+    ExchangeMessages, Item, Messages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals,
+};
 
 use self::families::{
     CHANNEL_EXCHANGES, CHANNEL_QUEUES, CHANNELS, CONNECTIONS, DEAD_LETTERED, DELIVERED, EXCHANGES, Family, NODE, Node,
@@ -25,10 +30,7 @@ use super::Api;
 use super::answer::{Answer, Answered};
 use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
-use crate::RABBITMQ_VERSION;
 use crate::admin::local::session_pid;
-use crate::metadata::{Catalog, Kind, Placement};
-use crate::statistics::{ExchangeMessages, Item, Messages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals};
 
 mod families;
 mod text;
@@ -310,7 +312,7 @@ impl Scrape {
         let wanted = &self.wanted;
         let is_asked = wanted.has_any(QUEUES) || wanted.has_any(RAFT);
         let mut queues = Vec::new();
-        let is_wanted = |queue: &crate::metadata::Queue| {
+        let is_wanted = |queue: &warren_core::metadata::Queue| {
             wanted.has_vhost(&queue.vhost) && wanted.queues.as_ref().is_none_or(|name| name.is_match(&queue.name))
         };
         if wanted.per_object && is_asked {
@@ -541,7 +543,7 @@ impl Scrape {
             put("auth_attempts", &[of(Protocol::Amqp091), of(Protocol::Http)]);
         }
         if self.wanted.per_object && self.wanted.has("auth_attempt_detailed_metrics") {
-            let row = |row: &crate::statistics::LoginRow| {
+            let row = |row: &warren_runtime::statistics::LoginRow| {
                 let labels = labels([
                     ("protocol", row.protocol.name()),
                     ("remote_address", &row.address),
@@ -661,7 +663,7 @@ fn messages(text: &mut Text, totals: &Totals) {
 }
 
 /// The labels of `queue_info`.
-fn info_labels(queue: &crate::metadata::Queue, membership: &str) -> String {
+fn info_labels(queue: &warren_core::metadata::Queue, membership: &str) -> String {
     let kind = match queue.kind {
         Kind::Classic => QUEUE_TYPES[0],
         Kind::Quorum => QUEUE_TYPES[1],

@@ -1,9 +1,9 @@
 //! JSON helpers shared by several handlers.
 
 use serde_json::{Map, Value, json};
+use warren_core::metadata::{ApplyTo, Policy};
 
 use crate::admin::protocol::{Argument, Arguments};
-use crate::metadata::{ApplyTo, Policy};
 
 /// A field table as plain JSON.
 pub(super) fn plain(arguments: &Arguments) -> Value {

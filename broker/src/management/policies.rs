@@ -3,13 +3,13 @@
 use std::rc::Rc;
 
 use serde_json::{Value, json};
+use warren_core::metadata::Catalog;
 
 use super::access::{may_see, user_of};
 use super::answer::{Answer, Answered};
 use super::request::Call;
 use super::{Api, list, objects, queues};
 use crate::admin::protocol::Request;
-use crate::metadata::Catalog;
 
 async fn list_of(api: &Api, call: &Call, operator: bool) -> Answered {
     let catalog = api.admin.catalog();

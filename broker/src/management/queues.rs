@@ -7,7 +7,9 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::join;
 use serde_json::{Value, json};
+use warren_core::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
+use warren_runtime::session::topology::{NewQueue, without_line_breaks};
 
 use self::row::{Format, Row};
 use super::access::may_see;
@@ -21,8 +23,6 @@ use super::request::Call;
 use super::{Api, Replicas, access, connections};
 use crate::admin::local::Replica;
 use crate::admin::protocol::Request;
-use crate::metadata::{Catalog, Queue};
-use crate::session::topology::{NewQueue, without_line_breaks};
 
 mod row;
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use warren_core::metadata::User;
 
 use super::answer::Answer;
 use super::body::ChunkSink;
-use crate::metadata::User;
 
 /// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone, Debug)]

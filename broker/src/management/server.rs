@@ -27,6 +27,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use warren_cluster::admission::{Admission, Ticket};
 use warren_cluster::tls::Credentials;
+use warren_runtime::contain::contain_future;
+use warren_runtime::files::Sockets;
+use warren_runtime::listener::Inside;
 
 use super::access::Access;
 use super::answer::{Answer, Answered};
@@ -37,9 +40,6 @@ use super::stream::Stream;
 use super::{Api, actions, console, metrics};
 use crate::admin::Admin;
 use crate::config::Config;
-use crate::contain::contain_future;
-use crate::files::Sockets;
-use crate::listener::Inside;
 
 /// The size limit for the request line and all headers together. A larger request gets 431.
 const HEADER_BYTES_MAX: usize = 64 << 10;

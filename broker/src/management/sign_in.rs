@@ -8,6 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
+use warren_core::auth::PasswordHash;
+use warren_core::metadata::User;
+use warren_runtime::clock;
 
 use super::Api;
 use super::access::user_of;
@@ -15,9 +18,6 @@ use super::answer::{Answer, Answered};
 use super::request::Call;
 use crate::admin::Admin;
 use crate::admin::sign_ins::SignIn;
-use crate::auth::PasswordHash;
-use crate::clock;
-use crate::metadata::User;
 
 /// The default, and the maximum.
 const LIFETIME_S: i64 = 8 * 3_600;

@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
+use warren_core::metadata::{Catalog, VHOST_LIMITS, Vhost};
+use warren_runtime::statistics::VhostRow;
 
 use super::access::{may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -12,8 +14,6 @@ use super::objects::fields;
 use super::request::Call;
 use super::{Api, figures, list};
 use crate::admin::protocol::Request;
-use crate::metadata::{Catalog, VHOST_LIMITS, Vhost};
-use crate::statistics::VhostRow;
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Answer> {
     catalog.vhost(call.name("vhost")).cloned().ok_or_else(Answer::not_found)
@@ -78,7 +78,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         ("", other) => other,
         (named, _) => named,
     };
-    if !queue_type.is_empty() && crate::metadata::Kind::from_name(queue_type).is_none() {
+    if !queue_type.is_empty() && warren_core::metadata::Kind::from_name(queue_type).is_none() {
         return Err(Answer::bad_request(format!("{queue_type} is not a valid queue type")));
     }
     let (description, tags) = (fields.text("description")?.to_owned(), fields.list("tags")?);

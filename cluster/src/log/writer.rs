@@ -100,6 +100,8 @@ impl Writer {
     /// # Errors
     /// [`Error::Io`] if the thread cannot be spawned.
     pub fn start(store: Arc<dyn LogStore>, on_fatal: impl FnOnce(Error) + Send + 'static) -> Result<Self, Error> {
+        // Boxed, so that the thread's loop is compiled with this crate's optimizations and not with the caller's.
+        let on_fatal: Box<dyn FnOnce(Error) + Send> = Box::new(on_fatal);
         let shared = Arc::new(Shared::default());
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
@@ -205,7 +207,7 @@ struct Batch {
     sync: bool,
 }
 
-fn run(shared: &Shared, store: &dyn LogStore, on_fatal: impl FnOnce(Error)) {
+fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + Send>) {
     let end = catch_unwind(AssertUnwindSafe(|| write_all(shared, store)));
     let error = match end {
         Ok(Ok(())) => return,

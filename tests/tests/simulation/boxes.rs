@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use warren_broker::directory::{Inbound, SessionEvent};
-use warren_broker::mailbox::{Mailbox, Refused};
-use warren_broker::metadata::Queue;
-use warren_broker::metadata::client::Submit;
-use warren_broker::replicas::metadata::News;
-use warren_broker::replicas::owner::Notice;
 use warren_cluster::GroupId;
+use warren_core::metadata::Queue;
+use warren_runtime::directory::{Inbound, SessionEvent};
+use warren_runtime::mailbox::{Mailbox, Refused};
+use warren_runtime::metadata::client::Submit;
+use warren_runtime::replicas::metadata::News;
+use warren_runtime::replicas::owner::Notice;
 
 /// The actor that owns a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

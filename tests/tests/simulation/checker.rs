@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
 
 use rustc_hash::FxHasher;
-use warren_broker::queue::machine::QueueMachine;
-use warren_broker::queue::replica::QueueReplica;
 use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
+use warren_core::queue::machine::QueueMachine;
+use warren_runtime::queue::replica::QueueReplica;
 
 use super::options::Options;
 use super::routing::RoutingChecker;

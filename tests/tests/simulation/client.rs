@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use warren_broker::amqp::frame::{self, Frame, Kind};
-use warren_broker::amqp::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
-use warren_broker::metadata::Catalog;
+use warren_core::amqp::frame::{self, Frame, Kind};
+use warren_core::amqp::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
+use warren_core::metadata::Catalog;
 
 use super::checker::{Checker, MessageId, body};
 use super::options::Options;

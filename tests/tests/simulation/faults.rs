@@ -1,7 +1,7 @@
 //! Fault injection: processes, machines, disks, clocks, links, client connections.
 
-use warren_broker::contain::Panic;
 use warren_cluster::NodeId;
+use warren_runtime::contain::Panic;
 
 use super::client::Purpose;
 use super::disk::Store;
@@ -453,7 +453,7 @@ impl World {
     /// The recovery epoch of a node's replica of the group, if it runs.
     fn recovery_epoch_at(&self, node: NodeId, group: u64) -> Option<u64> {
         let run = self.nodes.get(&node)?.run.as_ref()?;
-        if group == warren_broker::metadata::GROUP {
+        if group == warren_core::metadata::GROUP {
             return Some(run.metadata.core().recovery_epoch());
         }
         Some(run.replica(group)?.core().recovery_epoch())

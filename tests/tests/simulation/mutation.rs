@@ -1,17 +1,17 @@
 //! Mutation testing: bugs injected around the production code. The checkers must catch each one.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use warren_broker::directory::Inbound;
-use warren_broker::metadata::GROUP;
-use warren_broker::queue::machine::{Config, QueueMachine};
-use warren_broker::queue::transient::TransientQueue;
-use warren_broker::replicas::exchange::Update;
 use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::machine::Meta;
+use warren_core::metadata::GROUP;
+use warren_core::queue::machine::{Config, QueueMachine};
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, SessionId, batches, system,
 };
+use warren_runtime::directory::Inbound;
+use warren_runtime::queue::transient::TransientQueue;
+use warren_runtime::replicas::exchange::Update;
 
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

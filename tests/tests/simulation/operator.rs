@@ -11,15 +11,15 @@
 
 use std::sync::Arc;
 
-use warren_broker::metadata::GROUP;
-use warren_broker::metadata::{Catalog, Change, MetadataMachine, Queue, recovered_cluster_id};
-use warren_broker::queue::replica::QueueReplica;
-use warren_broker::replicas::metadata::Recovery;
 use warren_cluster::group::Role;
 use warren_cluster::group::forced_recovery::{recovery_writes, replay};
 use warren_cluster::log::LogStore as _;
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::GROUP;
+use warren_core::metadata::{Catalog, Change, MetadataMachine, Queue, recovered_cluster_id};
+use warren_runtime::queue::replica::QueueReplica;
+use warren_runtime::replicas::metadata::Recovery;
 
 use super::client::Purpose;
 use super::disk::Store;

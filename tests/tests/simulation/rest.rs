@@ -1,8 +1,8 @@
 //! Quiescence detection, and the final checks of a run.
 
-use warren_broker::metadata::GROUP;
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
+use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
 
 use super::client::Purpose;
@@ -232,7 +232,7 @@ impl World {
         run.is_some_and(|run| run.has_session(session))
     }
 
-    pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_broker::queue::replica::QueueReplica> {
+    pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_runtime::queue::replica::QueueReplica> {
         let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         runs.filter_map(move |run| run.replica(group))
     }

@@ -12,9 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use warren_broker::amqp::{Method, Table};
-use warren_broker::metadata::{Binding, Catalog, Destination};
 use warren_cluster::GroupId;
+use warren_core::amqp::{Method, Table};
+use warren_core::metadata::{Binding, Catalog, Destination};
 
 use super::checker::{MessageId, body, name};
 use super::client::short;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use warren_broker::metadata::GROUP;
 use warren_cluster::log::LogStore as _;
 use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
+use warren_core::metadata::GROUP;
 
 use super::boxes::{Letter, Target};
 use super::checker::{Checker, Violation};

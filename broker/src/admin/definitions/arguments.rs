@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};
-
-use crate::model::table::{Table, Value as Field};
-use crate::model::{Properties, ShortStr};
+use warren_core::model::table::{Table, Value as Field};
+use warren_core::model::{Properties, ShortStr};
 
 pub(crate) fn to_json(table: &Table) -> Json {
     let fields = table.iter().map(|(name, field)| (name.to_string(), value(field)));

@@ -1,9 +1,9 @@
 //! One entry of a document: typed access to its fields, with errors that identify the entry.
 
 use serde_json::{Map, Value};
+use warren_core::metadata::Limits;
 
 use super::arguments;
-use crate::metadata::Limits;
 
 /// Names are short strings.
 pub(super) const NAME_LEN_MAX: usize = 255;
@@ -99,7 +99,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    pub(super) fn table(&self) -> Checked<crate::model::Table> {
+    pub(super) fn table(&self) -> Checked<warren_core::model::Table> {
         arguments::from_json(&self.object("arguments")?).or_else(|error| self.fault(error))
     }
 

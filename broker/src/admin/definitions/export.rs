@@ -1,12 +1,12 @@
 //! Exports definitions. Exclusive queues and predeclared exchanges are left out.
 
 use serde_json::{Map, Value, json};
+use warren_core::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
 
 use super::arguments::to_json;
-use crate::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
 
 /// The RabbitMQ version whose format the export has.
-const FORMAT_VERSION: &str = crate::RABBITMQ_VERSION;
+const FORMAT_VERSION: &str = warren_runtime::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
 /// The definitions of the whole cluster.
@@ -88,7 +88,7 @@ fn parsed(value: &str) -> Value {
 }
 
 fn users(catalog: &Catalog) -> Vec<Value> {
-    let row = |user: &std::sync::Arc<crate::metadata::User>| {
+    let row = |user: &std::sync::Arc<warren_core::metadata::User>| {
         let algorithm = user.password.as_ref().map(|hash| hash.algorithm()).unwrap_or_default();
         json!({
             "name": user.name.as_str(),
@@ -221,10 +221,10 @@ fn bindings(catalog: &Catalog, vhost: &str) -> Vec<Value> {
         })
     };
     let to_shared = |binding: &&std::sync::Arc<Binding>| match &binding.destination {
-        crate::metadata::Destination::Queue(name) => catalog
+        warren_core::metadata::Destination::Queue(name) => catalog
             .queue(vhost, name)
             .is_some_and(|queue| queue.exclusive_owner.is_none()),
-        crate::metadata::Destination::Exchange(_) => true,
+        warren_core::metadata::Destination::Exchange(_) => true,
     };
     catalog.bindings(vhost).filter(to_shared).map(row).collect()
 }

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use warren_cluster::NodeId;
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::exchange;
+use warren_core::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
 use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
-use crate::auth::{Algorithm, PasswordHash};
-use crate::exchange;
-use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
 mod accounts;
 mod settings;

@@ -1,9 +1,9 @@
 use serde_json::{Value, json};
 use warren_cluster::machine::{Machine as _, Meta};
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request};
 
 use super::*;
-use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request};
 
 const HOME: NodeIncarnation = NodeIncarnation {
     node: 1,

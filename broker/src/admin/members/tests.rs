@@ -1,6 +1,7 @@
+use warren_core::amqp::Table;
+use warren_core::metadata::{Arguments, Placement};
+
 use super::*;
-use crate::amqp::Table;
-use crate::metadata::{Arguments, Placement};
 
 fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssignment {
     let arguments = Table::new();
@@ -14,9 +15,9 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssig
         exclusive_owner: None,
         settings: Arguments::read(Kind::Quorum, &arguments),
         arguments: (&arguments).into(),
-        policies: crate::metadata::EffectivePolicies::default(),
+        policies: warren_core::metadata::EffectivePolicies::default(),
         configured: 0,
-        purpose: crate::metadata::Purpose::Clients,
+        purpose: warren_core::metadata::Purpose::Clients,
         skipped_entries: Vec::new(),
         placement: Placement::on(replicas.to_vec(), leader),
     };

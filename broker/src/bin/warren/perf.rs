@@ -1,4 +1,4 @@
-//! The entry point of the load generator, which is implemented in `warren_broker::perf`.
+//! The entry point of the load generator, which is implemented in `warren_perf`.
 
 use std::{
     ffi::OsString,
@@ -9,8 +9,7 @@ use std::{
 };
 
 use clap::Parser;
-use tokio::runtime::{Builder, Runtime};
-use warren_broker::perf::{self, Error, Options};
+use warren_perf::{Error, Options};
 
 /// The exit status that clap uses for an invalid command line.
 const USAGE: u8 = 2;
@@ -27,7 +26,7 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
 
 fn measure(args: Vec<OsString>) -> Result<(), Error> {
     let options = Options::parse_from(args).checked()?;
-    let report = runtime(options.threads)?.block_on(perf::run(&options))?;
+    let report = warren_perf::measure(&options)?;
     let mut json = serde_json::to_vec_pretty(&report).map_err(io::Error::from)?;
     json.push(b'\n');
     match &options.json {
@@ -36,18 +35,6 @@ fn measure(args: Vec<OsString>) -> Result<(), Error> {
         None => {}
     }
     show(report.to_string().as_bytes())
-}
-
-/// For one thread, the current-thread runtime is cheapest: it has no cross-thread wake-ups.
-fn runtime(threads: u32) -> io::Result<Runtime> {
-    if threads == 1 {
-        Builder::new_current_thread().enable_all().build()
-    } else {
-        Builder::new_multi_thread()
-            .worker_threads(threads as usize)
-            .enable_all()
-            .build()
-    }
 }
 
 fn show(bytes: &[u8]) -> Result<(), Error> {

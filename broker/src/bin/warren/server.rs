@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use actix_rt::System;
 use tracing_subscriber::EnvFilter;
 use warren_broker::config::{Config, EXIT_CONFIG, LogFormat};
-use warren_broker::fatal::{EXIT_BROKEN, EXIT_STORE};
 use warren_broker::log_level;
 use warren_broker::log_line::{Documents, Lines};
-use warren_broker::stage::Stage;
-use warren_broker::{boot, reset, stopped};
+use warren_broker::{boot, stopped};
+use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
+use warren_runtime::reset;
+use warren_runtime::stage::Stage;
 
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {

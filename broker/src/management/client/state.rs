@@ -5,27 +5,27 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use warren_core::message::{Facts, Invalid};
+use warren_core::metadata::Outcome;
+use warren_core::model::{Properties, glance};
+use warren_core::queue::client::{Accepted, ChannelId, Notice};
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
-
-use super::{Received, check_encoded_len, unavailable};
-use crate::directory::SessionEvent;
-use crate::message::{Facts, Invalid};
-use crate::metadata::Outcome;
-use crate::model::{Properties, glance};
-use crate::queue::client::{Accepted, ChannelId, Notice};
-use crate::session::back_pressure::BackPressure;
-use crate::session::content::Content;
-use crate::session::counts::CountedConnection;
-use crate::session::events::LINGER_MS;
-use crate::session::leaders::Leaders;
-use crate::session::limits::{ADMISSION_POLL_MS, CHANNEL_BYTES, LARGE_MESSAGE_BYTES};
-use crate::session::memory::HeldMemory;
-use crate::session::publish::Message;
-use crate::session::replies::{no_reply_consumer, wants_reply};
-use crate::session::{
+use warren_runtime::directory::SessionEvent;
+use warren_runtime::session::back_pressure::BackPressure;
+use warren_runtime::session::content::Content;
+use warren_runtime::session::counts::CountedConnection;
+use warren_runtime::session::events::LINGER_MS;
+use warren_runtime::session::leaders::Leaders;
+use warren_runtime::session::limits::{ADMISSION_POLL_MS, CHANNEL_BYTES, LARGE_MESSAGE_BYTES};
+use warren_runtime::session::memory::HeldMemory;
+use warren_runtime::session::publish::Message;
+use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
+use warren_runtime::session::{
     Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Refusal, Session, Tags, Unwritten, Verdict,
 };
-use crate::statistics::{ChannelGauges, SessionReport, Traffic};
+use warren_runtime::statistics::{ChannelGauges, SessionReport, Traffic};
+
+use super::{Received, check_encoded_len, unavailable};
 
 /// The only channel.
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
@@ -453,16 +453,16 @@ mod tests {
 
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
+    use warren_core::metadata::View;
+    use warren_core::queue::client::Asked;
     use warren_proto::queue::Resync;
     use warren_proto::record::{Command, SessionId};
+    use warren_runtime::directory::NotSent;
+    use warren_runtime::session::counts::ConnectionCounts;
+    use warren_runtime::session::memory::NodeMemory;
+    use warren_runtime::session::{Effect, Limits};
 
     use super::*;
-    use crate::directory::NotSent;
-    use crate::metadata::View;
-    use crate::queue::client::Asked;
-    use crate::session::counts::ConnectionCounts;
-    use crate::session::memory::NodeMemory;
-    use crate::session::{Effect, Limits};
 
     const GROUP: u64 = 7;
 

@@ -12,20 +12,20 @@ use rand::rngs::StdRng;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, sleep_until};
+use warren_core::metadata::Outcome;
+use warren_core::name::{UserName, VhostName};
 use warren_proto::record::SessionId;
+use warren_runtime::connection::actor::Shared;
+use warren_runtime::contain::contain;
+use warren_runtime::direct_reply::RegistryHandle;
+use warren_runtime::directory::SessionEvent;
+use warren_runtime::mailbox::{Mailbox, Refused};
+use warren_runtime::session::counts::CountedConnection;
+use warren_runtime::session::leaders::Leaders;
+use warren_runtime::session::{Effect, Refusal, Session, catch_up};
 
 use super::state::State;
 use super::unavailable;
-use crate::connection::actor::Shared;
-use crate::contain::contain;
-use crate::direct_reply::RegistryHandle;
-use crate::directory::SessionEvent;
-use crate::mailbox::{Mailbox, Refused};
-use crate::metadata::Outcome;
-use crate::name::{UserName, VhostName};
-use crate::session::counts::CountedConnection;
-use crate::session::leaders::Leaders;
-use crate::session::{Effect, Refusal, Session, catch_up};
 
 /// Maximum number of events in one turn.
 const TURN_EVENTS_MAX: usize = 64;

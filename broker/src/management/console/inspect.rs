@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::json;
+use warren_core::metadata::{Access, Change, Vhost};
 
 use crate::admin::protocol::{InspectCall, Request};
 use crate::management::access::user_of;
 use crate::management::answer::{Answer, Answered};
 use crate::management::request::Call;
 use crate::management::{Api, queues};
-use crate::metadata::{Access, Change, Vhost};
 
 async fn ask(api: &Api, call: InspectCall) -> Answered {
     let rows = api.admin.perform(Request::Inspect(call)).await?;

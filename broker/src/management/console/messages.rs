@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::json;
+use warren_core::exchange::{Arrival, Work};
+use warren_core::metadata::{Access, Catalog, Destination, Queue};
 
 use crate::admin::protocol::{InspectCall, Origin, Request, Scan};
-use crate::exchange::{Arrival, Work};
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::request::Call;
 use crate::management::{Api, queues};
-use crate::metadata::{Access, Catalog, Destination, Queue};
 
 const COUNT: u64 = 50;
 /// How many source queues are listed for a dead-letter queue.

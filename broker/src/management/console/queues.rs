@@ -15,15 +15,15 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
+use warren_core::metadata::{Binding, Catalog, Destination, Kind, Queue};
+use warren_runtime::clock;
+use warren_runtime::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
-use crate::clock;
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::connections::leader_of;
 use crate::management::request::Call;
 use crate::management::{Api, list};
-use crate::metadata::{Binding, Catalog, Destination, Kind, Queue};
-use crate::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
 /// The maximum number of rows in a response.
 const COUNT_MAX: usize = 500;
@@ -99,7 +99,7 @@ fn rate(row: &QueueRow, name: &str) -> f64 {
 
 impl Line {
     fn new(queue: &Arc<Queue>, leader: Rc<str>, row: &QueueRow, down: &[u64]) -> Self {
-        let ready = |sample: &crate::statistics::Sample| sample.values.get(1).copied().unwrap_or_default();
+        let ready = |sample: &warren_runtime::statistics::Sample| sample.values.get(1).copied().unwrap_or_default();
         let samples = &row.lengths.samples;
         let before = samples.last().map_or(row.lengths.now.messages_ready, ready);
         let mut line = Self {

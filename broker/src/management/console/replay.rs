@@ -16,19 +16,19 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep_until};
+use warren_core::metadata::Access;
+use warren_core::model::{Properties, Table};
 use warren_proto::record::Outcome as Settlement;
+use warren_runtime::clock;
+use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::admin::browse::{Contents, words};
 use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
-use crate::clock;
 use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::client::{Client, Received};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
-use crate::metadata::Access;
-use crate::model::{Properties, Table};
-use crate::session::{self, Confirm, Reason, Refusal, Tags};
 
 /// The limit for unconfirmed copies.
 const UNCONFIRMED_MAX: usize = 256;
@@ -412,7 +412,7 @@ mod tests {
         let mut headers = Table::new();
         headers.insert(
             "x-first-death-queue",
-            crate::model::Value::LongStr(queue.to_owned().into()),
+            warren_core::model::Value::LongStr(queue.to_owned().into()),
         );
         Received {
             delivery_tag: 1,

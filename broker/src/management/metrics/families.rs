@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use warren_cluster::group::Status;
+use warren_runtime::statistics::{
+    ChannelGauges, DeadLettered, Delivered, ExchangeMessages, Messages, QueueReport, Totals, Traffic,
+};
 
 use super::text::{Number, Type};
 use crate::admin::NodeFacts;
 use crate::admin::local::Replica;
-use crate::statistics::{
-    ChannelGauges, DeadLettered, Delivered, ExchangeMessages, Messages, QueueReport, Totals, Traffic,
-};
 
 /// Metrics for one kind of object that are selected together.
 pub(super) struct Family<T: 'static> {

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use warren_cluster::NodeId;
+use warren_core::metadata::{Policy, Queue};
+use warren_runtime::statistics::{Messages, QueueRow, Reading};
 
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
@@ -14,8 +16,6 @@ use crate::management::list::Columns;
 use crate::management::objects::utc;
 use crate::management::request::Call;
 use crate::management::{Api, connections};
-use crate::metadata::{Policy, Queue};
-use crate::statistics::{Messages, QueueRow, Reading};
 
 /// The context shared by all rows of a response.
 pub(super) struct Format {

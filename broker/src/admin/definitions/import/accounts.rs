@@ -1,13 +1,13 @@
 //! Users, vhosts, permissions and limits.
 
 use serde_json::{Map, Value};
-
-use super::{Catalog, Checked, Entry, Importer, Stage, Staged, Target};
-use crate::auth::{Algorithm, PasswordHash};
-use crate::metadata::{
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::{
     AddUser, Change, DescribeVhost, Kind, Limits, Permission, SetPermissions, SetTopicPermission, TopicPermission,
     USER_LIMITS, VHOST_LIMITS,
 };
+
+use super::{Catalog, Checked, Entry, Importer, Stage, Staged, Target};
 
 /// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
 pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
@@ -23,7 +23,7 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
 /// so is the default vhost if it has no queues and only others are listed. Otherwise the user gets its password.
 pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
     let Some(first) = target.first else { return Vec::new() };
-    let is_untouched = |user: &crate::metadata::User| user.password.is_none() && user.tags.is_empty();
+    let is_untouched = |user: &warren_core::metadata::User| user.password.is_none() && user.tags.is_empty();
     if catalog.users().count() != 1 || !catalog.user(&first.user).is_some_and(|user| is_untouched(user)) {
         return Vec::new();
     }

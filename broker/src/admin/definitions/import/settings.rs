@@ -1,9 +1,9 @@
 //! Policies and parameters.
 
 use serde_json::{Map, Value};
+use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, Importer, Stage};
-use crate::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 /// Parameter components that belong to RabbitMQ plugins, each with the reason why it has no effect here.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[

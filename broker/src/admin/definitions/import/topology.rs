@@ -1,12 +1,13 @@
 //! Exchanges, queues and bindings.
 
-use super::{Checked, Entry, Importer, Stage, Target};
-use crate::admin::definitions::entry::NAME_LEN_MAX;
-use crate::exchange;
-use crate::metadata::{
+use warren_core::exchange;
+use warren_core::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
     fill_in_type, place_hidden_queue, predeclared, validate_exchange,
 };
+
+use super::{Checked, Entry, Importer, Stage, Target};
+use crate::admin::definitions::entry::NAME_LEN_MAX;
 
 impl Importer<'_> {
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {

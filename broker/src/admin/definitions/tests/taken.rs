@@ -1,7 +1,8 @@
 //! Imports of real-world RabbitMQ files, each with the expected metadata and notes.
 
+use warren_core::metadata::Access;
+
 use super::*;
-use crate::metadata::Access;
 
 /// Describes the metadata line by line, without the defaults that every cluster has.
 fn facts(catalog: &Catalog) -> Vec<String> {

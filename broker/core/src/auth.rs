@@ -1,0 +1,367 @@
+//! Authentication: password hashes, SASL responses and loopback users.
+//!
+//! Pure: callers generate salts and look up users.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use argon2::Argon2;
+use base64::Engine as _;
+use base64::alphabet;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD as BASE64};
+use bytes::Bytes;
+use md5::Md5;
+use sha2::{Digest, Sha256, Sha512};
+use subtle::ConstantTimeEq as _;
+
+use crate::model::{Table, Value};
+
+/// How a password is hashed. All but the last are RabbitMQ's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Algorithm {
+    #[default]
+    Sha256,
+    Sha512,
+    Md5,
+    /// Memory-hard and slow, so that a stolen hash is expensive to crack. See [`ARGON2ID`].
+    Argon2id,
+}
+
+/// As OWASP recommends it: 7 MiB of memory, 5 passes, one thread. Other values would be another [`Algorithm`].
+const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
+
+impl Algorithm {
+    const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
+
+    /// As definition files and the HTTP API spell it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Sha256 => "rabbit_password_hashing_sha256",
+            Self::Sha512 => "rabbit_password_hashing_sha512",
+            Self::Md5 => "rabbit_password_hashing_md5",
+            Self::Argon2id => "warren_password_hashing_argon2id",
+        }
+    }
+
+    /// The algorithm with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
+    }
+
+    fn digest(self, salt: &[u8], password: &[u8]) -> Vec<u8> {
+        match self {
+            Self::Sha256 => digest::<Sha256>(salt, password),
+            Self::Sha512 => digest::<Sha512>(salt, password),
+            Self::Md5 => digest::<Md5>(salt, password),
+            Self::Argon2id => argon2id(salt, password),
+        }
+    }
+
+    fn digest_len(self) -> usize {
+        match self {
+            Self::Sha256 => 32,
+            Self::Sha512 => 64,
+            Self::Md5 => 16,
+            Self::Argon2id => 32,
+        }
+    }
+
+    fn salt_len(self) -> usize {
+        match self {
+            Self::Sha256 | Self::Sha512 | Self::Md5 => 4,
+            Self::Argon2id => SALT_LEN_MAX,
+        }
+    }
+}
+
+impl FromStr for Algorithm {
+    type Err = String;
+
+    /// Parses the configuration's name of an algorithm for new hashes.
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "argon2id" => Ok(Self::Argon2id),
+            "sha256" => Ok(Self::Sha256),
+            "sha512" => Ok(Self::Sha512),
+            _ => Err("must be argon2id, sha256 or sha512".into()),
+        }
+    }
+}
+
+fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
+    let digest = D::new().chain_update(salt).chain_update(password);
+    digest.finalize().to_vec()
+}
+
+fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
+    let (memory_kib, passes, threads) = ARGON2ID;
+    let params = argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
+    let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
+    let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
+    let hashed = argon2.hash_password_into(password, salt, &mut digest);
+    hashed.expect("lengths of salt and digest are valid, and no password has 4 GiB");
+    digest
+}
+
+const SALT_LEN_MAX: usize = 16;
+
+/// Like RabbitMQ, allows trailing bits in the last character. The caller strips white space first.
+const LENIENT_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+
+/// The text is not valid base64.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no base64")]
+pub struct NotBase64;
+
+/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PasswordHash {
+    algorithm: Algorithm,
+    salted: Bytes,
+}
+
+impl PasswordHash {
+    /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first octets.
+    pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
+        let salt = &salt[..algorithm.salt_len()];
+        let mut salted = salt.to_vec();
+        salted.extend_from_slice(&algorithm.digest(salt, password));
+        Self {
+            algorithm,
+            salted: salted.into(),
+        }
+    }
+
+    /// Takes salt and digest as stored; `None` if the length is wrong for the algorithm.
+    pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
+        (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
+    }
+
+    /// Takes salt and digest as definition files have them.
+    pub fn from_base64(algorithm: Algorithm, text: &str) -> Option<Self> {
+        Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
+    }
+
+    /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length. Returns `None` if
+    /// the length does not fit. RabbitMQ imports such users too, but no password works for them.
+    pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
+        let text: String = text.split_ascii_whitespace().collect();
+        let salted: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
+        let candidates = match &algorithm {
+            Some(algorithm) => std::slice::from_ref(algorithm),
+            None => &Algorithm::ALL,
+        };
+        Ok(candidates
+            .iter()
+            .find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
+    }
+
+    /// Parses a base64 hash, inferring the algorithm from its length.
+    pub fn of_any_algorithm(text: &str) -> Option<Self> {
+        Algorithm::ALL
+            .into_iter()
+            .find_map(|algorithm| Self::from_base64(algorithm, text))
+    }
+
+    pub fn algorithm(&self) -> Algorithm {
+        self.algorithm
+    }
+
+    /// Salt and digest.
+    pub fn as_bytes(&self) -> &Bytes {
+        &self.salted
+    }
+
+    pub fn to_base64(&self) -> String {
+        BASE64.encode(&self.salted)
+    }
+
+    /// Whether `password` is the one that was hashed. The comparison takes constant time.
+    pub fn verify(&self, password: &[u8]) -> bool {
+        let (salt, digest) = self.salted.split_at(self.algorithm.salt_len());
+        self.algorithm.digest(salt, password).ct_eq(digest).into()
+    }
+}
+
+/// A user name and a password that have to be checked.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LoginAttempt {
+    /// The client's address.
+    pub peer: IpAddr,
+    /// The user's name.
+    pub user: String,
+    /// The user's password hash; `None`: there is no such user, or no password is right.
+    pub hash: Option<PasswordHash>,
+    /// What the client has sent.
+    pub password: Vec<u8>,
+}
+
+impl std::fmt::Debug for LoginAttempt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LoginAttempt")
+            .field("peer", &self.peer)
+            .field("user", &self.user)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The SASL mechanisms on offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mechanism {
+    Plain,
+    Amqplain,
+    /// The user name comes from the client's certificate.
+    External,
+    /// The user comes from the node's configuration.
+    Anonymous,
+}
+
+impl Mechanism {
+    /// In order of preference.
+    const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
+
+    /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and ANONYMOUS a configured
+    /// anonymous user.
+    pub fn offer(is_certified: bool, has_anonymous: bool) -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(move |mechanism| match mechanism {
+            Self::Plain | Self::Amqplain => true,
+            Self::External => is_certified,
+            Self::Anonymous => has_anonymous,
+        })
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "PLAIN",
+            Self::Amqplain => "AMQPLAIN",
+            Self::External => "EXTERNAL",
+            Self::Anonymous => "ANONYMOUS",
+        }
+    }
+}
+
+/// Which part of a client's certificate is the user's name, as `ssl_cert_login_from` of RabbitMQ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CertLogin {
+    /// The subject as RFC 4514 writes it.
+    #[default]
+    DistinguishedName,
+    /// The subject's common name; several are joined with commas.
+    CommonName,
+    /// A subject alternative name. Separate options select its type and index.
+    SubjectAlternativeName,
+}
+
+/// Which subject alternative name is the user's, as `ssl_cert_login_san_type` of RabbitMQ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SanType {
+    #[default]
+    Dns,
+    Email,
+    Ip,
+    Uri,
+}
+
+impl FromStr for SanType {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "dns" => Ok(Self::Dns),
+            "email" => Ok(Self::Email),
+            "ip" => Ok(Self::Ip),
+            "uri" => Ok(Self::Uri),
+            _ => Err("must be dns, email, ip or uri".into()),
+        }
+    }
+}
+
+/// Where in a client's certificate the user's name is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CertName {
+    pub from: CertLogin,
+    pub san_type: SanType,
+    /// From 0, among the names of that type.
+    pub san_index: usize,
+}
+
+impl FromStr for CertLogin {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "distinguished_name" => Ok(Self::DistinguishedName),
+            "common_name" => Ok(Self::CommonName),
+            "subject_alternative_name" => Ok(Self::SubjectAlternativeName),
+            _ => Err("must be distinguished_name, common_name or subject_alternative_name".into()),
+        }
+    }
+}
+
+/// A user name and a password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    pub user: String,
+    pub password: Bytes,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A response that does not follow its mechanism's grammar.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed response for mechanism {}", .0.name())]
+pub struct Malformed(pub Mechanism);
+
+impl Credentials {
+    /// Reads the response of connection.start-ok. EXTERNAL and ANONYMOUS responses carry no credentials.
+    pub fn parse(mechanism: Mechanism, response: &Bytes) -> Result<Self, Malformed> {
+        let credentials = match mechanism {
+            Mechanism::Plain => Self::plain(response),
+            Mechanism::Amqplain => Self::amqplain(response),
+            Mechanism::External | Mechanism::Anonymous => None,
+        };
+        credentials.ok_or(Malformed(mechanism))
+    }
+
+    /// NUL, user, NUL, password. The leading authorization identity must be empty.
+    fn plain(response: &Bytes) -> Option<Self> {
+        let mut parts = response.splitn(3, |byte| *byte == 0);
+        let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+        if !authzid.is_empty() || password.contains(&0) {
+            return None;
+        }
+        Some(Self {
+            user: std::str::from_utf8(user).ok()?.to_owned(),
+            password: Bytes::copy_from_slice(password),
+        })
+    }
+
+    /// A field table without its length prefix, with the fields LOGIN and PASSWORD.
+    fn amqplain(response: &Bytes) -> Option<Self> {
+        let table = Table::decode_fields(response).ok()?;
+        let text = |name| match table.get(name) {
+            Some(Value::LongStr(text)) => Some(text),
+            _ => None,
+        };
+        let user = std::str::from_utf8(text("LOGIN")?).ok()?.to_owned();
+        Some(Self {
+            user,
+            password: Bytes::copy_from_slice(text("PASSWORD")?),
+        })
+    }
+}
+
+/// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback address.
+pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users: &[N]) -> bool {
+    peer.to_canonical().is_loopback() || !loopback_users.iter().any(|name| name.as_ref() == user)
+}
+
+#[cfg(test)]
+mod tests;

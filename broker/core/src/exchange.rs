@@ -1,0 +1,366 @@
+//! Exchanges: decides which queues and exchanges get a message, by the exchange's type and its bindings.
+//!
+//! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor changes a copy and
+//! then publishes it, while connections continue to route with an older one. This module knows no vhosts and no
+//! connections, and only those parts of a message that matter for routing: see [`Arrival`].
+//!
+//! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The delay itself is
+//! implemented elsewhere: such a message first goes to a hidden queue. So are the messages that an `x-recent-history`
+//! exchange stores.
+
+use std::str::FromStr;
+
+use bytes::Bytes;
+use warren_proto::{GroupId, NodeId};
+
+pub use self::direct::Direct;
+pub use self::fanout::Fanout;
+pub use self::hashed::{ConsistentHash, ModulusHash};
+pub use self::headers::Headers;
+pub use self::jms_topic::JmsTopic;
+pub use self::random::Random;
+pub use self::targets::Targets;
+pub use self::topic::Topic;
+pub use self::work::{TURN_STEPS_MAX, Work};
+use crate::model::{Table, Value};
+use crate::name::ExchangeName;
+
+mod direct;
+mod fanout;
+mod hashed;
+mod headers;
+mod jms_topic;
+mod random;
+mod selector;
+mod targets;
+pub mod term;
+mod topic;
+mod weighted_targets;
+mod work;
+
+/// The type of an exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    Direct,
+    Fanout,
+    Topic,
+    Headers,
+    ConsistentHash,
+    ModulusHash,
+    Random,
+    /// Sends each message to one of the bound queues whose leader is on the publisher's node.
+    LocalRandom,
+    /// Routes like fanout, and sends its latest messages to every newly bound queue.
+    RecentHistory,
+    /// Routes by JMS selectors in the bindings, which are conditions on headers.
+    JmsTopic,
+    /// Delays messages, then routes them like another type.
+    Delayed,
+}
+
+impl Kind {
+    pub const ALL: [Self; 11] = [
+        Self::Direct,
+        Self::Fanout,
+        Self::Topic,
+        Self::Headers,
+        Self::ConsistentHash,
+        Self::ModulusHash,
+        Self::Random,
+        Self::LocalRandom,
+        Self::RecentHistory,
+        Self::JmsTopic,
+        Self::Delayed,
+    ];
+
+    /// The type's name in declarations and listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+            Self::ModulusHash => "x-modulus-hash",
+            Self::Random => "x-random",
+            Self::LocalRandom => "x-local-random",
+            Self::RecentHistory => "x-recent-history",
+            Self::JmsTopic => "x-jms-topic",
+            Self::Delayed => "x-delayed-message",
+        }
+    }
+
+    /// Whether exchanges of this type store messages, in a hidden queue of their own.
+    #[inline]
+    pub fn keeps_messages(self) -> bool {
+        matches!(self, Self::Delayed | Self::RecentHistory)
+    }
+
+    /// The type whose routing rules an exchange with these arguments uses. Never [`Kind::Delayed`]: a delayed exchange
+    /// without a valid `x-delayed-type` routes like a direct one.
+    pub fn matching(self, arguments: &Table) -> Self {
+        if self != Self::Delayed {
+            return self;
+        }
+        let named = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
+        let named = named.and_then(|name| name.parse().ok());
+        named.filter(|kind| *kind != Self::Delayed).unwrap_or(Self::Direct)
+    }
+}
+
+/// The header with a message's delay in milliseconds, for delayed exchanges.
+pub const DELAY: &str = "x-delay";
+
+/// The longest delay: ten years, as for expiration. Longer delays are reduced to it.
+const DELAY_MS_MAX: u64 = 315_360_000_000;
+
+/// The argument with the number of messages that a recent-history exchange stores.
+const HISTORY_LEN: &str = "x-recent-history-length";
+
+/// The number of messages that it stores without this argument.
+const HISTORY_LEN_DEFAULT: u64 = 20;
+
+/// If this header is true, the message is not added to the history.
+const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
+
+/// The number of messages that a recent-history exchange with these arguments stores.
+pub fn history_len(arguments: &Table) -> u64 {
+    let len = arguments.get(HISTORY_LEN).and_then(Value::as_i64);
+    len.and_then(|len| u64::try_from(len).ok())
+        .unwrap_or(HISTORY_LEN_DEFAULT)
+}
+
+/// The argument with the type whose routing rules a delayed exchange uses.
+const DELAYED_TYPE: &str = "x-delayed-type";
+
+/// There is no exchange type with this name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown exchange type")]
+pub struct UnknownKind;
+
+impl FromStr for Kind {
+    type Err = UnknownKind;
+
+    fn from_str(name: &str) -> Result<Self, UnknownKind> {
+        Self::ALL
+            .into_iter()
+            .find(|kind| kind.name() == name)
+            .ok_or(UnknownKind)
+    }
+}
+
+/// The destination of a binding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Target {
+    Queue(GroupId),
+    /// An exchange in the same vhost.
+    Exchange(ExchangeName),
+}
+
+/// The parts of a message that routing needs.
+#[derive(Clone, Debug)]
+pub struct Arrival<'a> {
+    /// The routing key, followed by those from the CC and BCC headers. Never empty.
+    pub routing_keys: &'a [&'a str],
+    /// The headers property, if there is one.
+    pub headers: Option<&'a Table>,
+    /// The properties as the client has encoded them.
+    pub properties: &'a Bytes,
+    /// A random number, for exchanges that choose a target at random.
+    pub draw: u64,
+    /// The cost of routing this message so far.
+    pub work: Work,
+    /// The node that routes the message.
+    pub node: NodeId,
+}
+
+impl<'a> Arrival<'a> {
+    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. A header that is not
+    /// positive marks a message whose delay has passed already.
+    pub fn delay_ms(&self) -> Option<u64> {
+        let delay = self.headers?.get(DELAY)?.as_i64()?;
+        u64::try_from(delay)
+            .ok()
+            .filter(|delay| *delay > 0)
+            .map(|delay| delay.min(DELAY_MS_MAX))
+    }
+
+    /// Whether the message must not be added to an exchange's history.
+    pub fn is_not_stored(&self) -> bool {
+        self.headers.and_then(|headers| headers.get(HISTORY_NO_STORE)) == Some(&Value::Bool(true))
+    }
+
+    /// For messages of which only the routing keys matter.
+    #[inline]
+    pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
+        static NOTHING: Bytes = Bytes::new();
+        Self {
+            routing_keys,
+            headers: None,
+            properties: &NOTHING,
+            draw: 0,
+            work: Work::default(),
+            node: 0,
+        }
+    }
+}
+
+/// The bindings of one exchange, in a form that is fast to search.
+#[derive(Clone, Debug)]
+pub enum Matcher {
+    Direct(Direct),
+    Fanout(Fanout),
+    Topic(Topic),
+    Headers(Headers),
+    ConsistentHash(ConsistentHash),
+    ModulusHash(ModulusHash),
+    Random(Random),
+    /// Returns all targets. The caller chooses one of them, because only it knows where their leaders are.
+    LocalRandom(Fanout),
+    JmsTopic(JmsTopic),
+}
+
+impl Matcher {
+    /// Creates a matcher without bindings.
+    pub fn new(kind: Kind, arguments: &Table) -> Self {
+        match kind.matching(arguments) {
+            Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
+            Kind::Fanout | Kind::RecentHistory => Self::Fanout(Fanout::default()),
+            Kind::Topic => Self::Topic(Topic::default()),
+            Kind::Headers => Self::Headers(Headers::default()),
+            Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
+            Kind::ModulusHash => Self::ModulusHash(ModulusHash::default()),
+            Kind::Random => Self::Random(Random::default()),
+            Kind::LocalRandom => Self::LocalRandom(Fanout::default()),
+            Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
+        }
+    }
+
+    /// Adds a binding. It must not exist yet.
+    pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
+        match self {
+            Self::Direct(direct) => direct.bind(routing_key, target),
+            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.bind(target),
+            Self::Topic(topic) => topic.bind(routing_key, target),
+            Self::Headers(headers) => headers.bind(arguments, target),
+            Self::ConsistentHash(hash) => hash.bind(routing_key, target),
+            Self::ModulusHash(hash) => hash.bind(target),
+            Self::Random(random) => random.bind(target),
+            Self::JmsTopic(topic) => topic.bind(arguments, target),
+        }
+    }
+
+    /// Removes a binding. It must exist.
+    pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
+        match self {
+            Self::Direct(direct) => direct.unbind(routing_key, target),
+            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.unbind(target),
+            Self::Topic(topic) => topic.unbind(routing_key, target),
+            Self::Headers(headers) => headers.unbind(arguments, target),
+            Self::ConsistentHash(hash) => hash.unbind(routing_key, target),
+            Self::ModulusHash(hash) => hash.unbind(target),
+            Self::Random(random) => random.unbind(target),
+            Self::JmsTopic(topic) => topic.unbind(arguments, target),
+        }
+    }
+
+    /// Appends the targets of all matching bindings. The same target can appear several times. Stops early, with an
+    /// incomplete result, when [`Work::is_too_much`].
+    pub fn matches(&self, arrival: &Arrival<'_>, out: &mut Vec<Target>) {
+        match self {
+            Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
+            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.matches(out),
+            Self::Topic(topic) => by_each_key(arrival, out, |key, out| topic.matches(key, &arrival.work, out)),
+            Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
+            Self::ConsistentHash(hash) => hash.matches(arrival, out),
+            Self::ModulusHash(hash) => hash.matches(arrival, out),
+            Self::Random(random) => random.matches(arrival, out),
+            Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
+        }
+    }
+
+    /// Whether messages with the same routing key can have different targets.
+    #[inline]
+    pub fn uses_more_than_the_key(&self) -> bool {
+        match self {
+            Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
+            Self::Headers(_) | Self::Random(_) | Self::LocalRandom(_) | Self::JmsTopic(_) => true,
+            Self::ConsistentHash(hash) => hash.uses_more_than_the_key(),
+        }
+    }
+}
+
+/// Finds the targets for each routing key. The targets of the first key cost nothing extra. Those of further keys do,
+/// because a message can have thousands of keys that all match the same bindings.
+fn by_each_key(arrival: &Arrival<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
+    for (number, key) in arrival.routing_keys.iter().enumerate() {
+        let found = out.len();
+        matches(key, out);
+        if !arrival.work.take(1) || (number > 0 && !arrival.work.copy(out.len() - found)) {
+            return;
+        }
+    }
+}
+
+/// Why an exchange cannot be declared with these arguments. Clients receive this text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidArguments(pub String);
+
+/// Checks the arguments of an exchange declaration.
+pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidArguments> {
+    match kind {
+        Kind::Direct
+        | Kind::Fanout
+        | Kind::Topic
+        | Kind::Headers
+        | Kind::ModulusHash
+        | Kind::Random
+        | Kind::LocalRandom
+        | Kind::JmsTopic => Ok(()),
+        Kind::RecentHistory => match arguments.get(HISTORY_LEN) {
+            None => Ok(()),
+            Some(len) if len.as_i64().is_some_and(|len| len > 0) => Ok(()),
+            Some(len) => Err(InvalidArguments(format!(
+                "Invalid argument {}, '{HISTORY_LEN}' must be a positive integer",
+                term::print(len)
+            ))),
+        },
+        Kind::ConsistentHash => hashed::validate_arguments(arguments),
+        Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
+            None => Err(InvalidArguments(format!(
+                "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
+            ))),
+            Some(name) => match name.parse::<Kind>() {
+                Err(UnknownKind) => Err(InvalidArguments(format!("unknown exchange type '{name}'"))),
+                Ok(kind) if kind.keeps_messages() => Err(InvalidArguments(format!(
+                    "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
+                ))),
+                Ok(kind) => validate_arguments(kind, arguments),
+            },
+        },
+    }
+}
+
+/// Why a binding is not valid for its exchange's type. Clients receive this text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidBinding(pub String);
+
+/// Checks a binding to an exchange with the routing rules of `kind`.
+pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Result<(), InvalidBinding> {
+    match kind {
+        Kind::Direct | Kind::Fanout | Kind::ModulusHash | Kind::Random | Kind::RecentHistory | Kind::Delayed => Ok(()),
+        Kind::LocalRandom if routing_key.is_empty() => Ok(()),
+        Kind::LocalRandom => Err(InvalidBinding(format!(
+            "Non empty binding '{routing_key}' key not permitted"
+        ))),
+        Kind::Topic => topic::validate(routing_key),
+        Kind::Headers => headers::validate(arguments),
+        Kind::JmsTopic => jms_topic::validate(arguments),
+        Kind::ConsistentHash => hashed::validate_binding(routing_key),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,61 @@
+//! Limits the cost of routing one message.
+//!
+//! Topic patterns that start with `#` are compared from every word of a routing key on, and a message can have
+//! thousands of keys in its `CC` header. A client that chooses both could otherwise keep a thread busy for minutes with
+//! a few small messages.
+
+use std::cell::Cell;
+
+/// A message is refused if its routing takes more steps. A step takes about 50 ns. A key of eight words never needs so
+/// many steps, whatever the patterns.
+const STEPS_MAX: u32 = 100_000;
+
+/// When a connection or queue has taken this many steps, it stops routing messages and lets others have their turn.
+pub const TURN_STEPS_MAX: u32 = 100_000;
+
+/// Copying this many targets takes as long as one step.
+const TARGETS_PER_STEP: usize = 8;
+
+/// A message is refused if it is compared with more arguments of header bindings and terms of selectors. Each message
+/// is compared with all such bindings of its exchange, so this limit is higher.
+const COMPARISONS_MAX: u32 = 1_000_000;
+
+/// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.
+#[derive(Clone, Debug, Default)]
+pub struct Work {
+    steps: Cell<u32>,
+    comparisons: Cell<u32>,
+}
+
+impl Work {
+    /// Adds steps. Returns false if the limit is exceeded and the search must stop.
+    pub fn take(&self, steps: usize) -> bool {
+        self.add(&self.steps, steps)
+    }
+
+    /// Adds comparisons of headers. Returns false in the same case as [`Work::take`].
+    pub fn compare(&self, comparisons: usize) -> bool {
+        self.add(&self.comparisons, comparisons)
+    }
+
+    fn add(&self, counter: &Cell<u32>, count: usize) -> bool {
+        counter.set(counter.get().saturating_add(u32::try_from(count).unwrap_or(u32::MAX)));
+        !self.is_too_much()
+    }
+
+    /// Adds the cost of copying targets. Returns false in the same case as [`Work::take`].
+    pub fn copy(&self, targets: usize) -> bool {
+        self.take(targets / TARGETS_PER_STEP)
+    }
+
+    /// The number of steps and comparisons so far.
+    #[inline]
+    pub fn steps(&self) -> u32 {
+        self.steps.get().saturating_add(self.comparisons.get())
+    }
+
+    /// Whether the limit was exceeded, so that not all targets were found.
+    pub fn is_too_much(&self) -> bool {
+        self.steps.get() > STEPS_MAX || self.comparisons.get() > COMPARISONS_MAX
+    }
+}

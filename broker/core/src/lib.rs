@@ -1,0 +1,16 @@
+//! The broker's pure cores: the data model, the AMQP codec, routing, and the state machines of metadata and queues.
+//!
+//! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
+//!
+//! There is no link-time optimization, so small functions that other crates call for each message are `#[inline]`.
+
+pub mod amqp;
+pub mod auth;
+pub mod exchange;
+pub mod message;
+pub mod metadata;
+pub mod model;
+pub mod name;
+pub mod pattern;
+pub mod queue;
+pub mod queue_settings;

@@ -1,0 +1,249 @@
+//! The parts of a message's properties that the broker itself reads and writes.
+
+use bytes::{Bytes, BytesMut};
+use sha2::{Digest as _, Sha256};
+use warren_proto::record::{Stored, put_short_string};
+
+use crate::model::short_str::LEN_MAX;
+use crate::model::{Glance, Properties, Table, Value, encoding, with_headers};
+
+/// The `delivery_mode` of a persistent message.
+const PERSISTENT: u8 = 2;
+/// The longest expiration: ten years, in milliseconds.
+const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
+
+/// Why the broker does not accept a message's properties.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Invalid {
+    pub text: String,
+}
+
+impl From<encoding::Error> for Invalid {
+    fn from(error: encoding::Error) -> Self {
+        let text = format!("cannot decode: {error}");
+        Self { text }
+    }
+}
+
+/// Everything in a message's properties that affects how the broker handles it. Read when the message is published.
+#[derive(Debug, Default)]
+pub struct Facts {
+    pub persistent: bool,
+    pub priority: Option<u8>,
+    pub ttl_ms: Option<u64>,
+    /// The routing keys from the CC and BCC headers, if there are any.
+    pub copies: Option<Copies>,
+}
+
+impl Facts {
+    /// Reads the options. Fails if the expiration is not a number, or CC or BCC is not a list of routing keys.
+    #[inline]
+    pub fn read(properties: &Bytes, glance: &Glance) -> Result<Self, Invalid> {
+        let copies = match &glance.headers {
+            Some(headers) => copies(properties, headers)?,
+            None => None,
+        };
+        Ok(Self {
+            persistent: glance.delivery_mode == Some(PERSISTENT),
+            priority: glance.priority,
+            ttl_ms: glance.expiration.as_deref().map(expiration_ms).transpose()?,
+            copies,
+        })
+    }
+}
+
+/// Parses the expiration property, a decimal number of milliseconds.
+pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
+    let refused = |term: String| Invalid {
+        text: format!("invalid expiration '{text}': {term}"),
+    };
+    let sign_len = usize::from(text.starts_with(['-', '+']));
+    let digits_len = text[sign_len..].bytes().take_while(u8::is_ascii_digit).count();
+    if digits_len == 0 {
+        return Err(refused("no_integer".to_owned()));
+    }
+    let (number, rest) = text.split_at(sign_len + digits_len);
+    if !rest.is_empty() {
+        return Err(refused(format!("{{leftover_string,\"{rest}\"}}")));
+    }
+    let is_negative = number.starts_with('-');
+    let value = number.parse::<i128>();
+    let fits = |value: &i128| (0..=EXPIRATION_MS_MAX).contains(value);
+    match value
+        .as_ref()
+        .ok()
+        .filter(|value| fits(value))
+        .map(|value| u64::try_from(*value))
+    {
+        Some(Ok(value)) => Ok(value),
+        _ => {
+            let why = if is_negative {
+                "value_negative"
+            } else {
+                "value_too_large"
+            };
+            let value = value.map_or_else(|_| number.to_owned(), |value| value.to_string());
+            Err(refused(format!("{{{why},{value}}}")))
+        }
+    }
+}
+
+/// Additional routing keys from a message's headers, and the properties to store.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Copies {
+    /// The keys from both headers.
+    pub routing_keys: Vec<String>,
+    /// The keys from BCC, encoded as queues store them.
+    pub bcc: Vec<u8>,
+    /// The properties without the BCC header.
+    pub properties: Bytes,
+}
+
+impl Copies {
+    /// All routing keys of the message, each once: its own key `own` first.
+    #[inline]
+    pub fn all_keys<'a>(&'a self, own: &'a str) -> Vec<&'a str> {
+        let mut further: Vec<&str> = self.routing_keys.iter().map(String::as_str).collect();
+        further.sort_unstable();
+        further.dedup();
+        // The message's own key must be first, because some exchanges use no other.
+        let others = further.into_iter().filter(|key| *key != own);
+        std::iter::once(own).chain(others).collect()
+    }
+}
+
+/// Reads the CC and BCC headers. Returns `None` if the message has neither.
+pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copies>, Invalid> {
+    if !headers.windows(2).any(|pair| pair == b"CC") {
+        return Ok(None);
+    }
+    let mut table = Table::decode(headers)?;
+    let mut routing_keys = Vec::new();
+    let mut bcc = Vec::new();
+    for name in ["CC", "BCC"] {
+        let Some(value) = table.get(name) else { continue };
+        let Some(keys) = value.as_array() else {
+            let text = format!(
+                "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
+                value.type_name()
+            );
+            return Err(Invalid { text });
+        };
+        // Entries that are not strings are ignored.
+        let keys = || keys.iter().filter_map(Value::as_str);
+        if let Some(key) = keys().find(|key| key.len() > LEN_MAX) {
+            let text = format!("invalid message: {{routing_key_too_long,\"{name}\",{}}}", key.len());
+            return Err(Invalid { text });
+        }
+        routing_keys.extend(keys().map(str::to_owned));
+        if name == "BCC" {
+            keys().for_each(|key| put_short_string(&mut bcc, key.as_bytes()));
+        }
+    }
+    if routing_keys.is_empty() && !table.contains("BCC") {
+        return Ok(None);
+    }
+    let properties = match table.remove("BCC") {
+        Some(_) => with_headers(properties, Some(&table), true)?,
+        None => properties.clone(),
+    };
+    Ok(Some(Copies {
+        routing_keys,
+        bcc,
+        properties,
+    }))
+}
+
+/// The header with the deduplication key, for queues that deduplicate.
+const DEDUPLICATION: &str = "x-deduplication-header";
+
+/// Whether the properties might contain a deduplication key. Cheap, but can be true for properties without one.
+pub(crate) fn may_have_deduplication_key(properties: &[u8]) -> bool {
+    properties
+        .windows(DEDUPLICATION.len())
+        .any(|window| window == DEDUPLICATION.as_bytes())
+}
+
+/// A digest of the deduplication key; 0 if the message has none. The same in every build. Equal numbers have the same
+/// digest, whatever their integer type.
+pub(crate) fn deduplication_key(properties: &[u8]) -> u128 {
+    if !may_have_deduplication_key(properties) {
+        return 0;
+    }
+    // Properties were checked when the message was published, so decoding does not fail.
+    let properties = Properties::decode(&Bytes::copy_from_slice(properties)).unwrap_or_default();
+    let headers = properties.headers.unwrap_or_default();
+    let Some(value) = headers.get(DEDUPLICATION) else {
+        return 0;
+    };
+    let digest = match (value.as_i64(), value.as_str()) {
+        (Some(number), _) => Sha256::new_with_prefix("number").chain_update(number.to_le_bytes()),
+        (None, Some(text)) => Sha256::new_with_prefix("text").chain_update(text),
+        (None, None) => {
+            let mut encoded = BytesMut::new();
+            value.encode(&mut encoded);
+            Sha256::new_with_prefix("other").chain_update(encoded)
+        }
+    };
+    let digest: [u8; 32] = digest.finalize().into();
+    let (half, _) = digest.split_at(16);
+    u128::from_le_bytes(half.try_into().expect("sixteen bytes")).max(1)
+}
+
+/// The properties of a redelivered message, for consumers of a quorum queue: with the headers `x-acquired-count` and
+/// `x-delivery-count`.
+///
+/// If the properties cannot be decoded, they stay unchanged. Publishers cannot store such properties.
+pub fn redelivery(properties: &Bytes, acquired: u32, failed: u32) -> Bytes {
+    let Ok(decoded) = Properties::decode(properties) else {
+        return properties.clone();
+    };
+    let mut headers = decoded.headers.unwrap_or_default();
+    headers.remove("x-delivery-count");
+    headers.insert("x-acquired-count", Value::I64(i64::from(acquired)));
+    if failed > 0 {
+        headers.insert("x-delivery-count", Value::I64(i64::from(failed)));
+    }
+    with_headers(properties, Some(&headers), true).unwrap_or_else(|_| properties.clone())
+}
+
+/// The timestamp property of the message in a publish payload.
+pub fn timestamp(payload: &Bytes) -> Option<u64> {
+    let stored = Stored::decode(payload).ok()?;
+    Properties::decode(&payload.slice_ref(stored.properties))
+        .ok()?
+        .timestamp
+}
+
+const FILTER_VALUE: &str = "x-stream-filter-value";
+const OFFSET: &str = "x-stream-offset";
+
+/// The filter value of the message in a publish payload, for streams; `None` if it has none, or one that is not a
+/// string.
+pub fn filter_value(payload: &Bytes) -> Option<String> {
+    let stored = Stored::decode(payload).ok()?;
+    let may_have = |window: &[u8]| window == FILTER_VALUE.as_bytes();
+    if !stored.properties.windows(FILTER_VALUE.len()).any(may_have) {
+        return None;
+    }
+    let properties = Properties::decode(&payload.slice_ref(stored.properties)).ok()?;
+    let headers = properties.headers?;
+    headers.get(FILTER_VALUE)?.as_str().map(str::to_owned)
+}
+
+/// The properties of a message from a stream, with its offset as a header.
+///
+/// If the properties cannot be decoded, they stay unchanged. Publishers cannot store such properties.
+pub fn with_offset(properties: &Bytes, offset: u64) -> Bytes {
+    let Ok(decoded) = Properties::decode(properties) else {
+        return properties.clone();
+    };
+    let mut headers = decoded.headers.unwrap_or_default();
+    headers.remove(OFFSET);
+    headers.insert(OFFSET, Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)));
+    with_headers(properties, Some(&headers), true).unwrap_or_else(|_| properties.clone())
+}
+
+#[cfg(test)]
+mod tests;

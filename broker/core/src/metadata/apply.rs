@@ -1,0 +1,525 @@
+//! Applies a log entry: each command is checked completely, then performed, then answered.
+
+use std::sync::Arc;
+
+use warren_proto::NodeId;
+use warren_proto::machine::Meta;
+
+use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, SetPermissions};
+use super::edit::{Edit, VHOST_IDS};
+use super::facts::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
+use super::limits::Limits;
+use super::permission::Permission;
+use super::policy::Policy;
+use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, codec, moves, nodes};
+use crate::exchange;
+
+/// An id is the entry's index followed by a counter of this many bits.
+const ID_BITS: u32 = 16;
+
+/// The most ids, and so commands, that one entry can hold. Further commands are refused.
+pub const IDS_MAX: u64 = 1 << ID_BITS;
+
+pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
+    let mut used = 0;
+    for (request, change) in codec::commands(payload) {
+        let id = (meta.index << ID_BITS) | used;
+        used += match change {
+            Ok(Change::Bootstrap(_) | Change::AddVhost(_)) => VHOST_IDS,
+            _ => 1,
+        };
+        let outcome = if catalog.requests.first_time(request) {
+            let outcome = match change {
+                Ok(change) if change.since() > meta.version => Err(Refusal::NotYet {
+                    since: change.since(),
+                    agreed: meta.version,
+                }),
+                Ok(_) if used > IDS_MAX => Err(Refusal::Malformed("too many commands in one entry")),
+                Ok(mut change) => {
+                    nodes::omit_forgotten(catalog, &mut change);
+                    perform(Edit { catalog, out, id }, change)
+                }
+                Err(refusal) => Err(refusal),
+            };
+            outcome.inspect_err(|refusal| catalog.requests.refuse(request, refusal))
+        } else if let Some(first) = catalog.requests.first_outcome(request) {
+            first.and(change).and_then(|change| repeated(catalog, &change))
+        } else {
+            out.push(Effect::OutcomeUnknown(request));
+            continue;
+        };
+        let outcome = outcome.unwrap_or_else(Outcome::Refused);
+        out.push(Effect::Answer { request, outcome });
+    }
+}
+
+impl Catalog {
+    /// A dry run: returns the metadata as it would be after these changes, or the position of the first change that
+    /// would be refused, with the reason.
+    pub fn dry_run<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<Self, Box<(usize, Refusal)>> {
+        let mut catalog = self.clone();
+        let mut told = Vec::new();
+        // Any unused ids will do: they never become visible.
+        let first = catalog
+            .routing_version
+            .max(catalog.groups.keys().next_back().copied().unwrap_or(0))
+            + 1;
+        for (at, change) in changes.enumerate() {
+            let (since, agreed) = (change.since(), self.version());
+            if since > agreed {
+                return Err(Box::new((at, Refusal::NotYet { since, agreed })));
+            }
+            let edit = Edit {
+                catalog: &mut catalog,
+                out: &mut told,
+                id: first + at as u64 * VHOST_IDS,
+            };
+            perform(edit, change.clone()).map_err(|refusal| Box::new((at, refusal)))?;
+            told.clear();
+        }
+        Ok(catalog)
+    }
+}
+
+/// The reply to a duplicate of a request that was performed. The change is not performed again, because that could undo
+/// later changes by others. A declared queue is looked up again, since it may have been deleted or replaced.
+fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
+    if let Change::DeclareQueue(declare) = change {
+        let queue = catalog.check_queue_declare(declare)?;
+        return queue
+            .map(Outcome::Queue)
+            .ok_or_else(|| Refusal::NoQueue(Resource::queue(&declare.vhost, &declare.name)));
+    }
+    Ok(Outcome::Done)
+}
+
+/// Nothing is changed before the last check of a command has passed.
+fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+    match change {
+        Change::Bootstrap(bootstrap) => self::bootstrap(edit, bootstrap),
+        Change::AddVhost(describe) => {
+            if edit.catalog.vhost(&describe.name).is_some() {
+                return Err(Refusal::VhostExists(describe.name));
+            }
+            edit.add_vhost(vhost(describe));
+        }
+        Change::SetVhost(describe) => match edit.catalog.vhosts.get_mut(&*describe.name) {
+            Some(space) => {
+                let limits = space.vhost.limits.clone();
+                space.vhost = Arc::new(Vhost {
+                    limits,
+                    ..vhost(describe)
+                });
+            }
+            None => return Err(Refusal::NoVhost(describe.name)),
+        },
+        Change::DeleteVhost { name } => {
+            if edit.catalog.space(&name)?.vhost.is_protected {
+                return Err(Refusal::VhostProtected);
+            }
+            edit.remove_vhost(&name);
+        }
+        Change::AddUser(add) => {
+            if edit.catalog.user(&add.name).is_some() {
+                return Err(Refusal::UserExists(add.name));
+            }
+            edit.put_user(user(add));
+        }
+        Change::ChangePassword { name, password } => {
+            let user = known_user(edit.catalog, &name)?;
+            edit.put_user(User { password, ..user });
+        }
+        Change::SetTags { name, tags } => {
+            let user = known_user(edit.catalog, &name)?;
+            edit.put_user(User { tags, ..user });
+        }
+        Change::DeleteUser { name } => {
+            known_user(edit.catalog, &name)?;
+            edit.remove_user(&name);
+        }
+        Change::SetPermissions(SetPermissions {
+            user,
+            vhost,
+            configure,
+            write,
+            read,
+        }) => {
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
+            edit.put_permission(user, vhost, Permission::new(&configure, &write, &read));
+        }
+        Change::ClearPermissions { user, vhost } => {
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
+            edit.catalog.permissions.remove(&(user, vhost));
+        }
+        Change::DeclareExchange(declare) => {
+            if edit.catalog.check_exchange_declare(&declare)?.is_none() {
+                let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
+                    return Err(Refusal::UnknownExchangeType(declare.kind));
+                };
+                let is_placed =
+                    matches!(&declare.delays, Some(Placement::Replicated { replicas, .. }) if !replicas.is_empty());
+                if kind.keeps_messages() && !is_placed {
+                    return Err(Refusal::Malformed("an exchange that keeps messages without replicas"));
+                }
+                edit.add_exchange(kind, declare);
+            }
+        }
+        Change::DeleteExchange(delete) => {
+            if let Some(exchange) = edit.catalog.check_exchange_delete(&delete)? {
+                edit.remove_exchange(&exchange);
+            }
+        }
+        Change::DeclareQueue(declare) => return declare_queue(edit, declare),
+        Change::DeleteQueue { group } => edit.remove_queue(group),
+        Change::PlaceQueue {
+            group,
+            replicas,
+            leader,
+        } => {
+            moves::place_queue(edit, group, replicas, leader)?;
+        }
+        Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
+        Change::SkipEntry { group, entry } => {
+            if let Some(queue) = edit
+                .catalog
+                .queue_by_group(group)
+                .cloned()
+                .filter(|queue| !queue.is_hidden())
+                && let Err(at) = queue.skipped_entries.binary_search(&entry)
+            {
+                let mut entries = queue.skipped_entries.clone();
+                entries.insert(at, entry);
+                edit.skip_entries(&queue, entries);
+            }
+        }
+        Change::DrainNode { node, draining } => moves::drain_node(edit, node, draining)?,
+        Change::Bind(bind) => {
+            if edit.catalog.check_bind(&bind)?.is_none() {
+                edit.add_binding(bind);
+            }
+        }
+        Change::Unbind(bind) => {
+            if let Some(binding) = edit.catalog.check_unbind(&bind)? {
+                edit.remove_binding(&binding);
+            }
+        }
+        Change::NodeUp {
+            run,
+            name,
+            address,
+            directory,
+            version,
+            sessions_from,
+        } => {
+            let agreed = edit.catalog.version();
+            if version < agreed {
+                return Err(Refusal::TooOld {
+                    node: name,
+                    supported: version,
+                    agreed,
+                });
+            }
+            node_up(
+                edit,
+                Announcement {
+                    run,
+                    name,
+                    address,
+                    directory,
+                    version,
+                    sessions_from,
+                },
+            );
+        }
+        Change::RaiseVersion { version, nodes } => {
+            // A node that has restarted since the proposal may run an older build now.
+            let known = edit.catalog.nodes.values().map(|node| node.run);
+            if !known.eq(nodes) {
+                return Err(Refusal::NodesChanged);
+            }
+            if version > edit.catalog.version() {
+                edit.catalog.version = version;
+                edit.reconfigure_queues();
+            }
+        }
+        Change::NodeDown { run } => node_down(edit, run),
+        Change::JoinNode {
+            node,
+            name,
+            address,
+            directory,
+        } => nodes::join(edit, node, name, address, directory)?,
+        Change::NodeForgotten { node } => {
+            nodes::check_forget(edit.catalog, node)?;
+            nodes::forget(&mut edit, node, 0);
+        }
+        Change::ForceRecovery {
+            survivors,
+            until,
+            cluster_id,
+        } => nodes::force_recovery(edit, &survivors, until, cluster_id)?,
+        Change::ForceQueueRecovery {
+            group,
+            survivors,
+            obeyed,
+        } => nodes::force_queue_recovery(&mut edit, group, &survivors, obeyed)?,
+        Change::SessionEnded { session } => edit.remove_exclusive(session),
+        Change::SetPolicy(set) => {
+            edit.catalog.space(&set.vhost)?;
+            let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
+            edit.put_policy(&vhost, operator, &name, Some(Policy::new(set)));
+        }
+        Change::ClearPolicy { vhost, name, operator } => {
+            let space = edit.catalog.space(&vhost)?;
+            if !space.policies.contains_key(&(operator, name.clone())) {
+                return Err(Refusal::NoParameter);
+            }
+            edit.put_policy(&vhost, operator, &name, None);
+        }
+        Change::SetVhostLimits { vhost, limits } => match edit.catalog.vhosts.get_mut(&*vhost) {
+            Some(space) => Arc::make_mut(&mut space.vhost).limits = limits,
+            None => return Err(Refusal::NoVhost(vhost)),
+        },
+        Change::SetUserLimits { user, limits } => {
+            let user = known_user(edit.catalog, &user)?;
+            edit.put_user(User { limits, ..user });
+        }
+        Change::SetTopicPermission(set) => {
+            known_user(edit.catalog, &set.user)?;
+            edit.catalog.space(&set.vhost)?;
+            edit.put_topic_permission(set);
+        }
+        Change::ClearTopicPermission { user, vhost, exchange } => {
+            known_user(edit.catalog, &user)?;
+            edit.catalog.space(&vhost)?;
+            edit.remove_topic_permission(user, vhost, exchange);
+        }
+        Change::SetParameter(parameter) => {
+            let Parameter {
+                vhost,
+                component,
+                name,
+                value,
+            } = parameter;
+            if !(vhost.is_empty() && component.is_empty()) {
+                edit.catalog.space(&vhost)?;
+            }
+            edit.catalog.parameters.insert((vhost, component, name), value.into());
+        }
+        Change::ClearParameter { vhost, component, name } => {
+            let known = edit.catalog.parameters.remove(&(vhost, component, name));
+            known.ok_or(Refusal::NoParameter)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn vhost(describe: DescribeVhost) -> Vhost {
+    let DescribeVhost {
+        name,
+        description,
+        tags,
+        default_queue_type,
+        is_protected,
+    } = describe;
+    Vhost {
+        name,
+        description,
+        tags,
+        default_queue_type,
+        is_protected,
+        limits: Limits::default(),
+    }
+}
+
+fn user(add: AddUser) -> User {
+    let AddUser { name, password, tags } = add;
+    User {
+        name,
+        password,
+        tags,
+        limits: Limits::default(),
+    }
+}
+
+fn known_user(catalog: &Catalog, name: &crate::name::UserName) -> Result<User, Refusal> {
+    catalog
+        .user(name)
+        .map(|user| User::clone(user))
+        .ok_or_else(|| Refusal::NoUser(name.clone()))
+}
+
+fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
+    if edit.catalog.is_bootstrapped() {
+        return;
+    }
+    edit.catalog.cluster_id = bootstrap.cluster_id;
+    if edit.catalog.vhost(&bootstrap.vhost).is_none() {
+        edit.add_vhost(Vhost {
+            name: bootstrap.vhost.clone(),
+            ..Vhost::default()
+        });
+    }
+    let name = bootstrap.user.name.clone();
+    edit.put_user(user(bootstrap.user));
+    edit.put_permission(name, bootstrap.vhost, Permission::new(".*", ".*", ".*"));
+}
+
+fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, Refusal> {
+    if let Some(existing) = edit.catalog.check_queue_declare(&declare)? {
+        return Ok(Outcome::Queue(existing));
+    }
+    // The proposer has validated the arguments by its own build's rules. The machine only reads them.
+    checks::check_queue_flags(Kind::of(&declare.arguments), &declare)?;
+    match &declare.placement {
+        Placement::Transient { home } if declare.is_transient() => check_alive(edit.catalog, *home)?,
+        Placement::Replicated { replicas, .. } if !declare.is_transient() && !replicas.is_empty() => {}
+        _ => return Err(Refusal::Malformed("placement does not suit the queue")),
+    }
+    if let Some(owner) = declare.exclusive_owner {
+        check_alive(
+            edit.catalog,
+            NodeIncarnation {
+                node: owner.node,
+                incarnation: owner.incarnation,
+            },
+        )?;
+    }
+    let space = edit.catalog.space(&declare.vhost)?;
+    if let Some(max) = space.vhost.limits.queues_max()
+        && space.queues.len() as u64 >= max
+    {
+        return Err(Refusal::QueueLimit {
+            queue: declare.name,
+            vhost: declare.vhost,
+            max,
+        });
+    }
+    edit.add_queue(declare, None)
+        .map(Outcome::Queue)
+        .ok_or(Refusal::Malformed("queue without vhost"))
+}
+
+/// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
+fn check_alive(catalog: &Catalog, run: NodeIncarnation) -> Result<(), Refusal> {
+    match catalog.nodes.get(&run.node) {
+        Some(node) if node.run.incarnation > run.incarnation => Err(Refusal::NodeDown),
+        Some(node) if node.run.incarnation == run.incarnation && !node.live => Err(Refusal::NodeDown),
+        _ => Ok(()),
+    }
+}
+
+/// See [`Change::NodeUp`].
+struct Announcement {
+    run: NodeIncarnation,
+    name: String,
+    address: String,
+    directory: u64,
+    version: u16,
+    sessions_from: u64,
+}
+
+/// # When non-durable exchanges are deleted
+///
+/// They must not survive a full cluster restart. The log does not record the moment when all nodes were down, but each
+/// live incarnation proves that the cluster has been up continuously from some log position on (`since`). If its node
+/// was marked down while others were alive, it has joined a running cluster and inherits their `since`. If the node's
+/// previous incarnation still counts as alive, `since` is the new one's start, because it may be the first node to
+/// return after a full stop. An exchange is deleted when no live incarnation proves that the cluster has been up ever
+/// since the declaration.
+fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
+    let Announcement {
+        run,
+        name,
+        address,
+        directory,
+        version,
+        sessions_from,
+    } = announcement;
+    // A forgotten node has to join again. Until then its announcements are ignored.
+    if edit.catalog.is_forgotten(run.node, directory) || edit.catalog.is_gone(run.node) {
+        return;
+    }
+    let known = edit.catalog.nodes.get(&run.node).cloned();
+    let since = match &known {
+        // An old command that arrives late.
+        Some(known) if known.run.incarnation > run.incarnation => return,
+        Some(known) if known.run == run && known.live => known.since,
+        Some(known) if known.live => {
+            edit.out.push(Effect::NodeDown(known.run));
+            edit.id
+        }
+        // Take the latest `since`: an earlier one may belong to an incarnation that has ended unnoticed.
+        _ => {
+            let others = edit.catalog.nodes.values().filter(|node| node.live);
+            others.map(|node| node.since).max().unwrap_or(edit.id)
+        }
+    };
+    let draining = known.as_ref().is_some_and(|known| known.run == run && known.draining);
+    let first_group = match &known {
+        Some(known) if known.directory == directory => known.first_group,
+        _ => edit.id,
+    };
+    let joined = known.as_ref().map_or(0, |known| known.joined);
+    // An earlier announcement may arrive again, so `sessions_from` must not decrease.
+    let earlier = known.as_ref().filter(|known| known.run == run);
+    let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
+    let is_known = known
+        .as_ref()
+        .is_some_and(|known| known.name == name && known.address == address);
+    if !is_known {
+        edit.out.push(Effect::NodesChanged);
+    }
+    // A live node also counts as returned if it announces a new `sessions_from`.
+    let is_as_known = |known: Arc<Node>| known.run == run && known.live && known.sessions_from == sessions_from;
+    let returned = !known.is_some_and(is_as_known);
+    edit.catalog.nodes.insert(
+        run.node,
+        Arc::new(Node {
+            run,
+            live: true,
+            since,
+            name,
+            address,
+            draining,
+            directory,
+            first_group,
+            joined,
+            version,
+            sessions_from,
+        }),
+    );
+    if run.incarnation > 0 {
+        edit.remove_transient(run.node, run.incarnation - 1);
+    }
+    edit.remove_orphaned_exchanges();
+    if returned {
+        edit.out.push(Effect::NodeUp(run));
+    }
+}
+
+pub(super) fn node_down(mut edit: Edit<'_>, run: NodeIncarnation) {
+    edit.remove_transient(run.node, run.incarnation);
+    if let Some(known) = edit.catalog.nodes.get(&run.node).cloned()
+        && known.run.incarnation <= run.incarnation
+    {
+        mark_down(&mut edit, run.node, &known, run);
+    }
+    edit.remove_orphaned_exchanges();
+}
+
+fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, run: NodeIncarnation) {
+    if known.live {
+        edit.out.push(Effect::NodeDown(known.run));
+    }
+    edit.catalog.nodes.insert(
+        id,
+        Arc::new(Node {
+            run,
+            live: false,
+            ..known.clone()
+        }),
+    );
+}

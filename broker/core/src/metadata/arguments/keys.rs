@@ -1,0 +1,408 @@
+//! The table of queue arguments and policy keys: for each one its valid values, the queue types that support it, and the
+//! setting that it determines.
+
+use serde_json::Value as Json;
+
+use super::{Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow};
+use crate::metadata::policy::{Definition, checks};
+use crate::model::short_str::LEN_MAX;
+use crate::model::{Table, Value};
+use crate::name::RoutingKey;
+
+/// The arguments and policy keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older versions. Arguments
+/// are checked in this order.
+pub(super) static KEYS: &[Key] = &[
+    key("x-expires")
+        .argument(CQ, super::expires)
+        .policy(CQ, checks::positive, "queue expiry")
+        .operator(i64::min)
+        .read(ALL, |to, given| to.expires_ms = given.lower()),
+    key("x-message-ttl")
+        .argument(CQ, super::expiry)
+        .policy(CQ, checks::natural, "message TTL")
+        .operator(i64::min)
+        .read(ALL, |to, given| to.message_ttl_ms = given.lower()),
+    key("x-dead-letter-exchange")
+        .argument(CQ, super::longstr)
+        .policy(CQ, checks::text, "dead letter exchange name")
+        .read(ALL, |to, given| to.dead_letter_exchange = given.text().map(Into::into)),
+    key("x-dead-letter-routing-key")
+        .argument(CQ, super::dead_letter_routing_key)
+        .policy(CQ, checks::routing_key, "dead letter routing key")
+        .read(ALL, |to, given| to.dead_letter_routing_key = given.routing_key()),
+    key("x-dead-letter-strategy")
+        .argument(Q, super::dead_letter_strategy)
+        .policy(Q, checks::strategy, "dead letter strategy")
+        .read(Q, |to, given| to.dead_letter_strategy = given.dead_letter_strategy()),
+    key("x-max-length")
+        .argument(CQ, super::natural)
+        .policy(CQ, checks::natural, "maximum length")
+        .operator(i64::min)
+        .read(ALL, |to, given| to.len_max = given.lower()),
+    key("x-max-length-bytes")
+        .argument(ALL, super::natural)
+        .policy(ALL, checks::natural, "maximum length in bytes")
+        .operator(i64::min)
+        .read(ALL, |to, given| to.bytes_max = given.bytes_max()),
+    key("x-max-in-memory-length")
+        .argument(Q, super::natural)
+        .policy(Q, checks::natural, "maximum memory in bytes")
+        .operator(i64::min),
+    key("x-max-in-memory-bytes")
+        .argument(Q, super::natural)
+        .policy(Q, checks::natural, "maximum memory in bytes")
+        .operator(i64::min),
+    // Without effect on quorum queues, which have their levels built in.
+    key("x-max-priority")
+        .argument(CQ, super::max_priority)
+        .read(ALL, |to, given| to.priority_max = given.argument()),
+    key("x-overflow")
+        .argument(CQ, super::overflow)
+        .policy(CQ, checks::overflow, "overflow value")
+        .operator(operator_wins)
+        .read(ALL, |to, given| to.overflow = given.overflow()),
+    key("x-queue-mode")
+        .argument(C, super::anything)
+        .policy(C, checks::mode, "queue-mode value"),
+    key("x-queue-version")
+        .argument(C, super::queue_version)
+        .policy(ALL, checks::version, "queue-version value")
+        .operator(operator_wins),
+    key("x-single-active-consumer")
+        .argument(CQ, super::boolean)
+        .read(ALL, |to, given| to.single_active_consumer = given.is_true()),
+    key("x-queue-type").argument(ALL, super::queue_type),
+    key("x-quorum-initial-group-size")
+        .argument(Q, super::positive)
+        .read(CQ, |to, given| to.group_size = given.argument()),
+    key("x-delivery-limit")
+        .argument(Q, super::anything)
+        .policy(Q, checks::integer, "delivery limit")
+        .operator(stricter_limit)
+        .read(Q, |to, given| to.delivery_limit = given.delivery_limit()),
+    key("x-consumer-timeout")
+        .argument(Q, super::natural)
+        .policy(ALL, checks::natural, "consumer timeout")
+        .read(ALL, |to, given| to.consumer_timeout_ms = given.argument_or_policy()),
+    key("x-consumer-disconnected-timeout")
+        .argument(Q, super::natural)
+        .policy(ALL, checks::natural, "consumer disconnected timeout")
+        .read(Q, |to, given| to.disconnected_timeout_ms = given.argument_or_policy()),
+    key("x-delayed-retry-type")
+        .argument(Q, super::anything)
+        .policy(
+            ALL,
+            checks::retry_type,
+            "delayed retry type. Must be one of: all, failed, returned, disabled",
+        )
+        .operator(operator_wins)
+        .read(Q, |to, given| to.delayed_retry = given.delayed_retry()),
+    key("x-delayed-retry-min")
+        .argument(Q, super::anything)
+        .policy(
+            ALL,
+            checks::positive,
+            "delayed retry minimum delay. Must be a positive integer",
+        )
+        .operator(i64::max),
+    key("x-delayed-retry-max")
+        .argument(Q, super::anything)
+        .policy(
+            ALL,
+            checks::positive,
+            "delayed retry maximum delay. Must be a positive integer",
+        )
+        .operator(i64::min),
+    key("x-max-age")
+        .argument(S, super::max_age)
+        .policy(S, checks::max_age, "max age")
+        .read(S, |to, given| to.age_max_ms = given.age_ms()),
+    key("x-stream-max-segment-size-bytes")
+        .argument(S, super::natural)
+        .policy(S, checks::segment_size, "segment size")
+        .read(S, |to, given| to.segment_bytes = given.policy_or_argument()),
+    key("x-stream-filter-size-bytes").argument(S, super::natural).policy(
+        ALL,
+        checks::filter_size,
+        "filter size. Valid range is 16-255",
+    ),
+    key("x-initial-cluster-size")
+        .argument(S, super::positive)
+        .policy(S, checks::natural, "cluster size")
+        .read(S, |to, given| to.group_size = given.policy_or_argument()),
+    key("x-message-deduplication")
+        .argument(CQ, super::boolean)
+        .read(ALL, |to, given| to.deduplicates = given.is_true()),
+    key("x-queue-leader-locator")
+        .argument(ALL, super::leader_locator)
+        .policy(ALL, checks::locator, "queue leader locator value")
+        .read(ALL, |to, given| to.leader_locator = given.leader_locator()),
+    key("x-queue-master-locator")
+        .argument(C, super::anything)
+        .policy(C, checks::text, "queue master locator value"),
+    key("alternate-exchange").policy(ALL, checks::text, "alternate exchange name"),
+    key("federation-upstream").policy(ALL, checks::text, "federation upstream name"),
+    key("federation-upstream-pattern").policy(ALL, checks::text, "federation upstream name pattern"),
+    key("federation-upstream-set").policy(ALL, checks::text, "federation upstream set name"),
+    key("filter-field-names").policy(QS, checks::anything, "list of filter fields"),
+    key("ha-mode").policy(C, checks::text, "ha-mode"),
+    key("ha-params").policy(C, checks::anything, "ha-params"),
+    key("ha-promote-on-failure").policy(C, checks::text, "ha-promote-on-failure"),
+    key("ha-promote-on-shutdown").policy(C, checks::text, "ha-promote-on-shutdown"),
+    key("ha-sync-batch-size").policy(ALL, checks::natural, "ha-sync-batch-size"),
+    key("ha-sync-mode").policy(C, checks::text, "ha-sync-mode"),
+    key("routing-key").policy(ALL, checks::text, "routing key"),
+    key("shards-per-node").policy(ALL, checks::positive, "number of shards"),
+    key("target-group-size")
+        .policy(Q, checks::positive, "qq target count value")
+        .operator(i64::max),
+];
+
+/// The default delivery limit of quorum queues.
+const DELIVERY_LIMIT_DEFAULT: u32 = 20;
+
+/// A set of queue types.
+type Kinds = &'static [Kind];
+const C: Kinds = &[Kind::Classic];
+const Q: Kinds = &[Kind::Quorum];
+const S: Kinds = &[Kind::Stream];
+const CQ: Kinds = &[Kind::Classic, Kind::Quorum];
+const QS: Kinds = &[Kind::Quorum, Kind::Stream];
+const ALL: Kinds = &[Kind::Classic, Kind::Quorum, Kind::Stream];
+
+/// Checks one of a queue's arguments. The error is RabbitMQ's Erlang term.
+type Check = fn(&Value, &Table) -> Result<(), String>;
+/// Merges the numbers of a user policy and of an operator policy.
+type Merge = fn(i64, i64) -> i64;
+type Read = fn(&mut Arguments, Given<'_>);
+
+/// A row of [`KEYS`].
+#[derive(Clone, Copy)]
+pub(super) struct Key {
+    /// An argument's name begins with `x-`, and its policy key is the rest.
+    pub(super) name: &'static str,
+    argument: Option<(Kinds, Check)>,
+    policy: Option<PolicyRule>,
+    operator: Option<Merge>,
+    read: Option<(Kinds, Read)>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct PolicyRule {
+    /// Queues of other types ignore the whole policy if it has this key.
+    pub(crate) kinds: Kinds,
+    pub(crate) check: fn(&Json) -> bool,
+    /// What error texts call the value.
+    pub(crate) noun: &'static str,
+}
+
+const fn key(name: &'static str) -> Key {
+    Key {
+        name,
+        argument: None,
+        policy: None,
+        operator: None,
+        read: None,
+    }
+}
+
+impl Key {
+    /// Queues of these types accept the argument, and others refuse it.
+    const fn argument(mut self, kinds: Kinds, check: Check) -> Self {
+        self.argument = Some((kinds, check));
+        self
+    }
+
+    /// User policies may have the key.
+    const fn policy(mut self, kinds: Kinds, check: fn(&Json) -> bool, noun: &'static str) -> Self {
+        self.policy = Some(PolicyRule { kinds, check, noun });
+        self
+    }
+
+    /// Operator policies may have the key as well.
+    const fn operator(mut self, merge: Merge) -> Self {
+        self.operator = Some(merge);
+        self
+    }
+
+    /// Determines a setting of queues of these types. `read` also runs if no value is given.
+    const fn read(mut self, kinds: Kinds, read: Read) -> Self {
+        self.read = Some((kinds, read));
+        self
+    }
+
+    /// The argument's check, if queues of this type accept the argument.
+    pub(super) fn argument_check(&self, kind: Kind) -> Option<Check> {
+        let (kinds, check) = self.argument?;
+        kinds.contains(&kind).then_some(check)
+    }
+
+    /// Whether only queues of other types accept the argument.
+    pub(super) fn is_argument_of_others(&self, kind: Kind) -> bool {
+        self.argument.is_some_and(|(kinds, _)| !kinds.contains(&kind))
+    }
+}
+
+fn policy_key(name: &str) -> &str {
+    name.strip_prefix("x-").unwrap_or(name)
+}
+
+/// `None` if policies may not have this key.
+pub(crate) fn policy_rule(key: &str) -> Option<PolicyRule> {
+    KEYS.iter().find(|known| policy_key(known.name) == key)?.policy
+}
+
+/// `None` if operator policies may not have this key.
+pub(crate) fn operator_merge(key: &str) -> Option<Merge> {
+    KEYS.iter().find(|known| policy_key(known.name) == key)?.operator
+}
+
+fn operator_wins(_user: i64, operator: i64) -> i64 {
+    operator
+}
+
+/// The stricter of two limits, where a negative one means no limit.
+fn stricter_limit(one: i64, other: i64) -> i64 {
+    match (one < 0, other < 0) {
+        (false, false) => one.min(other),
+        (true, _) => other,
+        (false, true) => one,
+    }
+}
+
+impl Arguments {
+    /// Parses the arguments, ignoring malformed ones.
+    pub fn read(kind: Kind, arguments: &Table) -> Self {
+        Self::merged(kind, arguments, &Definition::new())
+    }
+
+    /// The same for a queue whose policies have this definition.
+    pub(crate) fn merged(kind: Kind, arguments: &Table, definition: &Definition) -> Self {
+        let mut settings = Self::default();
+        for &Key { name, read, .. } in KEYS {
+            if let Some((kinds, read)) = read
+                && kinds.contains(&kind)
+            {
+                let given = Given {
+                    name,
+                    kind,
+                    arguments,
+                    definition,
+                };
+                read(&mut settings, given);
+            }
+        }
+        settings
+    }
+}
+
+/// The values that a queue's arguments and its policies give for the argument `name`. The methods choose between them.
+#[derive(Clone, Copy)]
+struct Given<'a> {
+    name: &'static str,
+    kind: Kind,
+    arguments: &'a Table,
+    definition: &'a Definition,
+}
+
+impl<'a> Given<'a> {
+    fn argument<T: TryFrom<i128>>(self) -> Option<T> {
+        T::try_from(super::integer(self.arguments.get(self.name)?)?).ok()
+    }
+
+    fn policy<T: TryFrom<i128>>(self) -> Option<T> {
+        let number = self.definition.get(policy_key(self.name))?.as_number()?;
+        T::try_from(number.as_i128()?).ok()
+    }
+
+    fn argument_or_policy(self) -> Option<u64> {
+        self.argument().or_else(|| self.policy())
+    }
+
+    fn policy_or_argument<T: TryFrom<i128>>(self) -> Option<T> {
+        self.policy().or_else(|| self.argument())
+    }
+
+    fn lower(self) -> Option<u64> {
+        self.argument::<u64>().into_iter().chain(self.policy::<u64>()).min()
+    }
+
+    fn policy_text(self) -> Option<&'a str> {
+        self.definition.get(policy_key(self.name))?.as_str()
+    }
+
+    /// The argument's text, or else the policy's.
+    fn text(self) -> Option<&'a str> {
+        super::text(self.arguments, self.name).or_else(|| self.policy_text())
+    }
+
+    fn is_true(self) -> bool {
+        matches!(self.arguments.get(self.name), Some(Value::Bool(true)))
+    }
+
+    /// `None` if the key is too long for a message.
+    fn routing_key(self) -> Option<RoutingKey> {
+        self.text().filter(|key| key.len() <= LEN_MAX).map(RoutingKey::from)
+    }
+
+    fn dead_letter_strategy(self) -> DeadLetterStrategy {
+        match self.text() {
+            Some("at-least-once") => DeadLetterStrategy::AtLeastOnce,
+            _ => DeadLetterStrategy::AtMostOnce,
+        }
+    }
+
+    fn bytes_max(self) -> Option<u64> {
+        match self.kind {
+            Kind::Classic | Kind::Quorum => self.lower(),
+            Kind::Stream => self.policy_or_argument(),
+        }
+    }
+
+    /// The policy wins only in quorum queues. A mode that the queue type does not support gives the default.
+    fn overflow(self) -> Overflow {
+        let overriding = self.policy_text().filter(|_| self.kind == Kind::Quorum);
+        match (overriding.or_else(|| self.text()), self.kind) {
+            (Some("reject-publish"), _) => Overflow::RejectPublish,
+            (Some("reject-publish-dlx"), Kind::Classic) => Overflow::RejectPublishDlx,
+            _ => Overflow::DropHead,
+        }
+    }
+
+    fn delivery_limit(self) -> Option<u32> {
+        let limits = self.argument::<i64>().into_iter().chain(self.policy::<i64>());
+        match limits.reduce(stricter_limit) {
+            Some(limit) => (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX)),
+            None => Some(DELIVERY_LIMIT_DEFAULT),
+        }
+    }
+
+    /// `None` unless both the type and the minimum delay are set. The maximum defaults to the minimum.
+    fn delayed_retry(self) -> Option<DelayedRetry> {
+        let (failed, returned) = match self.text()? {
+            "all" => (true, true),
+            "failed" => (true, false),
+            "returned" => (false, true),
+            _ => return None,
+        };
+        let delay_ms = |name: &'static str| Self { name, ..self }.argument_or_policy();
+        let min_ms = delay_ms("x-delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
+        Some(DelayedRetry {
+            failed,
+            returned,
+            min_ms,
+            max_ms: delay_ms("x-delayed-retry-max").unwrap_or(min_ms),
+        })
+    }
+
+    fn age_ms(self) -> Option<u64> {
+        self.policy_text().or_else(|| self.text()).and_then(super::age_ms)
+    }
+
+    fn leader_locator(self) -> Option<LeaderLocator> {
+        Some(match self.text()? {
+            "client-local" => LeaderLocator::ClientLocal,
+            _ => LeaderLocator::Balanced,
+        })
+    }
+}

@@ -1,0 +1,328 @@
+//! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
+
+use serde::{Deserialize, Serialize};
+use warren_proto::record::SessionId;
+use warren_proto::{GroupId, NodeId, version};
+
+use super::facts::{Destination, NodeIncarnation, Placement};
+use super::limits::Limits;
+use super::policy::SetPolicy;
+use crate::auth::PasswordHash;
+use crate::model::Table;
+use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
+
+/// A change of the metadata. Proposed anywhere, applied everywhere.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Change {
+    /// Has no effect on a cluster that has been bootstrapped.
+    Bootstrap(Bootstrap),
+    AddVhost(DescribeVhost),
+    /// Replaces a vhost's description, tags, default queue type and deletion protection.
+    SetVhost(DescribeVhost),
+    /// Deletes everything in it as well.
+    DeleteVhost {
+        name: VhostName,
+    },
+    AddUser(AddUser),
+    ChangePassword {
+        name: UserName,
+        #[serde(with = "super::codec::password")]
+        password: Option<PasswordHash>,
+    },
+    SetTags {
+        name: UserName,
+        tags: Vec<String>,
+    },
+    DeleteUser {
+        name: UserName,
+    },
+    SetPermissions(SetPermissions),
+    ClearPermissions {
+        user: UserName,
+        vhost: VhostName,
+    },
+    DeclareExchange(DeclareExchange),
+    DeleteExchange(DeleteExchange),
+    DeclareQueue(DeclareQueue),
+    /// Deletes the queue. Also succeeds if it does not exist.
+    DeleteQueue {
+        group: GroupId,
+    },
+    /// Sets a replicated queue's target replicas and its preferred leader (0: any). The queue's leader then
+    /// reconfigures its group.
+    PlaceQueue {
+        group: GroupId,
+        replicas: Vec<NodeId>,
+        leader: NodeId,
+    },
+    /// Reports that the queue's group now consists of exactly the target replicas of this placement epoch.
+    QueueMoved {
+        group: GroupId,
+        placement_epoch: u64,
+    },
+    /// The queue's replicas must not apply this entry of their log, because they crash on it.
+    SkipEntry {
+        group: GroupId,
+        entry: u64,
+    },
+    /// Starts or stops moving leaders and clients off the node. Draining ends when the node restarts.
+    DrainNode {
+        node: NodeId,
+        draining: bool,
+    },
+    Bind(Bind),
+    Unbind(Bind),
+    NodeUp {
+        run: NodeIncarnation,
+        name: String,
+        address: String,
+        /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
+        directory: u64,
+        /// The highest entry version that the node supports.
+        version: u16,
+        /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
+        sessions_from: u64,
+    },
+    /// Raises the entry version that leaders may use. `nodes` lists the incarnations known to support it. Refused
+    /// unless they are exactly the cluster's current ones.
+    RaiseVersion {
+        version: u16,
+        nodes: Vec<NodeIncarnation>,
+    },
+    /// All incarnations of `run.node` up to `run.incarnation` have ended.
+    NodeDown {
+        run: NodeIncarnation,
+    },
+    /// Adds the node to the cluster. Idempotent.
+    JoinNode {
+        node: NodeId,
+        name: String,
+        address: String,
+        /// The id of its data directory, which is the first incarnation that used it.
+        directory: u64,
+    },
+    /// Forced recovery after quorum loss: the cluster continues with the survivors' data and forgets all other nodes.
+    ForceRecovery {
+        survivors: Vec<NodeId>,
+        /// The other nodes' data directories are forgotten up to this id, inclusive.
+        until: u64,
+        /// The new cluster id.
+        cluster_id: String,
+    },
+    /// Forced recovery of one queue: it continues with the data of these replicas, at most two.
+    ForceQueueRecovery {
+        group: GroupId,
+        survivors: Vec<NodeId>,
+        /// The recovery epoch of the survivors' replicas. If the queue is in another epoch, a later forced recovery
+        /// has abandoned these replicas, and the change is refused.
+        obeyed: u64,
+    },
+    /// The node is no longer part of the cluster, for good. Refused while queues have replicas there.
+    NodeForgotten {
+        node: NodeId,
+    },
+    /// Deletes the session's exclusive queues.
+    SessionEnded {
+        session: SessionId,
+    },
+    /// Adds a policy, or replaces the one with the same name.
+    SetPolicy(SetPolicy),
+    ClearPolicy {
+        vhost: VhostName,
+        name: String,
+        operator: bool,
+    },
+    /// Replaces all limits of the vhost.
+    SetVhostLimits {
+        vhost: VhostName,
+        limits: Limits,
+    },
+    /// Replaces all limits of the user.
+    SetUserLimits {
+        user: UserName,
+        limits: Limits,
+    },
+    SetTopicPermission(SetTopicPermission),
+    /// Without `exchange`, clears the permissions for all exchanges.
+    ClearTopicPermission {
+        user: UserName,
+        vhost: VhostName,
+        exchange: Option<ExchangeName>,
+    },
+    SetParameter(Parameter),
+    ClearParameter {
+        vhost: VhostName,
+        component: String,
+        name: String,
+    },
+}
+
+impl Change {
+    /// The entry version that introduced this change. The change is refused until the cluster has agreed on that
+    /// version, because some node might not understand it. A new field or value, such as a new exchange type, gets an
+    /// arm with a guard.
+    pub fn since(&self) -> u16 {
+        match self {
+            // No wildcard: a new change must state its version.
+            Self::Bootstrap(_)
+            | Self::AddVhost(_)
+            | Self::SetVhost(_)
+            | Self::DeleteVhost { .. }
+            | Self::AddUser(_)
+            | Self::ChangePassword { .. }
+            | Self::SetTags { .. }
+            | Self::DeleteUser { .. }
+            | Self::SetPermissions(_)
+            | Self::ClearPermissions { .. }
+            | Self::DeclareExchange(_)
+            | Self::DeleteExchange(_)
+            | Self::DeclareQueue(_)
+            | Self::DeleteQueue { .. }
+            | Self::PlaceQueue { .. }
+            | Self::QueueMoved { .. }
+            | Self::SkipEntry { .. }
+            | Self::DrainNode { .. }
+            | Self::Bind(_)
+            | Self::Unbind(_)
+            | Self::NodeUp { .. }
+            | Self::RaiseVersion { .. }
+            | Self::NodeDown { .. }
+            | Self::JoinNode { .. }
+            | Self::ForceRecovery { .. }
+            | Self::ForceQueueRecovery { .. }
+            | Self::NodeForgotten { .. }
+            | Self::SessionEnded { .. }
+            | Self::SetPolicy(_)
+            | Self::ClearPolicy { .. }
+            | Self::SetVhostLimits { .. }
+            | Self::SetUserLimits { .. }
+            | Self::SetTopicPermission(_)
+            | Self::ClearTopicPermission { .. }
+            | Self::SetParameter(_)
+            | Self::ClearParameter { .. } => version::FIRST,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bootstrap {
+    pub cluster_id: String,
+    pub vhost: VhostName,
+    /// Gets every permission in `vhost`.
+    pub user: AddUser,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeVhost {
+    pub name: VhostName,
+    pub description: String,
+    pub tags: Vec<String>,
+    /// Empty: classic.
+    pub default_queue_type: String,
+    /// Whether the vhost is protected from deletion.
+    pub is_protected: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddUser {
+    pub name: UserName,
+    /// `None`: no login with a password.
+    #[serde(with = "super::codec::password")]
+    pub password: Option<PasswordHash>,
+    pub tags: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPermissions {
+    pub user: UserName,
+    pub vhost: VhostName,
+    pub configure: String,
+    pub write: String,
+    pub read: String,
+}
+
+/// The routing keys that a user may use when publishing or binding to a topic exchange.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetTopicPermission {
+    pub user: UserName,
+    pub vhost: VhostName,
+    pub exchange: ExchangeName,
+    pub write: String,
+    pub read: String,
+}
+
+/// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parameter {
+    pub vhost: VhostName,
+    pub component: String,
+    pub name: String,
+    /// JSON.
+    pub value: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DeclareExchange {
+    pub vhost: VhostName,
+    pub name: ExchangeName,
+    /// `direct`, `fanout`, `topic`, `headers`, ...; unknown ones are refused.
+    pub kind: String,
+    pub durable: bool,
+    pub auto_delete: bool,
+    pub internal: bool,
+    #[serde(with = "super::codec::table")]
+    pub arguments: Table,
+    /// The placement of the exchange's hidden queue, if its type has one. Ignored unless the exchange is new.
+    pub delays: Option<Placement>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteExchange {
+    pub vhost: VhostName,
+    pub name: ExchangeName,
+    pub if_unused: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DeclareQueue {
+    pub vhost: VhostName,
+    /// For a server-named queue, the proposer has already generated the name.
+    pub name: QueueName,
+    /// As asked for; an exclusive queue is stored as not durable.
+    pub durable: bool,
+    pub auto_delete: bool,
+    /// The declaring session, if the queue is exclusive.
+    pub exclusive_owner: Option<SessionId>,
+    /// With `x-queue-type` filled in where the vhost has a default; absent means classic.
+    #[serde(with = "super::codec::table")]
+    pub arguments: Table,
+    /// Only looked at if the queue is new. See [`DeclareQueue::is_transient`] for which kind it must be.
+    pub placement: Placement,
+}
+
+impl DeclareQueue {
+    /// Whether the queue exists only in one incarnation of one node instead of being replicated.
+    pub fn is_transient(&self) -> bool {
+        !self.durable || self.exclusive_owner.is_some()
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Bind {
+    pub vhost: VhostName,
+    pub source: ExchangeName,
+    pub destination: Destination,
+    pub routing_key: RoutingKey,
+    #[serde(with = "super::codec::table")]
+    pub arguments: Table,
+    /// The requesting session, for the access check of exclusive queues. [`SessionId::SYSTEM`] has no access to them.
+    pub session: SessionId,
+}
+
+/// Identifies a request. Every node applies the command, but only this incarnation of this node waits for the reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Request {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub id: u64,
+}

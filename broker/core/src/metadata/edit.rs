@@ -1,0 +1,590 @@
+//! Mutations of the [`Catalog`]. Each keeps the indexes consistent, emits effects and cascades to dependent objects.
+
+use std::sync::Arc;
+
+use warren_proto::record::SessionId;
+use warren_proto::{GroupId, NodeId};
+
+use super::arguments::{Arguments, Kind};
+use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
+use super::facts::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
+use super::permission::{Permission, TopicPermission};
+use super::policy::Policy;
+use super::view::{BindingKey, Catalog, Load, Space};
+use super::{Effect, memory};
+use crate::exchange::{self, Target};
+use crate::model::table::PackedTable;
+use crate::name::{ExchangeName, QueueName, UserName, VhostName};
+
+/// The predeclared exchanges of every vhost: name, type, internal.
+const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
+    ("", exchange::Kind::Direct, false),
+    ("amq.direct", exchange::Kind::Direct, false),
+    ("amq.fanout", exchange::Kind::Fanout, false),
+    ("amq.headers", exchange::Kind::Headers, false),
+    ("amq.match", exchange::Kind::Headers, false),
+    ("amq.rabbitmq.trace", exchange::Kind::Topic, true),
+    ("amq.topic", exchange::Kind::Topic, false),
+];
+
+/// The type of an exchange that every vhost has.
+pub fn predeclared(name: &str) -> Option<exchange::Kind> {
+    let known = PREDECLARED.iter().find(|(own, ..)| *own == name);
+    known.map(|(_, kind, _)| *kind)
+}
+
+/// A change under way. Its checks have passed.
+pub(super) struct Edit<'a> {
+    pub(super) catalog: &'a mut Catalog,
+    pub(super) out: &'a mut Vec<Effect>,
+    /// The id for the object that the command creates. Several objects get consecutive ids. Later commands get greater
+    /// ones.
+    pub(super) id: u64,
+}
+
+/// The number of ids reserved for a command that creates a vhost. Every other command uses one.
+pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
+
+impl Edit<'_> {
+    fn routes_changed(&mut self) {
+        self.catalog.routing_version = self.id;
+    }
+
+    pub(super) fn add_vhost(&mut self, vhost: Vhost) {
+        let name = vhost.name.clone();
+        let mut space = Space::new(Arc::new(vhost));
+        for (id, (exchange, kind, internal)) in (self.id..).zip(PREDECLARED) {
+            let exchange = Arc::new(Exchange::new(
+                id,
+                name.clone(),
+                exchange.into(),
+                kind,
+                true,
+                false,
+                internal,
+                crate::model::Table::new(),
+            ));
+            space.exchanges.insert(exchange.name.clone(), exchange.clone());
+            self.out.push(Effect::ExchangeDeclared(exchange));
+        }
+        self.catalog.vhosts.insert(name, space);
+        self.routes_changed();
+    }
+
+    pub(super) fn remove_vhost(&mut self, name: &VhostName) {
+        let Some(space) = self.catalog.vhosts.remove(name) else {
+            return;
+        };
+        for queue in space.queues.values() {
+            self.forget_queue(queue);
+        }
+        for exchange in space.exchanges.values() {
+            self.catalog
+                .transient_exchanges
+                .remove(&(name.clone(), exchange.name.clone()));
+            self.out.push(Effect::ExchangeDeleted(exchange.clone()));
+            self.remove_hidden_queue(exchange);
+        }
+        remove_where(&mut self.catalog.permissions, |(_, vhost)| vhost == name);
+        remove_where(&mut self.catalog.topics, |(_, vhost)| vhost == name);
+        remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name);
+        self.out.push(Effect::VhostDeleted(name.clone()));
+        self.routes_changed();
+    }
+
+    /// Adds or replaces a policy, or removes it.
+    pub(super) fn put_policy(&mut self, vhost: &str, operator: bool, name: &str, policy: Option<Policy>) {
+        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
+            return;
+        };
+        let key = (operator, name.to_owned());
+        match policy {
+            Some(policy) => space.policies.insert(key, Arc::new(policy)),
+            None => space.policies.remove(&key),
+        };
+        self.apply_policies(vhost);
+    }
+
+    /// Reapplies a vhost's policies to all its queues and exchanges.
+    fn apply_policies(&mut self, vhost: &str) {
+        let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
+            return;
+        };
+        let queues = space.queues.values().filter_map(|queue| {
+            let policies = space.policies_of_queue(queue.kind, &queue.name);
+            (!policies.is_same(&queue.policies)).then(|| (queue.clone(), policies))
+        });
+        let queues: Vec<_> = queues.collect();
+        let exchanges = space.exchanges.values().filter_map(|exchange| {
+            let policies = space.policies_of_exchange(&exchange.name);
+            (!policies.is_same(&exchange.policies)).then(|| exchange.with_policies(policies))
+        });
+        let exchanges: Vec<_> = exchanges.collect();
+        for exchange in exchanges {
+            space.exchanges.insert(exchange.name.clone(), Arc::new(exchange));
+        }
+        for (known, policies) in queues {
+            let settings = policies.settings(known.kind, &known.arguments.unpack());
+            let is_other = settings != known.settings;
+            let queue = self.replace_queue(Queue {
+                policies,
+                settings,
+                configured: if is_other { self.id } else { known.configured },
+                ..Queue::clone(&known)
+            });
+            if is_other {
+                self.out.push(Effect::QueueConfigured(queue));
+            }
+        }
+        // Cached routes still refer to the old queues and exchanges.
+        self.routes_changed();
+    }
+
+    /// Sends the settings again to every queue that was reconfigured or whose settings differ from its arguments. A new
+    /// entry version can carry more settings, and builds differ in how they interpret policies.
+    pub(super) fn reconfigure_queues(&mut self) {
+        let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
+        let queues = self.catalog.groups.values();
+        let queues = queues.filter(|queue| !queue.is_hidden());
+        let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
+        for known in queues.cloned().collect::<Vec<_>>() {
+            let queue = self.replace_queue(Queue {
+                configured: self.id,
+                ..Queue::clone(&known)
+            });
+            self.out.push(Effect::QueueConfigured(queue));
+        }
+    }
+
+    /// Replaces a queue with its updated version.
+    fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
+        let queue = Arc::new(queue);
+        if let Some(space) = self
+            .catalog
+            .vhosts
+            .get_mut(&*queue.vhost)
+            .filter(|_| !queue.is_hidden())
+        {
+            space.queues.insert(queue.name.clone(), queue.clone());
+        }
+        self.catalog.groups.insert(queue.group, queue.clone());
+        queue
+    }
+
+    pub(super) fn put_topic_permission(&mut self, set: SetTopicPermission) {
+        let SetTopicPermission {
+            user,
+            vhost,
+            exchange,
+            write,
+            read,
+        } = set;
+        let permission = TopicPermission::new(&user, &vhost, &write, &read);
+        let known = self.catalog.topics.entry((user, vhost)).or_default();
+        Arc::make_mut(known).0.insert(exchange, permission);
+    }
+
+    pub(super) fn remove_topic_permission(&mut self, user: UserName, vhost: VhostName, exchange: Option<ExchangeName>) {
+        let key = (user, vhost);
+        let Some(known) = self.catalog.topics.get_mut(&key) else {
+            return;
+        };
+        match exchange {
+            Some(exchange) => drop(Arc::make_mut(known).0.remove(&exchange)),
+            None => Arc::make_mut(known).0.clear(),
+        }
+        if known.0.is_empty() {
+            self.catalog.topics.remove(&key);
+        }
+    }
+
+    pub(super) fn put_user(&mut self, user: User) {
+        self.catalog.users.insert(user.name.clone(), Arc::new(user));
+    }
+
+    pub(super) fn remove_user(&mut self, name: &UserName) {
+        self.catalog.users.remove(name);
+        remove_where(&mut self.catalog.permissions, |(user, _)| user == name);
+        remove_where(&mut self.catalog.topics, |(user, _)| user == name);
+        self.out.push(Effect::UserDeleted(name.clone()));
+    }
+
+    pub(super) fn put_permission(&mut self, user: UserName, vhost: VhostName, permission: Permission) {
+        self.catalog.permissions.insert((user, vhost), Arc::new(permission));
+    }
+
+    /// The caller has checked that an exchange with a hidden queue has a placement.
+    pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
+        let DeclareExchange {
+            vhost,
+            name,
+            kind: _,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+            delays,
+        } = declare;
+        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
+            return;
+        };
+        let exchange = Exchange::new(
+            self.id,
+            vhost.clone(),
+            name.clone(),
+            kind,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+        );
+        let policies = space.policies_of_exchange(&name);
+        let exchange = Arc::new(if policies.is_none() {
+            exchange
+        } else {
+            exchange.with_policies(policies)
+        });
+        space.memory += memory::of_exchange(&exchange);
+        space.exchanges.insert(name.clone(), exchange.clone());
+        if !durable {
+            self.catalog.transient_exchanges.insert((vhost, name));
+        }
+        self.out.push(Effect::ExchangeDeclared(exchange.clone()));
+        if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
+            let queue = Arc::new(Queue::of_exchange(&exchange, placement));
+            self.catalog.groups.insert(group, queue.clone());
+            self.catalog.add_load(&queue.placement);
+            self.out.push(Effect::QueueDeclared(queue));
+        }
+        self.routes_changed();
+    }
+
+    /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
+    pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
+        let kind = Kind::of(&declare.arguments);
+        let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
+        let settings = policies.settings(kind, &declare.arguments);
+        let is_declared = policies.is_none() || settings == Arguments::read(kind, &declare.arguments);
+        let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
+        let DeclareQueue {
+            vhost,
+            name,
+            durable,
+            auto_delete,
+            exclusive_owner,
+            arguments,
+            placement,
+        } = declare;
+        let queue = Arc::new(Queue {
+            group: self.id,
+            vhost,
+            name,
+            kind,
+            durable: durable && exclusive_owner.is_none(),
+            auto_delete,
+            exclusive_owner,
+            arguments: PackedTable::from(&arguments),
+            policies,
+            settings,
+            configured,
+            placement,
+            purpose: Purpose::Clients,
+            skipped_entries: Vec::new(),
+        });
+        let space = self.catalog.vhosts.get_mut(&*queue.vhost)?;
+        space.memory += memory::of_queue(&queue);
+        space.queues.insert(queue.name.clone(), queue.clone());
+        self.catalog.groups.insert(queue.group, queue.clone());
+        self.catalog.add_load(&queue.placement);
+        if let Some(owner) = queue.exclusive_owner {
+            self.catalog.exclusive.insert((owner, queue.group));
+        }
+        if let Some(home) = queue.home() {
+            self.catalog.transient.insert((home, queue.group));
+        }
+        self.out.push(Effect::QueueDeclared(queue.clone()));
+        self.routes_changed();
+        Some(queue)
+    }
+
+    /// Has the queue's replicas skip these entries of their log.
+    pub(super) fn skip_entries(&mut self, known: &Queue, skipped_entries: Vec<u64>) {
+        let queue = self.replace_queue(Queue {
+            skipped_entries,
+            ..Queue::clone(known)
+        });
+        self.out.push(Effect::QueueConfigured(queue));
+    }
+
+    pub(super) fn place_queue(&mut self, group: GroupId, placement: Placement) {
+        let Some(known) = self.catalog.groups.get(&group).cloned() else {
+            return;
+        };
+        let queue = self.replace_queue(Queue {
+            placement,
+            ..Queue::clone(&known)
+        });
+        self.catalog.remove_load(&known);
+        self.catalog.add_load(&queue.placement);
+        self.out.push(Effect::QueuePlaced(queue));
+        // Cached routes hold the old placement.
+        self.routes_changed();
+    }
+
+    pub(super) fn remove_queue(&mut self, group: GroupId) {
+        let Some(queue) = self.catalog.groups.get(&group).cloned() else {
+            return;
+        };
+        // A hidden queue is only deleted with its exchange.
+        if queue.is_hidden() {
+            return;
+        }
+        let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
+            return;
+        };
+        space.queues.remove(&*queue.name);
+        space.memory -= memory::of_queue(&queue);
+        self.forget_queue(&queue);
+        self.routes_changed();
+        let mut unused = Vec::new();
+        self.remove_incoming(&queue.vhost, &Destination::Queue(queue.name.clone()), &mut unused);
+        self.remove_unused(unused);
+    }
+
+    /// Removes a queue from every index but its vhost's.
+    fn forget_queue(&mut self, queue: &Arc<Queue>) {
+        self.catalog.groups.remove(&queue.group);
+        self.catalog.remove_load(queue);
+        if let Some(owner) = queue.exclusive_owner {
+            self.catalog.exclusive.remove(&(owner, queue.group));
+        }
+        if let Some(home) = queue.home() {
+            self.catalog.transient.remove(&(home, queue.group));
+        }
+        self.out.push(Effect::QueueDeleted(queue.clone()));
+    }
+
+    /// Removes the hidden queue of a deleted exchange.
+    fn remove_hidden_queue(&mut self, exchange: &Exchange) {
+        let group = exchange.own_group();
+        if let Some(queue) = group.and_then(|group| self.catalog.groups.get(&group).cloned()) {
+            self.forget_queue(&queue);
+        }
+    }
+
+    pub(super) fn remove_exchange(&mut self, exchange: &Arc<Exchange>) {
+        let mut unused = Vec::new();
+        self.remove_one_exchange(exchange, &mut unused);
+        self.remove_unused(unused);
+    }
+
+    pub(super) fn add_binding(&mut self, bind: Bind) {
+        let Bind {
+            vhost,
+            source,
+            destination,
+            routing_key,
+            arguments,
+            session: _,
+        } = bind;
+        let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
+            return;
+        };
+        let Some(exchange) = space.exchanges.get(&*source).cloned() else {
+            return;
+        };
+        let target = match &destination {
+            Destination::Queue(name) => match space.queues.get(&**name) {
+                Some(queue) => Target::Queue(queue.group),
+                None => return,
+            },
+            Destination::Exchange(name) => Target::Exchange(name.clone()),
+        };
+        let binding = Arc::new(Binding {
+            memory: memory::of_binding(&exchange, &routing_key, &arguments),
+            vhost,
+            source,
+            destination,
+            target,
+            routing_key,
+            arguments: PackedTable::from(&arguments),
+        });
+        space.insert_binding(binding.clone());
+        self.out.push(Effect::Bound { exchange, binding });
+        self.routes_changed();
+    }
+
+    pub(super) fn remove_binding(&mut self, binding: &Arc<Binding>) {
+        let mut unused = Vec::new();
+        self.remove_one_binding(binding, &mut unused);
+        self.remove_unused(unused);
+    }
+
+    /// Removes a binding. If it was the last one of an auto-delete exchange, adds the exchange to `unused`.
+    fn remove_one_binding(&mut self, binding: &Arc<Binding>, unused: &mut Vec<Arc<Exchange>>) {
+        let Some(space) = self.catalog.vhosts.get_mut(&*binding.vhost) else {
+            return;
+        };
+        space.remove_binding(binding);
+        if let Some(exchange) = space.exchanges.get(&*binding.source) {
+            if exchange.auto_delete && space.outgoing(&binding.source).next().is_none() {
+                unused.push(exchange.clone());
+            }
+            self.out.push(Effect::Unbound {
+                exchange: exchange.clone(),
+                binding: binding.clone(),
+            });
+        }
+        self.routes_changed();
+    }
+
+    fn remove_incoming(&mut self, vhost: &VhostName, destination: &Destination, unused: &mut Vec<Arc<Exchange>>) {
+        let Some(space) = self.catalog.vhosts.get(&**vhost) else {
+            return;
+        };
+        let incoming: Vec<_> = space.incoming(destination).cloned().collect();
+        for binding in incoming {
+            self.remove_one_binding(&binding, unused);
+        }
+    }
+
+    fn remove_one_exchange(&mut self, exchange: &Arc<Exchange>, unused: &mut Vec<Arc<Exchange>>) {
+        let Some(space) = self.catalog.vhosts.get_mut(&*exchange.vhost) else {
+            return;
+        };
+        // An exchange bound to itself comes here twice.
+        if space
+            .exchanges
+            .get(&*exchange.name)
+            .is_none_or(|own| own.id != exchange.id)
+        {
+            return;
+        }
+        space.exchanges.remove(&*exchange.name);
+        space.memory -= memory::of_exchange(exchange);
+        // Its outgoing bindings are removed without an `Unbound` effect for each.
+        let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
+        for binding in outgoing {
+            space.remove_binding(&binding);
+        }
+        self.catalog
+            .transient_exchanges
+            .remove(&(exchange.vhost.clone(), exchange.name.clone()));
+        self.out.push(Effect::ExchangeDeleted(exchange.clone()));
+        self.remove_hidden_queue(exchange);
+        self.routes_changed();
+        self.remove_incoming(&exchange.vhost, &Destination::Exchange(exchange.name.clone()), unused);
+    }
+
+    /// Removes auto-delete exchanges that lost their last binding, which may cascade. It loops instead of recursing,
+    /// because clients control the length of the chain.
+    fn remove_unused(&mut self, mut unused: Vec<Arc<Exchange>>) {
+        while let Some(exchange) = unused.pop() {
+            self.remove_one_exchange(&exchange, &mut unused);
+        }
+    }
+
+    pub(super) fn remove_exclusive(&mut self, session: SessionId) {
+        let groups: Vec<_> = self
+            .catalog
+            .exclusive_queues(session)
+            .map(|queue| queue.group)
+            .collect();
+        for group in groups {
+            self.remove_queue(group);
+        }
+    }
+
+    /// Removes the transient queues of `node`'s incarnations up to `incarnation`, inclusive.
+    pub(super) fn remove_transient(&mut self, node: NodeId, incarnation: u64) {
+        let first = (NodeIncarnation { node, incarnation: 0 }, GroupId::MIN);
+        let last = (NodeIncarnation { node, incarnation }, GroupId::MAX);
+        let groups: Vec<_> = self
+            .catalog
+            .transient
+            .range(first..=last)
+            .map(|(_, group)| *group)
+            .collect();
+        for group in groups {
+            self.remove_queue(group);
+        }
+    }
+
+    /// Removes the transient exchanges that are older than every live node's `since`.
+    pub(super) fn remove_orphaned_exchanges(&mut self) {
+        let alive_since = self
+            .catalog
+            .nodes
+            .values()
+            .filter(|node| node.live)
+            .map(|node| node.since)
+            .min();
+        let orphaned = |exchange: &Arc<Exchange>| alive_since.is_none_or(|since| since > exchange.id);
+        let names = self.catalog.transient_exchanges.iter();
+        let exchanges = names.filter_map(|(vhost, name)| self.catalog.exchange(vhost, name).cloned());
+        let gone: Vec<_> = exchanges.filter(orphaned).collect();
+        for exchange in gone {
+            self.remove_exchange(&exchange);
+        }
+    }
+}
+
+fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone: impl Fn(&K) -> bool) {
+    let gone: Vec<K> = map.keys().filter(|key| is_gone(key)).cloned().collect();
+    for key in gone {
+        map.remove(&key);
+    }
+}
+
+impl Catalog {
+    pub(super) fn add_load(&mut self, placement: &Placement) {
+        if let Placement::Replicated { replicas, leader, .. } = placement {
+            for node in replicas {
+                self.load.entry(*node).or_default().replicas += 1;
+            }
+            self.load.entry(*leader).or_default().leaders += 1;
+        }
+    }
+
+    fn remove_load(&mut self, queue: &Queue) {
+        if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
+            for node in replicas {
+                self.load.entry(*node).or_default().replicas -= 1;
+            }
+            self.load.entry(*leader).or_default().leaders -= 1;
+            for node in replicas.iter().chain([leader]) {
+                if self.load(*node) == Load::default() {
+                    self.load.remove(node);
+                }
+            }
+        }
+    }
+}
+
+impl Space {
+    pub(super) fn new(vhost: Arc<Vhost>) -> Self {
+        Self {
+            vhost,
+            policies: imbl::OrdMap::new(),
+            exchanges: imbl::OrdMap::<ExchangeName, _>::new(),
+            queues: imbl::OrdMap::<QueueName, _>::new(),
+            bindings: imbl::OrdMap::new(),
+            incoming: imbl::OrdMap::new(),
+            memory: 0,
+        }
+    }
+
+    pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {
+        let key = BindingKey::of(&binding);
+        self.incoming
+            .insert((binding.destination.clone(), key.clone()), binding.clone());
+        self.memory += binding.memory;
+        self.bindings.insert(key, binding);
+    }
+
+    fn remove_binding(&mut self, binding: &Binding) {
+        let key = BindingKey::of(binding);
+        self.memory -= self.bindings.remove(&key).map_or(0, |removed| removed.memory);
+        self.incoming.remove(&(binding.destination.clone(), key));
+    }
+}

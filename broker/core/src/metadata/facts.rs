@@ -1,0 +1,539 @@
+//! The objects of the metadata: plain data, shared by reference and never changed in place.
+//!
+//! Those that derive `Serialize` are stored as they are: see `codec.rs`.
+
+use std::{fmt, sync::Arc};
+
+use arc_swap::ArcSwap;
+use serde::{Deserialize, Serialize};
+use warren_proto::record::SessionId;
+use warren_proto::{GroupId, NodeId};
+
+use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
+use super::limits::Limits;
+use super::policy::EffectivePolicies;
+use super::refusal::Refusal;
+use crate::auth::PasswordHash;
+use crate::exchange::{self, Matcher, Target};
+use crate::model::Table;
+use crate::model::table::PackedTable;
+use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
+
+/// The size limit for a recent-history exchange's messages. A newly bound destination gets them all at once.
+const HISTORY_BYTES_MAX: u64 = 64 << 20;
+
+/// One incarnation of one node. A node's incarnation numbers increase and are never reused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeIncarnation {
+    pub node: NodeId,
+    pub incarnation: u64,
+}
+
+/// Where a queue's state lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Placement {
+    /// A Raft group.
+    Replicated {
+        /// The nodes that may hold a replica; not empty.
+        replicas: Vec<NodeId>,
+        /// The replica that should lead when it can, 0 for any.
+        leader: NodeId,
+        /// The target replicas of a move in progress. If it is empty, the target is `replicas`.
+        wanted: Vec<NodeId>,
+        /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+        placement_epoch: u64,
+        /// The group's initial replicas, if `placement_epoch` is not 0.
+        founders: Vec<NodeId>,
+        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
+        recovery_epoch: u64,
+    },
+    /// In the memory of one node. The queue ends with that incarnation.
+    Transient { home: NodeIncarnation },
+}
+
+impl Placement {
+    /// The placement of a new replicated queue.
+    pub fn on(replicas: Vec<NodeId>, leader: NodeId) -> Self {
+        Self::Replicated {
+            replicas,
+            leader,
+            wanted: Vec::new(),
+            placement_epoch: 0,
+            founders: Vec::new(),
+            recovery_epoch: 0,
+        }
+    }
+}
+
+/// What a queue is used for. An exchange's hidden queue cannot be looked up by name or used by clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    #[default]
+    Clients,
+    /// Holds the messages that the delayed exchange of the same name has not routed yet.
+    Delays,
+    /// Holds the latest messages of the recent-history exchange of the same name.
+    History,
+}
+
+/// A queue as declared. Its messages and consumers are the queue machine's.
+#[derive(Clone, Debug)]
+pub struct Queue {
+    /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
+    pub group: GroupId,
+    pub vhost: VhostName,
+    pub name: QueueName,
+    pub kind: Kind,
+    /// False for every exclusive queue, whatever was asked for.
+    pub durable: bool,
+    pub auto_delete: bool,
+    /// The connection that may use it, and with which it ends.
+    pub exclusive_owner: Option<SessionId>,
+    /// As the client sent them.
+    pub arguments: PackedTable,
+    pub policies: EffectivePolicies,
+    /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
+    pub settings: Arguments,
+    /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
+    pub configured: u64,
+    pub placement: Placement,
+    pub purpose: Purpose,
+    /// Entries of the queue's log that its replicas must not apply, because they crash on them. Ascending.
+    pub skipped_entries: Vec<u64>,
+}
+
+impl Queue {
+    /// The hidden queue of an exchange.
+    ///
+    /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
+    /// recent-history exchange's queue has a length limit and drops its oldest messages.
+    pub(super) fn of_exchange(exchange: &Exchange, placement: Placement) -> Self {
+        let (purpose, kind, settings) = match exchange.kind {
+            exchange::Kind::RecentHistory => (
+                Purpose::History,
+                Kind::Classic,
+                Arguments {
+                    len_max: Some(exchange::history_len(&exchange.arguments.unpack())),
+                    bytes_max: Some(HISTORY_BYTES_MAX),
+                    ..Arguments::default()
+                },
+            ),
+            _ => (
+                Purpose::Delays,
+                Kind::Quorum,
+                Arguments {
+                    dead_letter_exchange: Some(exchange.name.clone()),
+                    dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
+                    overflow: Overflow::RejectPublish,
+                    ..Arguments::default()
+                },
+            ),
+        };
+        Self {
+            group: exchange.id,
+            vhost: exchange.vhost.clone(),
+            name: QueueName::from(&*exchange.name),
+            kind,
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: PackedTable::default(),
+            policies: EffectivePolicies::default(),
+            configured: 0,
+            settings,
+            placement,
+            purpose,
+            skipped_entries: Vec::new(),
+        }
+    }
+
+    /// Whether this is the hidden queue of a delayed exchange.
+    #[inline]
+    pub fn is_delay(&self) -> bool {
+        self.purpose == Purpose::Delays
+    }
+
+    /// Whether this is the hidden queue of a recent-history exchange.
+    #[inline]
+    pub fn is_history(&self) -> bool {
+        self.purpose == Purpose::History
+    }
+
+    /// Whether it belongs to an exchange.
+    #[inline]
+    pub fn is_hidden(&self) -> bool {
+        self.purpose != Purpose::Clients
+    }
+
+    /// Whether the queue counts as local for a client that is connected to `node`.
+    pub fn is_local(&self, node: NodeId) -> bool {
+        match &self.placement {
+            Placement::Transient { home } => home.node == node,
+            Placement::Replicated { leader, replicas, .. } => {
+                *leader == node || (*leader == 0 && replicas.contains(&node))
+            }
+        }
+    }
+
+    /// The target replicas; empty for a transient queue.
+    pub fn wanted(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { wanted, .. } if !wanted.is_empty() => wanted,
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+    pub fn placement_epoch(&self) -> u64 {
+        match &self.placement {
+            Placement::Replicated { placement_epoch, .. } => *placement_epoch,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// The placement epoch of the move in progress, if any.
+    pub fn moves(&self) -> Option<u64> {
+        match &self.placement {
+            Placement::Replicated {
+                wanted,
+                placement_epoch,
+                ..
+            } if !wanted.is_empty() => Some(*placement_epoch),
+            Placement::Replicated { .. } | Placement::Transient { .. } => None,
+        }
+    }
+
+    /// The group's initial replicas; empty for a transient queue.
+    pub fn founders(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated {
+                replicas,
+                placement_epoch: 0,
+                ..
+            } => replicas,
+            Placement::Replicated { founders, .. } => founders,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    /// The epoch of the latest forced recovery; 0: there was none.
+    pub fn recovery_epoch(&self) -> u64 {
+        match &self.placement {
+            Placement::Replicated { recovery_epoch, .. } => *recovery_epoch,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// Whether all replicas were lost for good, with all that the queue held.
+    pub fn is_lost(&self) -> bool {
+        self.recovery_epoch() > 0 && self.founders().is_empty()
+    }
+
+    /// The replica that should lead when it can, 0 for any.
+    pub fn preferred_leader(&self) -> NodeId {
+        match &self.placement {
+            Placement::Replicated { leader, .. } => *leader,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// The nodes that may hold a replica; empty for a transient queue.
+    pub fn replicas(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    /// The incarnation that hosts a transient queue.
+    pub fn home(&self) -> Option<NodeIncarnation> {
+        match self.placement {
+            Placement::Replicated { .. } => None,
+            Placement::Transient { home } => Some(home),
+        }
+    }
+
+    #[inline]
+    pub fn is_transient(&self) -> bool {
+        self.home().is_some()
+    }
+
+    /// Whether `session` may use the queue at all; 405 for anybody but an exclusive queue's owner.
+    pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
+        match self.exclusive_owner {
+            Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn resource(&self) -> Resource {
+        Resource::queue(&self.vhost, &self.name)
+    }
+}
+
+/// An exchange as declared, with the routes that this node's exchange actor has published for it.
+pub struct Exchange {
+    /// Never reused: a redeclared exchange is a new one.
+    pub id: u64,
+    pub vhost: VhostName,
+    pub name: ExchangeName,
+    pub kind: exchange::Kind,
+    pub durable: bool,
+    pub auto_delete: bool,
+    /// Only other exchanges may publish to it.
+    pub internal: bool,
+    pub arguments: PackedTable,
+    pub policies: EffectivePolicies,
+    /// The alternate exchange for unroutable messages, set by an argument or a policy.
+    pub alternate: Option<ExchangeName>,
+    /// Shared by all versions of the exchange.
+    routes: Arc<ArcSwap<Matcher>>,
+}
+
+impl Exchange {
+    #[expect(clippy::too_many_arguments, reason = "one argument for each declared fact")]
+    pub(super) fn new(
+        id: u64,
+        vhost: VhostName,
+        name: ExchangeName,
+        kind: exchange::Kind,
+        durable: bool,
+        auto_delete: bool,
+        internal: bool,
+        arguments: Table,
+    ) -> Self {
+        let alternate = super::arguments::alternate_exchange(&arguments);
+        let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
+        Self {
+            id,
+            vhost,
+            name,
+            kind,
+            durable,
+            auto_delete,
+            internal,
+            arguments: PackedTable::from(&arguments),
+            policies: EffectivePolicies::default(),
+            alternate,
+            routes,
+        }
+    }
+
+    /// The same exchange with those policies.
+    pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
+        let own = super::arguments::alternate_exchange(&self.arguments.unpack());
+        Self {
+            id: self.id,
+            vhost: self.vhost.clone(),
+            name: self.name.clone(),
+            kind: self.kind,
+            durable: self.durable,
+            auto_delete: self.auto_delete,
+            internal: self.internal,
+            arguments: self.arguments.clone(),
+            alternate: own.or_else(|| policies.alternate_exchange()),
+            policies,
+            routes: self.routes.clone(),
+        }
+    }
+
+    /// The current routes. They may become stale while the caller holds them, but stay consistent.
+    #[inline]
+    pub fn routes(&self) -> Arc<Matcher> {
+        self.routes.load_full()
+    }
+
+    pub(super) fn with_routes<T>(&self, read: impl FnOnce(&Matcher) -> T) -> T {
+        read(&self.routes.load())
+    }
+
+    /// Replaces the routes. Only the owner of the exchange's bindings on this node may call it.
+    pub fn publish_routes(&self, matcher: Arc<Matcher>) {
+        self.routes.store(matcher);
+    }
+
+    /// The group that holds messages for the exchange, if it keeps any.
+    pub fn own_group(&self) -> Option<GroupId> {
+        self.kind.keeps_messages().then_some(self.id)
+    }
+
+    /// The group of a delayed exchange's hidden queue.
+    pub fn delay_group(&self) -> Option<GroupId> {
+        self.own_group().filter(|_| self.kind == exchange::Kind::Delayed)
+    }
+
+    /// The group of a recent-history exchange's hidden queue.
+    #[inline]
+    pub fn history_group(&self) -> Option<GroupId> {
+        self.own_group().filter(|_| self.kind == exchange::Kind::RecentHistory)
+    }
+
+    /// Whether messages with the same routing key may go to different targets.
+    #[inline]
+    pub fn uses_more_than_the_key(&self) -> bool {
+        self.kind.keeps_messages() || self.with_routes(Matcher::uses_more_than_the_key)
+    }
+
+    pub fn resource(&self) -> Resource {
+        Resource::exchange(&self.vhost, &self.name)
+    }
+}
+
+impl fmt::Debug for Exchange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Exchange")
+            .field("id", &self.id)
+            .field("name", &self.resource().to_string())
+            .field("kind", &self.kind)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The receiving end of a binding, by name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Destination {
+    Queue(QueueName),
+    Exchange(ExchangeName),
+}
+
+impl Destination {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Queue(name) => name,
+            Self::Exchange(name) => name,
+        }
+    }
+
+    /// `queue` or `exchange`, as listings spell it.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Queue(_) => "queue",
+            Self::Exchange(_) => "exchange",
+        }
+    }
+}
+
+/// A binding. It is identified by its source, destination, routing key and arguments.
+#[derive(Clone, Debug)]
+pub struct Binding {
+    pub vhost: VhostName,
+    pub source: ExchangeName,
+    pub destination: Destination,
+    /// The destination as routing names it.
+    pub target: Target,
+    pub routing_key: RoutingKey,
+    pub arguments: PackedTable,
+    /// Its estimated memory, see `memory.rs`.
+    pub(super) memory: usize,
+}
+
+/// A vhost's own attributes. The view lists its contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vhost {
+    pub name: VhostName,
+    pub description: String,
+    pub tags: Vec<String>,
+    /// The type of durable, non-exclusive queues that are declared without one; empty: classic.
+    pub default_queue_type: String,
+    /// Whether the vhost is protected from deletion.
+    pub is_protected: bool,
+    pub limits: Limits,
+}
+
+/// A user account.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub name: UserName,
+    /// Absent: no login with a password.
+    #[serde(with = "super::codec::password")]
+    pub password: Option<PasswordHash>,
+    /// Rights outside AMQP: `administrator`, `monitoring`, `impersonator`, ...
+    pub tags: Vec<String>,
+    pub limits: Limits,
+}
+
+impl User {
+    /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
+    pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
+        self.password.as_ref().filter(|_| !password.is_empty())
+    }
+
+    /// Whether `password` is this user's. With some algorithms that takes long: see
+    /// the runtime's `Passwords`.
+    pub fn verify_password(&self, password: &[u8]) -> bool {
+        self.hash_for(password).is_some_and(|hash| hash.verify(password))
+    }
+
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// Its latest incarnation.
+    pub run: NodeIncarnation,
+    /// Whether that incarnation is considered alive.
+    pub live: bool,
+    /// The log position since which this incarnation knows the cluster to have been up continuously.
+    pub since: u64,
+    pub name: String,
+    pub address: String,
+    /// Whether leaders and clients should move to other nodes.
+    pub draining: bool,
+    /// The id of its data directory, which is the first incarnation that used it; 0: unknown.
+    pub directory: u64,
+    /// Groups with lower ids predate the node's data directory. If the node has no data for one, it may have lost its
+    /// log.
+    pub first_group: GroupId,
+    /// The id of the command that added the node; 0 for a founder of the cluster.
+    pub joined: u64,
+    /// The highest entry version that it supports.
+    pub version: u16,
+    /// This incarnation's sessions with lower numbers have ended.
+    pub sessions_from: u64,
+}
+
+/// A node that was removed for good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forgotten {
+    pub name: String,
+    /// Data directories with ids up to this one are forgotten. The node may rejoin with a newer one.
+    pub until: u64,
+    /// The command that removed it.
+    pub at: u64,
+}
+
+/// How replies and errors name a queue or an exchange: `queue 'q' in vhost '/'`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Resource {
+    kind: &'static str,
+    vhost: VhostName,
+    name: Arc<str>,
+}
+
+impl Resource {
+    pub fn queue(vhost: &str, name: &str) -> Self {
+        Self {
+            kind: "queue",
+            vhost: vhost.into(),
+            name: name.into(),
+        }
+    }
+
+    pub fn exchange(vhost: &str, name: &str) -> Self {
+        Self {
+            kind: "exchange",
+            vhost: vhost.into(),
+            name: name.into(),
+        }
+    }
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} '{}' in vhost '{}'", self.kind, self.name, self.vhost)
+    }
+}

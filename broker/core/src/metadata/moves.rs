@@ -1,0 +1,129 @@
+//! Moving queues' replicas, and draining nodes.
+//!
+//! ```text
+//! PlaceQueue ─▶ replicas: old and new nodes, wanted: the new ones ─▶ the queue's leader changes its group's members
+//!            QueueMoved ◀── it consists of the wanted ones ◀──┘
+//!                └─▶ replicas: the new nodes; the others delete what they have
+//! ```
+//!
+//! Each change of the target replicas has a placement epoch, so that the completion of an earlier move is not mistaken
+//! for that of a later one.
+
+use std::sync::Arc;
+
+use warren_proto::{GroupId, NodeId};
+
+use super::Effect;
+use super::edit::Edit;
+use super::facts::{Node, Placement};
+use super::refusal::Refusal;
+
+/// The hard limit for a group's size. It is more than any queue needs.
+const REPLICAS_MAX: usize = 32;
+
+/// See [`super::Change::PlaceQueue`]. Does nothing if the queue does not exist or is transient.
+pub(super) fn place_queue(
+    mut edit: Edit<'_>,
+    group: GroupId,
+    mut wanted: Vec<NodeId>,
+    leader: NodeId,
+) -> Result<(), Refusal> {
+    let distinct: std::collections::BTreeSet<NodeId> = wanted.iter().copied().collect();
+    if wanted.is_empty() || wanted.len() > REPLICAS_MAX || distinct.len() < wanted.len() || distinct.contains(&0) {
+        return Err(Refusal::Malformed("a queue without replicas, or with one twice"));
+    }
+    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
+        return Ok(());
+    };
+    let Placement::Replicated {
+        replicas,
+        placement_epoch,
+        recovery_epoch,
+        ..
+    } = &known.placement
+    else {
+        return Ok(());
+    };
+    let recovery_epoch = *recovery_epoch;
+    let is_new = known
+        .wanted()
+        .iter()
+        .copied()
+        .collect::<std::collections::BTreeSet<_>>()
+        != distinct;
+    let mut all = replicas.clone();
+    all.extend(wanted.iter().filter(|node| !replicas.contains(node)));
+    let placement_epoch = if is_new { edit.id } else { *placement_epoch };
+    let founders = if placement_epoch == 0 {
+        Vec::new()
+    } else {
+        known.founders().to_vec()
+    };
+    let placement = if all.len() == wanted.len() {
+        // No replica has to be removed.
+        Placement::Replicated {
+            replicas: std::mem::take(&mut wanted),
+            leader,
+            wanted,
+            placement_epoch,
+            founders,
+            recovery_epoch,
+        }
+    } else {
+        Placement::Replicated {
+            replicas: all,
+            leader,
+            wanted,
+            placement_epoch,
+            founders,
+            recovery_epoch,
+        }
+    };
+    if placement != known.placement {
+        edit.place_queue(group, placement);
+    }
+    Ok(())
+}
+
+/// See [`super::Change::QueueMoved`]. A report for an earlier placement epoch is ignored.
+pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
+    let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
+        return;
+    };
+    if let Placement::Replicated {
+        leader,
+        wanted,
+        placement_epoch,
+        founders,
+        recovery_epoch,
+        ..
+    } = &known.placement
+        && *placement_epoch == of_epoch
+        && !wanted.is_empty()
+    {
+        let placement = Placement::Replicated {
+            replicas: wanted.clone(),
+            leader: *leader,
+            wanted: Vec::new(),
+            placement_epoch: *placement_epoch,
+            founders: founders.clone(),
+            recovery_epoch: *recovery_epoch,
+        };
+        edit.place_queue(group, placement);
+    }
+}
+
+/// See [`super::Change::DrainNode`].
+pub(super) fn drain_node(edit: Edit<'_>, node: NodeId, draining: bool) -> Result<(), Refusal> {
+    let known = edit.catalog.nodes.get(&node).cloned();
+    let known = known.ok_or(Refusal::Malformed("not a node of the cluster"))?;
+    if known.draining != draining {
+        let changed = Node {
+            draining,
+            ..Node::clone(&known)
+        };
+        edit.catalog.nodes.insert(node, Arc::new(changed));
+        edit.out.push(Effect::NodeDrains(node));
+    }
+    Ok(())
+}

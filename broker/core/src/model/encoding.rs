@@ -1,0 +1,185 @@
+//! Reads and writes the elementary types: bits, big-endian integers, and strings with a length prefix.
+
+use bytes::{Bytes, BytesMut};
+use warren_proto::buffer::Append;
+
+use super::short_str::{self, LEN_MAX, ShortStr};
+
+/// A decoding error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("it ends too early")]
+    Truncated,
+    #[error("bytes are left over after its last field")]
+    Trailing,
+    #[error("Malformed UTF-8 in shortstr")]
+    MalformedUtf8,
+    #[error("unknown field type {0}")]
+    UnknownFieldType(u8),
+    #[error("tables are nested more than {} deep", super::table::DEPTH_MAX)]
+    TooDeep,
+    #[error("unknown property flags")]
+    UnknownFlags,
+}
+
+impl From<short_str::Error> for Error {
+    fn from(_: short_str::Error) -> Self {
+        // A one-octet length cannot exceed the limit, so the error must be invalid UTF-8.
+        Self::MalformedUtf8
+    }
+}
+
+/// A position in a buffer. Each read checks what is left first.
+pub(crate) struct Reader<'a> {
+    source: &'a Bytes,
+    at: usize,
+    /// Exclusive; at most `source.len()`.
+    end: usize,
+    bits: u8,
+    /// The next bit's mask; 0 if the next bit starts a new octet.
+    bit: u8,
+}
+
+impl<'a> Reader<'a> {
+    #[inline]
+    pub(crate) fn new(source: &'a Bytes) -> Self {
+        Self {
+            source,
+            at: 0,
+            end: source.len(),
+            bits: 0,
+            bit: 0,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn at(&self) -> usize {
+        self.at
+    }
+
+    #[inline]
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.at == self.end
+    }
+
+    #[inline]
+    pub(crate) fn finish(&self) -> Result<(), Error> {
+        if self.is_at_end() { Ok(()) } else { Err(Error::Trailing) }
+    }
+
+    /// Takes the next `len` bytes and returns where they start.
+    #[inline]
+    pub(crate) fn skip(&mut self, len: usize) -> Result<usize, Error> {
+        self.bit = 0;
+        if len > self.end - self.at {
+            return Err(Error::Truncated);
+        }
+        let start = self.at;
+        self.at += len;
+        Ok(start)
+    }
+
+    #[inline]
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+        let start = self.skip(N)?;
+        let mut array = [0; N];
+        array.copy_from_slice(&self.source[start..start + N]);
+        Ok(array)
+    }
+
+    #[inline]
+    pub(crate) fn octet(&mut self) -> Result<u8, Error> {
+        self.array().map(u8::from_be_bytes)
+    }
+
+    #[inline]
+    pub(crate) fn short(&mut self) -> Result<u16, Error> {
+        self.array().map(u16::from_be_bytes)
+    }
+
+    #[inline]
+    pub(crate) fn long(&mut self) -> Result<u32, Error> {
+        self.array().map(u32::from_be_bytes)
+    }
+
+    #[inline]
+    pub(crate) fn long_long(&mut self) -> Result<u64, Error> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    /// Consecutive bits share an octet, the first in its lowest bit.
+    pub(crate) fn bit(&mut self) -> Result<bool, Error> {
+        if self.bit == 0 {
+            self.bits = self.octet()?;
+            self.bit = 1;
+        }
+        let set = self.bits & self.bit != 0;
+        self.bit <<= 1;
+        Ok(set)
+    }
+
+    #[inline]
+    fn slice(&mut self, len: usize) -> Result<Bytes, Error> {
+        let start = self.skip(len)?;
+        Ok(self.source.slice(start..start + len))
+    }
+
+    /// Reads a short string without validating its UTF-8.
+    #[inline]
+    pub(crate) fn short_bytes(&mut self) -> Result<Bytes, Error> {
+        let len = self.octet()?;
+        self.slice(len.into())
+    }
+
+    pub(crate) fn short_str(&mut self) -> Result<ShortStr, Error> {
+        Ok(ShortStr::try_from(self.short_bytes()?)?)
+    }
+
+    pub(crate) fn long_str(&mut self) -> Result<Bytes, Error> {
+        let len = self.long()?;
+        self.slice(len as usize)
+    }
+
+    /// Skips a short string without validating its UTF-8.
+    pub(crate) fn skip_short_str(&mut self) -> Result<(), Error> {
+        let len = self.octet()?;
+        self.skip(len.into()).map(drop)
+    }
+
+    /// Moves past a short string that must be UTF-8.
+    pub(crate) fn check_short_str(&mut self) -> Result<(), Error> {
+        let len = usize::from(self.octet()?);
+        let start = self.skip(len)?;
+        match std::str::from_utf8(&self.source[start..start + len]) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Error::MalformedUtf8),
+        }
+    }
+
+    /// A reader confined to the part that follows a four-octet length; `self` moves past it.
+    pub(crate) fn nested(&mut self) -> Result<Self, Error> {
+        let len = self.long()? as usize;
+        let at = self.skip(len)?;
+        Ok(Self {
+            source: self.source,
+            at,
+            end: at + len,
+            bits: 0,
+            bit: 0,
+        })
+    }
+}
+
+/// Appends a short string. Validated names always fit; longer input is truncated so that the stream stays valid.
+#[inline]
+pub(crate) fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    let bytes = &bytes[..bytes.len().min(LEN_MAX)];
+    out.put_u8(bytes.len() as u8);
+    out.put_slice(bytes);
+}
+
+pub(crate) fn put_long_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    let len = u32::try_from(bytes.len()).expect("no string is built near four gigabytes");
+    out.put_u32(len);
+    out.put_slice(bytes);
+}

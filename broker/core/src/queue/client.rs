@@ -1,0 +1,876 @@
+//! The part of a session that talks to one queue.
+//!
+//! ```text
+//! channel --publish/settle/request--> current batch --seal--> unapplied batches --next_send--> leader
+//!                                                                  ^  rewind: new leader, gap, or no answer
+//! leader --Events--> apply: confirms and replies;  accept: deliveries, each once and in order
+//! ```
+//!
+//! Commands are numbered from 1 without gaps. An encoded batch is kept until the queue has applied it and has replied
+//! to every request in it. So whatever is lost between the two nodes is sent again, and the queue ignores what it has
+//! applied already.
+//!
+//! If a client settles quickly, the session holds further messages ready for it: see `client/read_ahead.rs`.
+//!
+//! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and credit, and sends both
+//! to the leader beside the batches.
+//!
+//! The client has no clock and no mailbox: the caller passes the time in and sends the batches. Channels are only known
+//! by their [`ChannelId`].
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use warren_proto::queue::{self, reply::Kind as Reply};
+use warren_proto::record::{BatchWriter, Command, Delivery, Events, NumberRange, Outcome, Publish, SessionId};
+
+use self::read_ahead::{Decision, ReadAhead};
+pub use self::stream::Share;
+use self::stream::StreamReader;
+use super::machine::REFUSED_WINDOW;
+use crate::message::may_have_deduplication_key;
+
+/// The number of batches that can be sent before an answer arrives.
+const SENT_BATCHES_MAX: usize = 128;
+/// The size of all batches that can be sent before an answer arrives. A single larger batch is still sent.
+const SENT_BYTES_MAX: usize = 4 << 20;
+/// A batch is completed at this size. Many batches fit in one log entry, and the queue can put other sessions' batches
+/// between them.
+const BATCH_BYTES_MAX: usize = 64 << 10;
+/// The highest number of commands in a batch.
+const BATCH_COMMANDS_MAX: u32 = 256;
+/// If nothing arrives from the queue for this long, all unapplied batches are sent again.
+const SILENCE_MS: u64 = 1_000;
+/// While deliveries keep arriving, an answer may be delayed behind them, so the client waits longer, up to this time.
+const ARRIVING_MS: u64 = 5_000;
+/// The shortest time between two requests to send something again.
+const REPEAT_MS: u64 = 250;
+/// If the queue has reported the same state for this long, a batch was lost.
+const STUCK_MS: u64 = 100;
+/// If the queue has asked for commands that it had already applied for this long, it has lost the session.
+const FORGOTTEN_MS: u64 = 2_000;
+/// The number of ended consumers that are remembered, in order to return their late deliveries.
+const ENDED_MAX: usize = 64;
+/// The same while deliveries are known to be missing.
+const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
+// The queue forgets refusals after `REFUSED_WINDOW` commands. Each batch can have one more command, which confirms
+// received refusals.
+const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
+
+/// Identifies a channel. Channel numbers are reused after a channel is closed; the pair is unique.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ChannelId {
+    /// The channel's number in the protocol.
+    pub number: u16,
+    /// How many channels the connection had opened before, this one included.
+    pub opening: u32,
+}
+
+/// A request to which the queue replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Asked {
+    /// Start this consumer.
+    Attach(u32),
+    /// Cancel this consumer.
+    Cancel(u32),
+    /// Change this consumer's allowance.
+    Allow(u32),
+    /// Take back what this consumer's client was not sent. The client asks this itself, so no channel gets the answer.
+    TakeBack(u32),
+    /// Take one message (basic.get).
+    Get,
+    /// Remove all ready messages.
+    Purge,
+    /// Count ready messages and consumers.
+    Stat,
+    /// Only record that the queue is used, which postpones its expiry.
+    Use,
+    /// Delete the queue.
+    Delete,
+}
+
+/// What an event from the queue means for a channel or the connection.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Notice {
+    /// The queue has stored these publishes of the channel; the numbers are confirm numbers.
+    Confirmed(ChannelId, NumberRange),
+    /// The queue has refused these publishes, or it has not answered in time.
+    Refused(ChannelId, NumberRange),
+    /// The queue has ended, and may not have had these publishes.
+    Lost(ChannelId, NumberRange),
+    /// The reply to a request.
+    Answer(ChannelId, Asked, Reply),
+    /// The queue was deleted before it replied.
+    Ended(ChannelId, Asked),
+    /// The queue has crashed.
+    Crashed(ChannelId, Asked),
+    /// No reply has arrived in time.
+    TimedOut(ChannelId, Asked),
+    /// The queue has cancelled a consumer that did not settle a message in time.
+    ConsumerTimedOut(u32),
+    /// More messages are ready for a consumer than its allowance lets through.
+    MoreWaits(u32),
+    /// The leader's log lacks the next entry for a consumer of a stream.
+    ReaderLost(u32),
+    /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
+    Forgotten,
+}
+
+/// What to do with a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Accepted {
+    /// Pass it on to the consumer.
+    Deliver,
+    /// Return it to the basic.get of this channel. The number is that of the remaining ready messages.
+    Got(ChannelId, u64),
+    /// Ignore it: it is a duplicate, or a delivery before it is missing and was requested again.
+    Drop,
+    /// Nothing: the client has as many messages as its prefetch limit permits. [`QueueClient::next_held`] returns the
+    /// delivery later.
+    Held,
+    /// Requeue the message, because its consumer has ended.
+    Return,
+}
+
+#[derive(Debug)]
+struct SealedBatch {
+    first: u64,
+    last: u64,
+    sealed_ms: u64,
+    bytes: Bytes,
+}
+
+/// Consecutive publishes of one channel: sequence numbers from `seq` on, with confirm numbers from `tag` on.
+#[derive(Debug)]
+struct Unconfirmed {
+    seq: u64,
+    tag: u64,
+    len: u32,
+    channel: ChannelId,
+    since_ms: u64,
+}
+
+#[derive(Debug)]
+struct PendingRequest {
+    seq: u64,
+    asked: Asked,
+    channel: ChannelId,
+    since_ms: u64,
+}
+
+#[derive(Debug)]
+struct Consumer {
+    next: u64,
+    attached: bool,
+    /// The prefetch limit; 0: none.
+    prefetch: u32,
+    /// Set for a consumer of a stream, once it has started.
+    reader: Option<StreamReader>,
+    /// Set if the session may read ahead of the prefetch limit.
+    read_ahead: Option<ReadAhead>,
+}
+
+/// The latest resync request, or credit for stream consumers, if the leader has not answered it.
+#[derive(Clone, Copy, Debug)]
+struct PendingResync {
+    /// The number of the request.
+    number: u64,
+    /// When the oldest unanswered request was sent.
+    since_ms: u64,
+    /// Whether deliveries may be missing; false if the request only grants credit.
+    is_resync: bool,
+}
+
+/// The part of a session that talks to one queue. See the module's text.
+#[derive(Debug)]
+pub struct QueueClient {
+    session: SessionId,
+    group: u64,
+    next_seq: u64,
+    applied: u64,
+    current_batch: Option<BatchWriter>,
+    settlements: Option<(Outcome, Vec<u64>)>,
+    unapplied: VecDeque<SealedBatch>,
+    unapplied_bytes: usize,
+    /// How many batches at the front of `unapplied` were sent.
+    sent: usize,
+    sent_bytes: usize,
+    unconfirmed: VecDeque<Unconfirmed>,
+    requests: VecDeque<PendingRequest>,
+    /// Requests for allowances whose replies have arrived before earlier deliveries.
+    allowed: Vec<(PendingRequest, queue::Allowed)>,
+    consumers: FxHashMap<u32, Consumer>,
+    ended_consumers: VecDeque<(u32, u64)>,
+    /// Whether to send a resync request.
+    needs_resync: bool,
+    /// Whether deliveries were skipped or left out of a resync, and were not requested since.
+    is_behind: bool,
+    /// The latest resync request or stream credit that was not answered.
+    pending_resync: Option<PendingResync>,
+    /// The number of these requests so far.
+    resyncs: u64,
+    /// Whether the queue is known to be a stream. Then settlements only give credit.
+    is_stream: bool,
+    /// Whether refusals were received that the client has not acknowledged to the queue yet.
+    refusals_received: bool,
+    /// The consumers for which messages are held. May contain others.
+    holders: Vec<u32>,
+    /// The consumers for which [`ReadAhead`] measures how many messages they settle during a commit.
+    measured: Vec<u32>,
+    /// When the queue last reported progress, or the client started to send after a pause.
+    progress_ms: u64,
+    /// When the last new delivery arrived.
+    delivered_ms: u64,
+    rewound_ms: u64,
+    resynced_ms: u64,
+    forgotten_since_ms: Option<u64>,
+}
+
+impl QueueClient {
+    /// Creates the client for a queue that the session has not used before.
+    pub fn new(session: SessionId, group: u64) -> Self {
+        Self {
+            session,
+            group,
+            next_seq: 1,
+            applied: 0,
+            current_batch: None,
+            settlements: None,
+            unapplied: VecDeque::new(),
+            unapplied_bytes: 0,
+            sent: 0,
+            sent_bytes: 0,
+            unconfirmed: VecDeque::new(),
+            requests: VecDeque::new(),
+            allowed: Vec::new(),
+            consumers: FxHashMap::default(),
+            ended_consumers: VecDeque::new(),
+            needs_resync: false,
+            is_behind: false,
+            pending_resync: None,
+            resyncs: 0,
+            is_stream: false,
+            refusals_received: false,
+            holders: Vec::new(),
+            measured: Vec::new(),
+            progress_ms: 0,
+            delivered_ms: 0,
+            rewound_ms: 0,
+            resynced_ms: 0,
+            forgotten_since_ms: None,
+        }
+    }
+
+    /// The queue's group.
+    #[inline]
+    pub fn group(&self) -> u64 {
+        self.group
+    }
+
+    /// The size of the commands that the queue has not applied, as far as this session knows.
+    #[inline]
+    pub fn unapplied_bytes(&self) -> usize {
+        self.unapplied_bytes + self.current_batch.as_ref().map_or(0, BatchWriter::len)
+    }
+
+    /// The number of commands that the queue has not applied, as far as this session knows.
+    #[inline]
+    pub fn unapplied_commands(&self) -> u64 {
+        (self.next_seq - 1) - self.applied
+    }
+
+    /// Whether the queue has applied all commands; replies may still be missing.
+    #[inline]
+    pub fn is_all_applied(&self) -> bool {
+        self.settlements.is_none() && self.applied + 1 == self.next_seq
+    }
+
+    /// Adds a message. `confirm` is the channel and the confirm number to confirm it with.
+    pub fn publish(&mut self, message: &Publish<'_>, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
+        // A client may settle a message and then publish another one with the same deduplication key. The queue must
+        // apply the settlement first, or it would drop the new message as a duplicate.
+        if self.settlements.is_some() && may_have_deduplication_key(message.properties) {
+            self.write_settlements(now_ms);
+        }
+        let seq = self.push_command(now_ms, message.payload_len(), |batch| batch.publish(message));
+        let Some((channel, tag)) = confirm else { return };
+        if let Some(range) = self.unconfirmed.back_mut()
+            && range.channel == channel
+            && range.seq + u64::from(range.len) == seq
+            && range.tag + u64::from(range.len) == tag
+            && range.since_ms == now_ms
+            && range.len < u32::MAX
+        {
+            range.len += 1;
+            return;
+        }
+        self.unconfirmed.push_back(Unconfirmed {
+            seq,
+            tag,
+            len: 1,
+            channel,
+            since_ms: now_ms,
+        });
+    }
+
+    /// Settles a message that was delivered to `consumer`, or to a basic.get if that is 0. Settlements with the same
+    /// outcome are combined into one command. Returns false for a stream: the queue is not told, and the settlement
+    /// only gives the consumer credit.
+    pub fn settle(&mut self, outcome: Outcome, message: u64, consumer: u32, now_ms: u64) -> bool {
+        let next_seq = self.next_seq;
+        if self.is_stream {
+            self.settled(consumer);
+            return false;
+        }
+        if let Some(read_ahead) = self.read_ahead(consumer)
+            && read_ahead.settled(next_seq, now_ms)
+        {
+            self.measured.push(consumer);
+        }
+        if matches!(outcome, Outcome::Release | Outcome::Reject) {
+            self.returned(consumer, now_ms);
+        }
+        match &mut self.settlements {
+            Some((kind, messages)) if *kind == outcome => messages.push(message),
+            _ => {
+                self.write_settlements(now_ms);
+                self.settlements = Some((outcome, vec![message]));
+            }
+        }
+        true
+    }
+
+    /// Requests a confirm for all settlements so far, under this confirm number, as if they were a publish.
+    pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
+        self.write_settlements(now_ms);
+        let (channel, tag) = confirm;
+        self.unconfirmed.push_back(Unconfirmed {
+            seq: self.next_seq - 1,
+            tag,
+            len: 1,
+            channel,
+            since_ms: now_ms,
+        });
+    }
+
+    /// Adds a request. The queue applies earlier settlements before it.
+    pub fn ask(&mut self, channel: ChannelId, asked: Asked, command: &Command<'_>, now_ms: u64) {
+        self.write_settlements(now_ms);
+        match asked {
+            Asked::Attach(consumer) => {
+                self.consumers.insert(
+                    consumer,
+                    Consumer {
+                        next: 1,
+                        attached: false,
+                        prefetch: match command {
+                            Command::Attach(attach) => attach.prefetch,
+                            _ => 0,
+                        },
+                        reader: None,
+                        read_ahead: None,
+                    },
+                );
+            }
+            Asked::Allow(consumer) => self.forbid_read_ahead(consumer, now_ms),
+            Asked::Cancel(_)
+            | Asked::TakeBack(_)
+            | Asked::Get
+            | Asked::Purge
+            | Asked::Stat
+            | Asked::Use
+            | Asked::Delete => {}
+        }
+        let seq = match command {
+            Command::Cancel(cancel) => {
+                let take_back_after = self.end_read_ahead(cancel.consumer);
+                let cancel = queue::Cancel {
+                    take_back_after,
+                    ..*cancel
+                };
+                self.push_command(now_ms, 0, |batch| batch.push(&Command::Cancel(cancel)))
+            }
+            _ => self.push_command(now_ms, 0, |batch| batch.push(command)),
+        };
+        self.requests.push_back(PendingRequest {
+            seq,
+            asked,
+            channel,
+            since_ms: now_ms,
+        });
+    }
+
+    /// Tells the queue how many deliveries to a consumer were written to the client's socket.
+    #[inline]
+    pub fn credit(&mut self, consumer: u32, written: u64, now_ms: u64) {
+        if self.consumers.contains_key(&consumer) {
+            let credit = queue::Credit { consumer, written };
+            self.push_command(now_ms, 0, |batch| batch.push(&Command::Credit(credit)));
+        }
+    }
+
+    /// Completes the current batch, so that it can be sent.
+    pub fn seal(&mut self, now_ms: u64) {
+        self.write_settlements(now_ms);
+        if self.refusals_received && self.current_batch.is_some() {
+            self.refusals_received = false;
+            let upto = self.applied;
+            self.push_command(now_ms, 0, |batch| {
+                batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }))
+            });
+        }
+        let Some(batch) = self.current_batch.take() else { return };
+        if self.unapplied.is_empty() {
+            self.progress_ms = now_ms;
+        }
+        let last = batch.next_seq() - 1;
+        let first = last + 1 - u64::from(batch.count());
+        let bytes = batch.finish();
+        self.unapplied_bytes += bytes.len();
+        self.unapplied.push_back(SealedBatch {
+            first,
+            last,
+            sealed_ms: now_ms,
+            bytes,
+        });
+    }
+
+    /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
+    /// counts as sent.
+    #[inline]
+    pub fn next_send(&mut self) -> Option<Bytes> {
+        let batch = self.unapplied.get(self.sent)?;
+        let full = self.sent >= SENT_BATCHES_MAX || self.sent_bytes + batch.bytes.len() > SENT_BYTES_MAX;
+        if full && self.sent > 0 {
+            return None;
+        }
+        self.sent += 1;
+        self.sent_bytes += batch.bytes.len();
+        Some(batch.bytes.clone())
+    }
+
+    /// Must be called if the batch that [`QueueClient::next_send`] returned last could not be sent.
+    pub fn not_sent(&mut self) {
+        let Some(last) = self.sent.checked_sub(1) else { return };
+        self.sent = last;
+        self.sent_bytes -= self.unapplied[last].bytes.len();
+    }
+
+    /// Must be called when the queue has a new leader, or messages between the two nodes may have been lost. Sends
+    /// everything unapplied again, and requests missed deliveries.
+    pub fn rewind(&mut self, now_ms: u64) {
+        self.sent = 0;
+        self.sent_bytes = 0;
+        self.rewound_ms = now_ms;
+        self.needs_resync = !self.consumers.is_empty() || !self.ended_consumers.is_empty();
+    }
+
+    /// Whether [`QueueClient::tick`] must be called regularly.
+    #[inline]
+    pub fn needs_tick(&self) -> bool {
+        self.needs_resync
+            || self.pending_resync.is_some()
+            || !self.unapplied.is_empty()
+            || !self.requests.is_empty()
+            || self.is_holding()
+    }
+
+    /// Reports publishes and requests that were not answered within `timeout_ms`. Rewinds if nothing has arrived for
+    /// too long.
+    ///
+    /// The queue can still apply a publish that was reported as refused here. Its confirm number is not reported again.
+    pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<Notice>) {
+        while let Some(range) = self.unconfirmed.front()
+            && now_ms.saturating_sub(range.since_ms) >= timeout_ms
+        {
+            out.push(Notice::Refused(
+                range.channel,
+                NumberRange {
+                    first: range.tag,
+                    len: range.len,
+                },
+            ));
+            self.unconfirmed.pop_front();
+        }
+        // Without the answer to a request of its own, the client does not know which deliveries are still valid.
+        let times_out = |request: &PendingRequest| !matches!(request.asked, Asked::TakeBack(_));
+        while let Some(at) = self.requests.iter().position(times_out)
+            && now_ms.saturating_sub(self.requests[at].since_ms) >= timeout_ms
+            && let Some(request) = self.requests.remove(at)
+        {
+            out.push(Notice::TimedOut(request.channel, request.asked));
+        }
+        self.return_held(now_ms);
+        self.drop_applied();
+        let silent = self.is_silent(self.progress_ms.max(self.rewound_ms), now_ms);
+        let oldest_is_old = self
+            .unapplied
+            .front()
+            .is_some_and(|batch| now_ms >= batch.sealed_ms + SILENCE_MS);
+        if silent && oldest_is_old {
+            self.rewind(now_ms);
+        }
+    }
+
+    /// Whether the queue should have answered by now. New deliveries extend the time, because an answer can be queued
+    /// behind them.
+    fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
+        now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + SILENCE_MS
+    }
+
+    /// Handles confirms and replies. The caller then passes each delivery to [`QueueClient::accept`], and finally calls
+    /// [`QueueClient::finish`] with the same events.
+    pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<Notice>) {
+        if events.applied > self.applied {
+            self.applied = events.applied.min(self.next_seq - 1);
+            self.progress_ms = now_ms;
+            self.forgotten_since_ms = None;
+            self.finish_measurements(now_ms);
+        } else if events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty() {
+            self.on_no_progress(events.applied, now_ms, out);
+        }
+        self.refusals_received |= !events.refused.is_empty();
+        self.confirm(events, out);
+        for (seq, reply) in &events.replies {
+            match &reply.kind {
+                Some(Reply::TakenBack(taken_back)) => self.taken_back(*seq, taken_back.through, now_ms),
+                Some(Reply::Cancelled(_) | Reply::GetOk(_) | Reply::Resynced(_) | Reply::Allowed(_)) => {}
+                _ => self.answer(*seq, reply, now_ms, out),
+            }
+        }
+    }
+
+    /// Handles the replies that must follow the deliveries in the same events, and removes batches that are no longer
+    /// needed.
+    pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<Notice>) {
+        for (seq, reply) in &events.replies {
+            match &reply.kind {
+                Some(Reply::Cancelled(_)) => self.answer(*seq, reply, now_ms, out),
+                Some(Reply::Allowed(allowed)) => {
+                    if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
+                        self.progress_ms = now_ms;
+                        self.allowed.push((request, *allowed));
+                    }
+                    self.answer_allowed(out);
+                    self.needs_resync |= !self.allowed.is_empty();
+                }
+                Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
+                    out.push(Notice::MoreWaits(more.consumer));
+                }
+                Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
+                Some(Reply::ReaderUnknown(unknown)) => {
+                    self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
+                }
+                Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
+                Some(Reply::ReaderLost(lost)) if self.consumers.contains_key(&lost.consumer) => {
+                    out.push(Notice::ReaderLost(lost.consumer));
+                }
+                Some(Reply::ConsumerTimedOut(timed_out)) => self.consumer_timed_out(timed_out.consumer, now_ms, out),
+                _ => {}
+            }
+        }
+        self.answer_allowed(out);
+        self.drop_applied();
+    }
+
+    fn consumer_timed_out(&mut self, consumer: u32, now_ms: u64, out: &mut Vec<Notice>) {
+        // The queue may not know a consumer yet whose start it has not confirmed.
+        if self
+            .consumers
+            .get(&consumer)
+            .is_none_or(|consumer_state| !consumer_state.attached)
+        {
+            return;
+        }
+        if let Some(after) = self.end_read_ahead(consumer) {
+            self.take_back_after(consumer, Some(after), now_ms);
+        }
+        self.end_consumer(consumer);
+        out.push(Notice::ConsumerTimedOut(consumer));
+    }
+
+    fn end_consumer(&mut self, consumer: u32) {
+        if let Some(consumer_state) = self.consumers.remove(&consumer)
+            && consumer_state.reader.is_none()
+        {
+            let takes_back = consumer_state
+                .read_ahead
+                .is_some_and(|read_ahead| read_ahead.is_ending());
+            let next = if takes_back { u64::MAX } else { consumer_state.next };
+            self.ended_consumers.push_back((consumer, next));
+            let misses_deliveries = self.is_behind || self.pending_resync.is_some();
+            let max = if misses_deliveries {
+                ENDED_WHILE_BEHIND_MAX
+            } else {
+                ENDED_MAX
+            };
+            while self.ended_consumers.len() > max {
+                self.ended_consumers.pop_front();
+            }
+        }
+    }
+
+    /// Decides what to do with one delivery from `events`.
+    pub fn accept(&mut self, events: &Events, delivery: &Delivery, now_ms: u64) -> Accepted {
+        if delivery.consumer == 0 {
+            let Some(at) = self.find_request(delivery.get_seq) else {
+                return Accepted::Drop;
+            };
+            let channel = self.requests[at].channel;
+            self.requests.remove(at);
+            self.progress_ms = now_ms;
+            let ready = events.replies.iter().find_map(|(seq, reply)| match &reply.kind {
+                Some(Reply::GetOk(ok)) if *seq == delivery.get_seq => Some(ok.ready),
+                _ => None,
+            });
+            return Accepted::Got(channel, ready.unwrap_or(0));
+        }
+        if let Some(consumer_state) = self.consumers.get_mut(&delivery.consumer) {
+            let is_old = match &consumer_state.reader {
+                Some(reader) => reader.has_passed(delivery),
+                None => delivery.delivery_id < consumer_state.next,
+            };
+            if is_old {
+                return Accepted::Drop;
+            }
+            let is_next = delivery.delivery_id == consumer_state.next;
+            let follows = match &mut consumer_state.reader {
+                Some(reader) => is_next && reader.accept(delivery),
+                None => is_next,
+            };
+            if !follows || !consumer_state.attached {
+                self.needs_resync = true;
+                return Accepted::Drop;
+            }
+            consumer_state.next += 1;
+            self.delivered_ms = now_ms;
+            let Some(read_ahead) = &mut consumer_state.read_ahead else {
+                return Accepted::Deliver;
+            };
+            return match read_ahead.accept(delivery, now_ms) {
+                Decision::Deliver => Accepted::Deliver,
+                Decision::Drop => Accepted::Drop,
+                Decision::Held => {
+                    if !self.holders.contains(&delivery.consumer) {
+                        self.holders.push(delivery.consumer);
+                    }
+                    Accepted::Held
+                }
+            };
+        }
+        match self
+            .ended_consumers
+            .iter_mut()
+            .find(|(consumer, _)| *consumer == delivery.consumer)
+        {
+            Some((_, next)) if delivery.delivery_id >= *next => {
+                *next = delivery.delivery_id + 1;
+                self.delivered_ms = now_ms;
+                Accepted::Return
+            }
+            _ => Accepted::Drop,
+        }
+    }
+
+    /// Must be called when the queue was deleted, or has crashed before it was sent anything.
+    pub fn end(self, has_crashed: bool, out: &mut Vec<Notice>) {
+        for range in self.unconfirmed {
+            let numbers = NumberRange {
+                first: range.tag,
+                len: range.len,
+            };
+            out.push(match has_crashed {
+                true => Notice::Refused(range.channel, numbers),
+                false => Notice::Lost(range.channel, numbers),
+            });
+        }
+        for request in self
+            .allowed
+            .into_iter()
+            .map(|(request, _)| request)
+            .chain(self.requests)
+        {
+            out.push(match has_crashed {
+                true => Notice::Crashed(request.channel, request.asked),
+                false => Notice::Ended(request.channel, request.asked),
+            });
+        }
+    }
+
+    /// Whether the session waits for the queue, or has consumers there.
+    #[inline]
+    pub fn is_in_use(&self) -> bool {
+        !self.is_all_applied() || !self.requests.is_empty() || !self.consumers.is_empty()
+    }
+
+    /// Adds a command to the current batch and returns its sequence number.
+    fn push_command(&mut self, now_ms: u64, size_hint: usize, push: impl FnOnce(&mut BatchWriter)) -> u64 {
+        if let Some(batch) = &self.current_batch
+            && (batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX)
+            && !batch.is_empty()
+        {
+            let settlements = self.settlements.take();
+            self.seal(now_ms);
+            self.settlements = settlements;
+        }
+        let batch = self
+            .current_batch
+            .get_or_insert_with(|| BatchWriter::new(self.session, self.next_seq));
+        push(batch);
+        let seq = self.next_seq;
+        self.next_seq = batch.next_seq();
+        seq
+    }
+
+    fn write_settlements(&mut self, now_ms: u64) {
+        let Some((outcome, mut messages)) = self.settlements.take() else {
+            return;
+        };
+        if !messages.is_sorted() {
+            messages.sort_unstable();
+        }
+        let mut ranges = Vec::new();
+        for message in messages {
+            NumberRange::push(&mut ranges, message);
+        }
+        self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
+    }
+
+    /// Handles events without anything new: the queue has received a batch twice, or one is missing.
+    fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<Notice>) {
+        if self.unapplied.is_empty() {
+            return;
+        }
+        if applied < self.applied {
+            // A single event of this kind can be a late one from a former leader.
+            let since = *self.forgotten_since_ms.get_or_insert(now_ms);
+            if now_ms >= since.max(self.progress_ms) + FORGOTTEN_MS {
+                out.push(Notice::Forgotten);
+            }
+        } else if now_ms >= self.progress_ms + STUCK_MS && now_ms >= self.rewound_ms + REPEAT_MS {
+            self.sent = 0;
+            self.sent_bytes = 0;
+            self.rewound_ms = now_ms;
+        }
+    }
+
+    fn confirm(&mut self, events: &Events, out: &mut Vec<Notice>) {
+        let mut refused = events.refused.clone();
+        refused.sort_unstable_by_key(|range| (range.first, range.len));
+        let is_refused = |seq: u64| {
+            let before = refused.partition_point(|range| range.first <= seq);
+            let range = before.checked_sub(1).map(|last| refused[last]);
+            range.is_some_and(|range| seq - range.first < u64::from(range.len))
+        };
+        while let Some(range) = self.unconfirmed.front_mut()
+            && range.seq <= self.applied
+        {
+            let covered = (self.applied - range.seq + 1).min(u64::from(range.len)) as u32;
+            let (seq, tag, channel) = (range.seq, range.tag, range.channel);
+            if covered == range.len {
+                self.unconfirmed.pop_front();
+            } else {
+                range.seq += u64::from(covered);
+                range.tag += u64::from(covered);
+                range.len -= covered;
+            }
+            if refused.is_empty() {
+                out.push(Notice::Confirmed(
+                    channel,
+                    NumberRange {
+                        first: tag,
+                        len: covered,
+                    },
+                ));
+                continue;
+            }
+            let mut confirmed = Vec::new();
+            let mut not_accepted = Vec::new();
+            for n in 0..u64::from(covered) {
+                let seq = seq + n;
+                NumberRange::push(
+                    if is_refused(seq) {
+                        &mut not_accepted
+                    } else {
+                        &mut confirmed
+                    },
+                    tag + n,
+                );
+            }
+            out.extend(confirmed.into_iter().map(|range| Notice::Confirmed(channel, range)));
+            let mut replies = events.replies.iter();
+            let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
+            let notice = if has_ended { Notice::Lost } else { Notice::Refused };
+            out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
+        }
+    }
+
+    /// Answers the requests for allowances whose consumers have received all deliveries from before the change.
+    fn answer_allowed(&mut self, out: &mut Vec<Notice>) {
+        let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
+            let Asked::Allow(consumer) = request.asked else {
+                return true;
+            };
+            self.consumers
+                .get(&consumer)
+                .is_none_or(|consumer| consumer.next > allowed.last)
+        };
+        for (request, allowed) in self.allowed.extract_if(.., is_complete) {
+            out.push(Notice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
+        }
+    }
+
+    fn find_request(&self, seq: u64) -> Option<usize> {
+        self.requests.iter().position(|request| request.seq == seq)
+    }
+
+    fn answer(&mut self, seq: u64, reply: &queue::Reply, now_ms: u64, out: &mut Vec<Notice>) {
+        let Some(kind) = &reply.kind else { return };
+        let Some(at) = self.find_request(seq) else { return };
+        let Some(request) = self.requests.remove(at) else {
+            return;
+        };
+        self.progress_ms = now_ms;
+        match (request.asked, kind) {
+            (Asked::Attach(consumer), Reply::Attached(attached)) => {
+                self.is_stream |= attached.offset.is_some();
+                if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
+                    consumer_state.attached = true;
+                    consumer_state.reader = attached
+                        .offset
+                        .map(|offset| StreamReader::new(offset, consumer_state.prefetch));
+                }
+            }
+            (Asked::Attach(consumer), _) => {
+                self.consumers.remove(&consumer);
+            }
+            (Asked::Cancel(consumer), _) => self.end_consumer(consumer),
+            (Asked::TakeBack(_), _) => return,
+            (Asked::Allow(_) | Asked::Get | Asked::Purge | Asked::Stat | Asked::Use | Asked::Delete, _) => {}
+        }
+        out.push(Notice::Answer(request.channel, request.asked, *kind));
+    }
+
+    /// Removes batches that are applied and contain no unanswered request.
+    fn drop_applied(&mut self) {
+        while let Some(batch) = self.unapplied.front()
+            && batch.last <= self.applied
+            && self.requests.front().is_none_or(|request| request.seq > batch.last)
+        {
+            self.unapplied_bytes -= batch.bytes.len();
+            if self.sent > 0 {
+                self.sent -= 1;
+                self.sent_bytes -= batch.bytes.len();
+            }
+            self.unapplied.pop_front();
+        }
+        debug_assert!(self.unapplied.front().is_none_or(|batch| batch.first <= batch.last));
+    }
+}
+
+mod read_ahead;
+mod resync;
+mod stream;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,247 @@
+//! The session's side of a consumer of a stream: its position in the stream, and how much the leader may send.
+//!
+//! The position advances with every accepted delivery. The credit grows when the client settles a message and when the
+//! socket accepts one. Both are sent to the leader beside the numbered batches, and repeated until the leader has
+//! answered.
+
+use std::collections::VecDeque;
+
+use warren_proto::queue;
+use warren_proto::record::Delivery;
+
+use super::{PendingResync, QueueClient};
+
+/// How many bytes leaders may send ahead of what was written to the client's socket, for all readers of a connection.
+/// Each reader may exceed its share by one message.
+const WINDOW_BYTES: u64 = 8 << 20;
+/// The limit in bytes for a single reader.
+const READER_BYTES_MAX: u64 = 2 << 20;
+/// The limits in messages for a single reader.
+const WINDOW_MAX: u64 = 2_000;
+const WINDOW_MIN: u64 = 16;
+
+/// One reader's share of what leaders may send ahead of the client's socket.
+#[derive(Clone, Copy, Debug)]
+pub struct Share {
+    bytes: u64,
+    messages: u64,
+}
+
+impl Share {
+    /// The share of each reader, for a connection with this number of readers.
+    pub fn of(readers: usize) -> Self {
+        let readers = (readers as u64).max(1);
+        Self {
+            bytes: (WINDOW_BYTES / readers).clamp(1, READER_BYTES_MAX),
+            messages: (WINDOW_MAX * 4 / readers).clamp(WINDOW_MIN, WINDOW_MAX),
+        }
+    }
+
+    /// Whether the connection's output buffer is so full that no reader gets more credit.
+    #[inline]
+    pub fn is_over(unwritten: usize) -> bool {
+        unwritten as u64 >= WINDOW_BYTES
+    }
+}
+
+/// The position and the credit of one reader.
+#[derive(Debug)]
+pub(super) struct StreamReader {
+    /// The next message has at least this offset.
+    position: u64,
+    prefetch: u64,
+    /// The number of accepted deliveries, and their total size in bytes.
+    accepted: u64,
+    bytes: u64,
+    /// The sizes of the accepted deliveries that were not written to the socket yet.
+    unwritten: VecDeque<u32>,
+    unwritten_bytes: u64,
+    /// How many of the accepted deliveries the client has settled.
+    settled: u64,
+    /// The number of the last delivery that the leader was allowed to send.
+    granted: u64,
+    /// The total size in bytes that the leader was allowed to send.
+    granted_bytes: u64,
+    /// Whether the leader has not confirmed the latest credit yet.
+    is_unconfirmed: bool,
+}
+
+impl StreamReader {
+    pub(super) fn new(position: u64, prefetch: u32) -> Self {
+        Self {
+            position,
+            prefetch: u64::from(prefetch).max(1),
+            accepted: 0,
+            bytes: 0,
+            unwritten: VecDeque::new(),
+            unwritten_bytes: 0,
+            settled: 0,
+            granted: 0,
+            granted_bytes: 0,
+            is_unconfirmed: false,
+        }
+    }
+
+    /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is asked twice from the
+    /// same position, and retention has dropped the first message in between, it sends another message with the same
+    /// delivery number.
+    pub(super) fn has_passed(&self, delivery: &Delivery) -> bool {
+        delivery.seq < self.position
+    }
+
+    /// Accepts a delivery if no message is missing before it; returns whether it was accepted. The caller has checked
+    /// its number, and that the message is new.
+    pub(super) fn accept(&mut self, delivery: &Delivery) -> bool {
+        let follows = delivery.get_seq <= self.position;
+        if follows {
+            self.position = delivery.seq + 1;
+            self.accepted += 1;
+            let len = delivery.payload.len();
+            self.bytes += len as u64;
+            self.unwritten.push_back(u32::try_from(len).unwrap_or(u32::MAX));
+            self.unwritten_bytes += len as u64;
+        }
+        follows
+    }
+
+    /// Records that there are no more messages before this offset.
+    fn passed(&mut self, offset: u64) {
+        self.position = self.position.max(offset);
+    }
+
+    #[inline]
+    fn wrote(&mut self) {
+        let Some(len) = self.unwritten.pop_front() else { return };
+        self.unwritten_bytes = self.unwritten_bytes.saturating_sub(len.into());
+        if self.unwritten.is_empty() {
+            self.unwritten = VecDeque::new();
+        }
+    }
+
+    /// The number of the last delivery that the leader may send.
+    fn delivery_max(&self, share: Share) -> u64 {
+        let written = self.accepted - self.unwritten.len() as u64;
+        let delivery_max = (self.settled + self.prefetch).min(written + share.messages);
+        delivery_max.max(self.granted)
+    }
+
+    /// The total size in bytes after which the leader must stop.
+    fn bytes_max(&self, share: Share) -> u64 {
+        let delivery_max = (self.bytes - self.unwritten_bytes) + share.bytes;
+        delivery_max.max(self.granted_bytes)
+    }
+
+    /// Whether to send new credit to the leader: its credit is used up, or much more has become available.
+    fn is_due(&self, share: Share) -> bool {
+        let more = self.delivery_max(share) - self.granted;
+        let more_bytes = self.bytes_max(share) - self.granted_bytes;
+        let left = self.granted > self.accepted;
+        let left_bytes = self.granted_bytes > self.bytes;
+        let much = more >= self.prefetch.min(share.messages) / 4 || !left;
+        let much_bytes = more_bytes >= share.bytes / 4 || !left_bytes;
+        (more > 0 && much && (left_bytes || more_bytes > 0)) || (more_bytes > 0 && much_bytes && left)
+    }
+
+    fn grant(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
+        self.granted = self.delivery_max(share);
+        self.granted_bytes = self.bytes_max(share);
+        queue::ResyncConsumer {
+            consumer,
+            next,
+            offset: Some(self.position),
+            delivery_max: self.granted,
+            credit_only: true,
+            bytes: self.bytes,
+            bytes_max: self.granted_bytes,
+        }
+    }
+
+    /// The request for a leader that may not know the reader or its position.
+    pub(super) fn restart(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
+        self.is_unconfirmed = false;
+        queue::ResyncConsumer {
+            credit_only: false,
+            ..self.grant(consumer, next, share)
+        }
+    }
+}
+
+impl QueueClient {
+    /// Records that a delivery from a stream was written to the client's socket.
+    #[inline]
+    pub fn wrote(&mut self, consumer: u32) {
+        if let Some(reader) = self.reader(consumer) {
+            reader.wrote();
+        }
+    }
+
+    pub(super) fn settled(&mut self, consumer: u32) {
+        if let Some(reader) = self.reader(consumer) {
+            reader.settled = reader.accepted.min(reader.settled + 1);
+        }
+    }
+
+    fn reader(&mut self, consumer: u32) -> Option<&mut StreamReader> {
+        self.consumers.get_mut(&consumer)?.reader.as_mut()
+    }
+
+    /// Handles the message that no more messages come before an offset. This holds whichever leader has sent it, as
+    /// long as it refers to the delivery that is expected next.
+    pub(super) fn reader_passed(&mut self, passed: &queue::ReaderPassed) {
+        if let Some(consumer_state) = self.consumers.get_mut(&passed.consumer)
+            && consumer_state.next == passed.next
+            && let Some(reader) = &mut consumer_state.reader
+        {
+            reader.passed(passed.offset);
+        }
+    }
+
+    /// The number of consumers, if the queue is a stream; otherwise 0.
+    pub fn readers(&self) -> usize {
+        if !self.is_stream {
+            return 0;
+        }
+        let consumer_state = self.consumers.values();
+        consumer_state
+            .filter(|consumer_state| consumer_state.reader.is_some())
+            .count()
+    }
+
+    /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on the way; if no answer
+    /// arrives, a resync follows.
+    pub fn take_credit(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
+        // A pending resync contains the credit as well. Newer credit is sent after its answer.
+        let waits = self.needs_resync
+            || self.is_behind
+            || matches!(self.pending_resync, Some(PendingResync { is_resync: true, .. }));
+        if !self.is_stream || waits {
+            return None;
+        }
+        let mut readings = self
+            .consumers
+            .values()
+            .filter_map(|consumer_state| consumer_state.reader.as_ref());
+        if !readings.any(|reader| reader.is_due(share)) {
+            return None;
+        }
+        let mut requests = Vec::new();
+        for (&consumer, consumer_state) in &mut self.consumers {
+            if let Some(reader) = &mut consumer_state.reader
+                && (reader.is_unconfirmed || reader.is_due(share))
+            {
+                reader.is_unconfirmed = true;
+                requests.push(reader.grant(consumer, consumer_state.next, share));
+            }
+        }
+        Some(self.resync_request(requests, false, now_ms))
+    }
+
+    /// Records that the leader has confirmed all credit.
+    pub(super) fn credit_confirmed(&mut self) {
+        for consumer_state in self.consumers.values_mut() {
+            if let Some(reader) = &mut consumer_state.reader {
+                reader.is_unconfirmed = false;
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Converts effects to the events that a session receives.
+
+use bytes::Bytes;
+use warren_proto::queue;
+use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::record::{Delivery, Events, SessionId};
+
+use super::{Effect, LogRef};
+
+impl Effect {
+    /// The session that receives the effect; `None` for effects that concern the node or the metadata.
+    #[inline]
+    pub fn session(&self) -> Option<SessionId> {
+        match self {
+            Self::Applied { session, .. }
+            | Self::Refused { session, .. }
+            | Self::Reply { session, .. }
+            | Self::Deliver { session, .. }
+            | Self::Gap { session, .. }
+            | Self::ConsumerTimedOut { session, .. } => Some(*session),
+            Self::SessionEnded { .. } | Self::QueueEnded => None,
+        }
+    }
+
+    /// Where the delivered message is in the log; `None` if the effect delivers none.
+    #[inline]
+    pub fn log_ref(&self) -> Option<LogRef> {
+        match self {
+            Self::Deliver { log_ref, .. } => Some(*log_ref),
+            _ => None,
+        }
+    }
+
+    /// Adds the effect to its session's events. `payload` is the publish payload at [`Effect::log_ref`].
+    #[inline]
+    pub fn add_to(self, events: &mut Events, payload: Bytes) {
+        match self {
+            Self::Applied { upto, .. } => events.applied = events.applied.max(upto),
+            Self::Refused { range, .. } => events.refused.push(range),
+            Self::Reply { seq, reply, .. } => events.replies.push((seq, reply)),
+            Self::ConsumerTimedOut { consumer, .. } => {
+                let kind = Some(ReplyKind::ConsumerTimedOut(queue::ConsumerTimedOut { consumer }));
+                events.replies.push((0, queue::Reply { kind }));
+            }
+            Self::Gap { expected, .. } => events.applied = events.applied.max(expected.saturating_sub(1)),
+            Self::Deliver {
+                consumer,
+                delivery_id,
+                get_seq,
+                seq,
+                redelivered,
+                acquired,
+                failed,
+                ..
+            } => events.deliveries.push(Delivery {
+                consumer,
+                delivery_id,
+                seq,
+                get_seq,
+                redelivered,
+                acquired,
+                failed,
+                payload,
+            }),
+            Self::SessionEnded { .. } | Self::QueueEnded => {}
+        }
+    }
+}

@@ -1,0 +1,596 @@
+//! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
+
+use warren_proto::record::{Command, NumberRange, Outcome, Stored, system};
+
+use super::attribute_index::{AttributeIndex, Attributes};
+use super::commands::more_waits_effect;
+use super::dead_letters::DeadLetters;
+use super::delayed::DelayedMessage;
+use super::live_entries::LiveEntries;
+use super::ready::Message;
+use super::{
+    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
+};
+use crate::message::deduplication_key;
+
+/// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
+/// dead-lettered. Otherwise dead letters could pile up without bound, and the limit would have no effect.
+const OVERFLOWED_MAX: usize = 16_384;
+
+/// Removes messages from the queue other than by an acknowledgement. Borrows only the parts of the machine that this
+/// needs.
+struct Remover<'a> {
+    config: &'a Config,
+    dead_letters: &'a mut DeadLetters,
+    live_entries: &'a mut LiveEntries,
+    totals: &'a mut Totals,
+    now_ms: u64,
+    overflowed_max: usize,
+}
+
+impl Remover<'_> {
+    /// Turns the message into a dead letter if the queue has a dead-letter exchange, else drops it. The caller has
+    /// removed it from wherever it was.
+    fn dead_letter_or_drop(&mut self, log_ref: LogRef, reason: Reason) {
+        let is_full = reason == Reason::MaxLen && self.dead_letters.len() >= self.overflowed_max;
+        if self.config.settings.dead_letter_exchange.is_some() && !is_full {
+            let time_ms = self.now_ms;
+            self.dead_letters.push(DeadLetter {
+                log_ref,
+                reason,
+                time_ms,
+            });
+            self.totals.dead_lettered += 1;
+        } else {
+            self.live_entries.remove(log_ref.index);
+        }
+    }
+}
+
+impl QueueMachine {
+    /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
+    #[inline]
+    pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>) -> bool {
+        if let Some(origin) = &message.origin
+            && self.received_dead_letters.contains(origin)
+        {
+            return true;
+        }
+        if let Some(stream) = &mut self.stream {
+            if let Some(origin) = &message.origin {
+                self.received_dead_letters.record(origin, log_ref.index);
+            }
+            stream.append(log_ref);
+            self.totals.published += 1;
+            return true;
+        }
+        let key = if self.config.settings.deduplicates {
+            deduplication_key(message.properties)
+        } else {
+            0
+        };
+        if key > 0 && self.attribute_index.has_key(key) {
+            if let Some(origin) = &message.origin {
+                self.received_dead_letters.record(origin, log_ref.index);
+            }
+            return true;
+        }
+        let size = self.size(message);
+        if self.exceeds_limit(size, message.origin.is_some()) {
+            self.totals.refused += 1;
+            if self.config.settings.overflow == Overflow::RejectPublishDlx {
+                self.live_entries.add();
+                self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen);
+            }
+            return false;
+        }
+        if let Some(origin) = &message.origin {
+            self.received_dead_letters.record(origin, log_ref.index);
+        }
+        let seq = self.ready.push(log_ref, self.config.level(message.priority));
+        self.live_entries.add();
+        self.totals.published += 1;
+        let ttl_ms = match (message.ttl_ms, self.config.settings.message_ttl_ms) {
+            (Some(own), Some(queue)) => Some(own.min(queue)),
+            (own, queue) => own.or(queue),
+        };
+        if size > 0 || ttl_ms.is_some() || key > 0 {
+            let expires_ms = ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1));
+            self.attribute_index.add(seq, Attributes { expires_ms, size, key });
+            self.attribute_index.mark_ready(seq);
+        }
+        true
+    }
+
+    /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit.
+    fn size(&self, message: &Stored<'_>) -> u32 {
+        if self.config.settings.bytes_max.is_none() {
+            return 0;
+        }
+        let properties = match self.config.kind {
+            Kind::Classic | Kind::Stream => 0,
+            Kind::Quorum => message.properties.len(),
+        };
+        u32::try_from(message.body.len() + properties).unwrap_or(u32::MAX)
+    }
+
+    /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
+    /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of them
+    /// that comes back, and could then never be delivered.
+    fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
+        let Arguments { len_max, bytes_max, .. } = self.config.settings;
+        if (len_max.is_none() && bytes_max.is_none()) || self.config.settings.overflow == Overflow::DropHead {
+            return false;
+        }
+        // The message would go to a consumer at once.
+        if self.consumers.any_credit() {
+            return false;
+        }
+        let dead_letters = if is_dead_letter { 0 } else { self.dead_letters.len() };
+        let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
+        len_max.is_some_and(|max| len >= max)
+            || bytes_max.is_some_and(|max| self.attribute_index.ready_size() + u64::from(size) > max)
+    }
+
+    /// Removes messages from the head of the queue while it exceeds a length limit.
+    #[inline]
+    pub(super) fn enforce_limits(&mut self) {
+        // Expired messages must not push others out.
+        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
+            && !self.has_expired_left()
+        {
+            self.drop_over_limits(OVERFLOWED_MAX);
+        }
+    }
+
+    /// Like [`Self::enforce_limits`]. If `overflowed_max` dead letters wait for delivery, further messages are dropped.
+    pub(super) fn drop_over_limits(&mut self, overflowed_max: usize) {
+        let Arguments { len_max, bytes_max, .. } = self.config.settings;
+        if self.config.settings.overflow != Overflow::DropHead {
+            return;
+        }
+        while len_max.is_some_and(|max| self.ready.len() as u64 > max)
+            || bytes_max.is_some_and(|max| self.attribute_index.ready_size() > max)
+        {
+            let Some((seq, message)) = self.ready.pop() else { return };
+            self.attribute_index.mark_not_ready(seq);
+            self.attribute_index.remove(seq);
+            self.totals.overflowed += 1;
+            let mut remover = self.remover();
+            remover.overflowed_max = overflowed_max;
+            remover.dead_letter_or_drop(message.log_ref, Reason::MaxLen);
+        }
+    }
+
+    /// Removes expired messages from any position in the queue, as many as the entry can.
+    #[inline]
+    pub(super) fn expire(&mut self) {
+        while self.expired_left > 0
+            && let Some((due_ms, seq)) = self.attribute_index.next_expiry()
+            && due_ms <= self.now_ms
+        {
+            self.expired_left -= 1;
+            self.attribute_index.mark_not_ready(seq);
+            self.attribute_index.remove(seq);
+            let message = self
+                .ready
+                .remove(seq)
+                .expect("expiry times are only kept for ready messages");
+            self.totals.expired += 1;
+            self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired);
+        }
+    }
+
+    /// Whether the entry with this payload may leave expired messages to the next one.
+    pub(super) fn may_expire_in_steps(&self, payload: &[u8]) -> bool {
+        !self.config.depends_on_ready()
+            || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
+    }
+
+    /// Whether so many messages have expired by `now_ms` that the leader should propose only [`Command::Tick`].
+    #[inline]
+    pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
+        self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms)
+    }
+
+    /// Whether the next entry has to remove more expired messages.
+    #[inline]
+    pub(super) fn has_expired_left(&self) -> bool {
+        self.expired_left == 0 && self.attribute_index.has_due(self.now_ms)
+    }
+
+    /// Removes all expired messages, for a command that cannot wait for the next entry.
+    pub(super) fn expire_all(&mut self) {
+        if self.has_expired_left() {
+            self.expired_left = usize::MAX;
+            self.expire();
+        }
+    }
+
+    fn remover(&mut self) -> Remover<'_> {
+        Remover {
+            config: &self.config,
+            dead_letters: &mut self.dead_letters,
+            live_entries: &mut self.live_entries,
+            totals: &mut self.totals,
+            now_ms: self.now_ms,
+            overflowed_max: OVERFLOWED_MAX,
+        }
+    }
+
+    /// Removes dead letters that were delivered to all their target queues.
+    pub(super) fn remove_dead_letters(&mut self, ranges: &[NumberRange]) {
+        for range in ranges {
+            let last = range.first.saturating_add(u64::from(range.len) - 1);
+            let Self {
+                dead_letters,
+                live_entries,
+                totals,
+                ..
+            } = self;
+            dead_letters.remove(range.first, last, |dead_letter| {
+                totals.dead_letters_removed += 1;
+                live_entries.remove(dead_letter.log_ref.index);
+            });
+        }
+    }
+
+    /// Removes the messages of lost log entries, and counts them as purged. Dead letters stay until the leader fails to
+    /// read them.
+    pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
+        let is_lost = |index: u64| {
+            let after = entries.partition_point(|range| range.first <= index);
+            entries[..after]
+                .last()
+                .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
+        };
+        // A session accepts deliveries only without gaps, so its consumers would wait for a lost message forever.
+        let undelivered = self
+            .unacked
+            .iter()
+            .filter(|(_, unacked)| is_lost(unacked.log_ref.index));
+        let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
+        sessions.sort_unstable();
+        sessions.dedup();
+        self.disconnect(sessions, out);
+        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
+        let delayed = self
+            .delayed
+            .iter()
+            .map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
+        let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
+        for (seq, index) in lost {
+            if self.ready.remove(seq).is_some() {
+                self.attribute_index.mark_not_ready(seq);
+            } else {
+                self.delayed.remove(seq);
+            }
+            self.attribute_index.remove(seq);
+            self.live_entries.remove(index);
+            self.totals.purged += 1;
+        }
+    }
+
+    /// The dead letters from a number on that were not delivered to all their target queues yet, ascending.
+    pub fn dead_letters(&self, first: u64) -> impl Iterator<Item = (u64, &DeadLetter)> {
+        self.dead_letters.from(first)
+    }
+
+    /// The number of dead letters that were not delivered to all their target queues yet.
+    #[inline]
+    pub fn dead_letters_len(&self) -> u64 {
+        self.dead_letters.len() as u64
+    }
+
+    /// Whether any dead letter was not delivered to all its target queues yet.
+    #[inline]
+    pub fn has_dead_letters(&self) -> bool {
+        self.dead_letters.len() > 0
+    }
+
+    /// Records that the queue is in use, which postpones its expiry.
+    #[inline]
+    pub(super) fn record_use(&mut self) {
+        if self.config.settings.expires_ms.is_some() {
+            self.last_used_ms = self.now_ms.max(1);
+        }
+    }
+
+    /// Makes requeued messages ready whose delay has passed, at their original positions. Returns whether there were
+    /// any.
+    #[inline]
+    fn requeue_delayed(&mut self) -> bool {
+        let mut any_requeued = false;
+        while let Some((seq, message)) = self.delayed.pop_due(self.now_ms) {
+            self.ready.requeue(seq, message);
+            self.attribute_index.mark_ready(seq);
+            any_requeued = true;
+        }
+        any_requeued
+    }
+
+    /// Does everything that is due at the time of the new entry, before the entry's commands are applied.
+    #[inline]
+    pub(super) fn advance_time(&mut self, out: &mut Vec<Effect>) {
+        let any_requeued = self.requeue_delayed();
+        self.expire();
+        if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
+            self.cancel_timed_out(out);
+        }
+        if any_requeued {
+            self.after_change(out);
+        }
+        let Some(expires_ms) = self.config.settings.expires_ms else {
+            return;
+        };
+        if self.last_used_ms == 0 {
+            self.record_use();
+        }
+        if !self.ended && self.consumers.len() == 0 && self.last_used_ms.saturating_add(expires_ms) <= self.now_ms {
+            self.end(out);
+        }
+    }
+
+    /// The time at which the machine next has something to do on its own, in milliseconds since 1970. The leader has to
+    /// write an entry then, if necessary one that only holds [`Command::Tick`](warren_proto::record::Command::Tick).
+    pub fn next_deadline(&self) -> Option<u64> {
+        if self.ended {
+            return None;
+        }
+        // The timer requests only one entry per second for the same deadline. So if expired messages are left, the deadline
+        // is a new one after each entry.
+        let message = self.attribute_index.next_expiry();
+        let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
+        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms);
+        let unused = match self.config.settings.expires_ms {
+            Some(_) if self.last_used_ms == 0 => Some(0),
+            Some(expires_ms) if self.consumers.len() == 0 => Some(self.last_used_ms.saturating_add(expires_ms)),
+            Some(_) | None => None,
+        };
+        let delay_ends = self.delayed.first_due();
+        let aged = self.stream.as_ref().and_then(|stream| stream.first_due(&self.config));
+        [message, timed_out, unused, delay_ends, aged]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Cancels consumers that have exceeded their acknowledgement timeout, and requeues the messages concerned.
+    fn cancel_timed_out(&mut self, out: &mut Vec<Effect>) {
+        let now_ms = self.now_ms;
+        let due_ms = |unacked: &Unacked, timeout_ms: u64| unacked.delivered_ms.saturating_add(timeout_ms);
+        let mut next = u64::MAX;
+        let mut timed_out = Vec::new();
+        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
+            let consumer = self.consumers.get(unacked.consumer);
+            let due_ms = due_ms(unacked, consumer.attach.timeout_ms);
+            if due_ms <= now_ms {
+                timed_out.push((consumer.order, unacked.consumer));
+            } else {
+                next = next.min(due_ms);
+            }
+        }
+        self.next_timeout_ms = if next == u64::MAX { 0 } else { next };
+        timed_out.sort_unstable();
+        timed_out.dedup();
+        for (_, slot) in timed_out {
+            if self.ended {
+                return;
+            }
+            let consumer = self.consumers.get(slot);
+            let (number, timeout_ms) = (consumer.attach.consumer, consumer.attach.timeout_ms);
+            if !consumer.cancelled {
+                out.push(Effect::ConsumerTimedOut {
+                    session: self.sessions[consumer.session].id,
+                    consumer: number,
+                });
+            }
+            let attached = self.consumers.len();
+            self.consumers.cancel(&[slot]);
+            let is_timed_out = |unacked: &Unacked| unacked.consumer == slot && due_ms(unacked, timeout_ms) <= now_ms;
+            self.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release);
+            if self.consumers.len() < attached {
+                self.consumers_ended(out);
+            }
+        }
+        self.after_change(out);
+    }
+
+    /// Settles the messages in `ranges` that were delivered to this session; ignores other numbers.
+    pub(super) fn settle(&mut self, slot: u32, outcome: Outcome, ranges: &[NumberRange]) {
+        for range in ranges {
+            let last = range.first.saturating_add(u64::from(range.len) - 1);
+            self.settle_matching(range.first, last, |unacked| unacked.session == slot, outcome);
+        }
+    }
+
+    /// Returns the deliveries of a consumer after number `after` to their original positions. Their client was not sent
+    /// them, so they do not count as deliveries of these messages. But if another consumer has received later messages
+    /// since, they do: that consumer may get them next, and would otherwise see first deliveries out of order.
+    pub(super) fn take_back(&mut self, consumer: u32, after: u64) {
+        let unacked = self.unacked.len();
+        let was_not_sent = |unacked: &Unacked| unacked.consumer == consumer && unacked.delivery > after;
+        self.end_deliveries(0, u64::MAX, was_not_sent, None);
+        let count = (unacked - self.unacked.len()) as u64;
+        self.consumers.taken_back(consumer, count);
+        self.local_totals.taken_back += count;
+    }
+
+    /// Settles the unacked messages in `first..=last` for which `wanted` returns true: removes, dead-letters, delays or
+    /// requeues them, as `outcome` and the queue's settings say.
+    pub(super) fn settle_matching(
+        &mut self,
+        first: u64,
+        last: u64,
+        wanted: impl Fn(&Unacked) -> bool,
+        outcome: Outcome,
+    ) {
+        self.end_deliveries(first, last, wanted, Some(outcome));
+    }
+
+    /// See [`Self::settle_matching`]; without an outcome, see [`Self::take_back`].
+    fn end_deliveries(&mut self, first: u64, last: u64, wanted: impl Fn(&Unacked) -> bool, outcome: Option<Outcome>) {
+        let Self {
+            unacked,
+            unacked_bytes,
+            ready,
+            delayed,
+            sessions,
+            consumers,
+            live_entries,
+            totals,
+            attribute_index,
+            dead_letters,
+            config,
+            now_ms,
+            local_totals,
+            ..
+        } = self;
+        let now_ms = *now_ms;
+        let limit = config.settings.delivery_limit.unwrap_or(u32::MAX);
+        unacked.extract(first, last, wanted, |seq, unacked| {
+            *unacked_bytes -= u64::from(unacked.log_ref.len);
+            let session = &mut sessions[unacked.session];
+            session.unacked -= 1;
+            let no_ack = unacked.consumer != Unacked::GET && consumers.get(unacked.consumer).attach.no_ack;
+            let is_purged = outcome.is_none() && consumers.is_purged(unacked.consumer, unacked.delivery);
+            let is_overtaken = outcome.is_none() && consumers.is_overtaken(unacked.consumer, unacked.delivery);
+            if unacked.consumer != Unacked::GET
+                && let Some(number) = consumers.settled(unacked.consumer)
+            {
+                session.consumers.remove(&number);
+            }
+            let mut dead_letter_or_drop = |attribute_index: &mut AttributeIndex, totals: &mut Totals, reason| {
+                attribute_index.remove(seq);
+                let mut remover = Remover {
+                    config,
+                    dead_letters,
+                    live_entries,
+                    totals,
+                    now_ms,
+                    overflowed_max: OVERFLOWED_MAX,
+                };
+                remover.dead_letter_or_drop(unacked.log_ref, reason);
+            };
+            if is_purged {
+                totals.purged += 1;
+                attribute_index.remove(seq);
+                return live_entries.remove(unacked.log_ref.index);
+            }
+            let failed = match outcome {
+                Some(Outcome::Ack) => {
+                    totals.acked += 1;
+                    local_totals.acked_no_ack += u64::from(no_ack);
+                    attribute_index.remove(seq);
+                    return live_entries.remove(unacked.log_ref.index);
+                }
+                Some(Outcome::Discard) => {
+                    totals.discarded += 1;
+                    return dead_letter_or_drop(attribute_index, totals, Reason::Rejected);
+                }
+                Some(Outcome::Reject) => unacked.failed.saturating_add(1),
+                Some(Outcome::Release) | None => unacked.failed,
+            };
+            // Only a failed delivery is compared with the limit. So if the limit was lowered, it affects a message at
+            // its next failure.
+            if outcome == Some(Outcome::Reject) && failed > limit {
+                totals.over_delivery_limit += 1;
+                return dead_letter_or_drop(attribute_index, totals, Reason::DeliveryLimit);
+            }
+            if attribute_index.has_expired(seq, now_ms) {
+                totals.expired += 1;
+                return dead_letter_or_drop(attribute_index, totals, Reason::Expired);
+            }
+            totals.requeued += u64::from(outcome.is_some());
+            let message = Message {
+                log_ref: unacked.log_ref,
+                acquired: unacked
+                    .acquired
+                    .saturating_add(u32::from(outcome.is_some() || is_overtaken)),
+                failed,
+            };
+            let delay_ms = match (config.settings.delayed_retry, outcome) {
+                (Some(delayed_retry), Some(outcome)) => delayed_retry.delay_ms(outcome == Outcome::Reject, failed),
+                _ => 0,
+            };
+            if delay_ms > 0 {
+                // The delay ends when the message expires, because only ready messages are checked for expiry.
+                let until_ms = now_ms.saturating_add(delay_ms).min(attribute_index.expires_ms(seq));
+                let is_new = delayed.insert(seq, DelayedMessage { until_ms, message });
+                assert!(is_new, "message {seq} was both unacked and delayed");
+                return;
+            }
+            ready.requeue(seq, message);
+            attribute_index.mark_ready(seq);
+        });
+    }
+
+    /// Delivers ready messages to consumers with credit. If messages remain, tells consumers that could get more with a
+    /// larger allowance.
+    #[inline]
+    pub(super) fn deliver_ready(&mut self, out: &mut Vec<Effect>) {
+        if self.has_expired_left() {
+            return;
+        }
+        self.deliver_to_consumers(out);
+        if self.consumers.has_unnotified() && !self.ready.is_empty() {
+            let sessions = &self.sessions;
+            self.consumers.notify_more_waits(|consumer| {
+                out.push(more_waits_effect(
+                    sessions[consumer.session].id,
+                    consumer.attach.consumer,
+                ));
+            });
+        }
+    }
+
+    #[inline]
+    fn deliver_to_consumers(&mut self, out: &mut Vec<Effect>) {
+        while self.consumers.any_credit() {
+            let Some((
+                seq,
+                Message {
+                    log_ref,
+                    acquired,
+                    failed,
+                },
+            )) = self.ready.pop()
+            else {
+                return;
+            };
+            let (slot, consumer) = self.consumers.deliver(log_ref.len).expect("a consumer has credit");
+            let (session, delivery, timeout_ms) = (consumer.session, consumer.last_id, consumer.attach.timeout_ms);
+            self.local_totals.delivered_no_ack += u64::from(consumer.attach.no_ack);
+            if !consumer.attach.no_ack && self.local_totals.taken_back > self.local_totals.delivered_again {
+                self.local_totals.delivered_again += 1;
+            }
+            let delivered_ms = if timeout_ms == 0 { 0 } else { self.now_ms.max(1) };
+            if timeout_ms > 0 {
+                let next_timeout_ms = delivered_ms.saturating_add(timeout_ms);
+                if self.next_timeout_ms == 0 || next_timeout_ms < self.next_timeout_ms {
+                    self.next_timeout_ms = next_timeout_ms;
+                }
+            }
+            self.attribute_index.mark_not_ready(seq);
+            let unacked = Unacked {
+                log_ref,
+                delivery,
+                session,
+                consumer: slot,
+                acquired,
+                failed,
+                delivered_ms,
+            };
+            self.totals.delivered += 1;
+            self.totals.redelivered += u64::from(acquired > 0);
+            out.push(self.deliver(seq, &unacked));
+            self.add_unacked(seq, unacked);
+        }
+    }
+
+    pub(super) fn add_unacked(&mut self, seq: u64, unacked: Unacked) {
+        self.unacked_bytes += u64::from(unacked.log_ref.len);
+        self.sessions[unacked.session].unacked += 1;
+        self.unacked.insert(seq, unacked);
+    }
+}

@@ -1,0 +1,181 @@
+//! Read access to the machine's counters and settings.
+
+use warren_proto::queue;
+use warren_proto::record::SessionId;
+
+use super::{Config, QueueMachine};
+
+/// Counts of one queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// Messages that are ready for delivery. In a stream, all messages.
+    pub ready: u64,
+    /// Messages that were delivered and are not settled.
+    pub unacked: u64,
+    /// Requeued messages that wait for their delayed retry.
+    pub delayed: u64,
+    /// Dead letters that were not delivered to all their target queues yet.
+    pub dead_letters: u64,
+    /// Total size of the ready messages' publish payloads, in bytes.
+    pub ready_bytes: u64,
+    /// Total size of the unacked messages' publish payloads, in bytes.
+    pub unacked_bytes: u64,
+    /// Consumers that are not cancelled.
+    pub consumers: u64,
+    /// Sessions that have sent commands and have not ended.
+    pub sessions: u64,
+    /// Whether the queue was deleted, by a client, by its expiry, or because it lost its last consumer.
+    pub ended: bool,
+    /// Event counts since the queue was created.
+    pub totals: Totals,
+}
+
+/// Event counts since a queue was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// Messages that the queue has accepted.
+    pub published: u64,
+    /// Deliveries to consumers.
+    pub delivered: u64,
+    /// Messages that basic.get has returned.
+    pub got: u64,
+    /// Deliveries of both kinds of messages that had been delivered before.
+    pub redelivered: u64,
+    /// Messages that were acknowledged, or returned by basic.get without acknowledgement.
+    pub acked: u64,
+    /// Messages that were rejected or nacked without requeue.
+    pub discarded: u64,
+    /// Messages that were requeued.
+    pub requeued: u64,
+    /// Messages that exceeded the delivery limit.
+    pub over_delivery_limit: u64,
+    /// Messages purged.
+    pub purged: u64,
+    /// Batches that were ignored, in part or whole, because they could not be decoded or held commands that their
+    /// sender must not send.
+    pub malformed: u64,
+    /// Messages that expired.
+    pub expired: u64,
+    /// Messages that were removed because the queue exceeded a length limit.
+    pub overflowed: u64,
+    /// Publishes that the queue refused.
+    pub refused: u64,
+    /// Messages that became dead letters.
+    pub dead_lettered: u64,
+    /// Dead letters that were removed, because all their target queues have them or because the queue was deleted.
+    pub dead_letters_removed: u64,
+}
+
+/// Counts since this replica started, for operators only. They are not part of snapshots, so they can differ between
+/// replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LocalTotals {
+    /// Deliveries to consumers that do not acknowledge.
+    pub delivered_no_ack: u64,
+    /// Deliveries that were taken back, because the client was not sent them.
+    pub taken_back: u64,
+    /// How many deliveries have followed to make up for these. They are not counted in reports, so that the reported
+    /// number never falls.
+    pub delivered_again: u64,
+    /// Messages that basic.get without acknowledgement has returned.
+    pub got_no_ack: u64,
+    /// basic.get commands that found no ready message.
+    pub got_empty: u64,
+    /// Messages counted in [`Totals::acked`] although no client has acknowledged them.
+    pub acked_no_ack: u64,
+}
+
+/// A consumer, as `list_consumers` shows it.
+#[derive(Clone, Copy, Debug)]
+pub struct ConsumerRow<'a> {
+    /// The consumer's session.
+    pub session: SessionId,
+    /// The command that started the consumer.
+    pub attach: &'a queue::Attach,
+    /// The number of unsettled deliveries.
+    pub unsettled: u64,
+    /// Whether the consumer could get a message now.
+    pub has_credit: bool,
+    /// False if the queue has a single active consumer and this is not it.
+    pub is_active: bool,
+}
+
+impl QueueMachine {
+    /// The number of messages that consumers have settled for good since the queue was created.
+    #[inline]
+    pub fn settled_total(&self) -> u64 {
+        self.totals.acked + self.totals.discarded
+    }
+
+    /// The number of ready messages.
+    #[inline]
+    pub fn ready_len(&self) -> u64 {
+        self.ready.len() as u64
+    }
+
+    /// The settings in force.
+    #[inline]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// The settings that the queue was declared with.
+    pub fn declared(&self) -> &Config {
+        &self.declared
+    }
+
+    /// The sessions that have sent commands and have not ended, ascending.
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.session_slots.keys().copied()
+    }
+
+    /// The sequence number of a session's last applied command; 0 if the session is unknown.
+    pub fn last_seq(&self, session: SessionId) -> u64 {
+        self.session_slots
+            .get(&session)
+            .map_or(0, |slot| self.sessions[*slot].last_seq)
+    }
+
+    /// The consumers that are not cancelled, in the order of attachment.
+    pub fn consumers(&self) -> impl Iterator<Item = ConsumerRow<'_>> {
+        self.consumers
+            .in_order()
+            .into_iter()
+            .filter(|(_, consumer)| !consumer.cancelled)
+            .map(|(_, consumer)| ConsumerRow {
+                session: self.sessions[consumer.session].id,
+                attach: &consumer.attach,
+                unsettled: consumer.unsettled,
+                has_credit: consumer.has_credit(),
+                is_active: !consumer.is_standby,
+            })
+    }
+
+    /// The totals at the time when this replica started, and what it has counted itself since then.
+    #[inline]
+    pub fn local_totals(&self) -> (&Totals, &LocalTotals) {
+        (&self.initial_totals, &self.local_totals)
+    }
+
+    /// The current counts.
+    pub fn stats(&self) -> Stats {
+        Stats {
+            ready: self
+                .stream
+                .as_ref()
+                .map_or(self.ready.len() as u64, |stream| stream.len()),
+            unacked: self.unacked.len() as u64,
+            delayed: self.delayed.len() as u64,
+            dead_letters: self.dead_letters.len() as u64,
+            ready_bytes: match &self.stream {
+                None => self.ready.bytes(),
+                Some(stream) => stream.bytes(),
+            },
+            unacked_bytes: self.unacked_bytes,
+            consumers: self.consumers.len() as u64,
+            sessions: self.session_slots.len() as u64,
+            ended: self.ended,
+            totals: self.totals,
+        }
+    }
+}

@@ -1,0 +1,411 @@
+//! The messages of a stream. Each has an offset. Reading does not remove them; retention drops the oldest.
+//!
+//! The machine does not remember single messages, only which log entries hold messages, and the offset of the first
+//! message in each chunk. A reader starts there and counts on. So even a long stream takes little memory, and the more
+//! messages an entry holds, the less it takes.
+//!
+//! ```text
+//!   offsets  first ............................................ segment ............... next
+//!            [ chunk: up to 64 log indexes, about 1 MiB ][ chunk ][ chunk ][ chunk ]
+//!            '-- can be dropped, chunk by chunk ----------'        '-- current segment: always kept -'
+//! ```
+//!
+//! Retention follows RabbitMQ's rules but is more precise: the current segment is always kept. An older chunk is
+//! dropped as soon as all its messages are too old, or the chunks after it alone reach the stream's size limit.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::size_of;
+use std::ops::Range;
+
+use warren_proto::queue::{StreamFrom, stream_from::At};
+use warren_proto::record::{NumberRange, publishes};
+
+use super::{Config, LogRef};
+
+/// The number of log indexes that a chunk can span, since it has one bit for each.
+const CHUNK_SPAN: u64 = u64::BITS as u64;
+/// A chunk that has reached this size gets no more entries.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// The default size at which a new segment starts.
+const SEGMENT_BYTES: u64 = 500_000_000;
+
+/// Consecutive messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Chunk {
+    /// The index of the log entry with the chunk's first message.
+    pub(super) first_index: u64,
+    /// Bit `n` is set if the entry at `first_index + n` holds messages of the chunk. Bit 0 is always set.
+    pub(super) entries: u64,
+    /// The offset of the chunk's first message.
+    pub(super) first_offset: u64,
+    /// Total size of the messages' publish payloads, in bytes.
+    pub(super) bytes: u64,
+    /// The time of the chunk's last entry in milliseconds since 1970; never earlier than that of the chunk before.
+    pub(super) last_ms: u64,
+}
+
+impl Chunk {
+    /// Whether the entry at `index`, which is newer than the chunk's entries, can be added to the chunk.
+    fn has_room_for(&self, index: u64) -> bool {
+        let span = index.checked_sub(self.first_index);
+        span.is_some_and(|span| span < CHUNK_SPAN) && self.bytes < CHUNK_BYTES
+    }
+
+    fn holds(&self, index: u64) -> bool {
+        let bit = index.checked_sub(self.first_index);
+        bit.is_some_and(|bit| bit < CHUNK_SPAN && self.entries & (1 << bit) != 0)
+    }
+
+    /// The indexes of the chunk's entries, as ascending ranges.
+    fn ranges(self) -> impl Iterator<Item = Range<u64>> {
+        let mut left = self.entries;
+        std::iter::from_fn(move || {
+            let first = (left != 0).then(|| left.trailing_zeros())?;
+            let len = (left >> first).trailing_ones();
+            left &= u64::MAX.checked_shl(first + len).unwrap_or(0);
+            let start = self.first_index + u64::from(first);
+            Some(start..start + u64::from(len))
+        })
+    }
+
+    fn indexes(self) -> impl Iterator<Item = u64> {
+        self.ranges().flatten()
+    }
+
+    /// The index after the chunk's last entry.
+    fn end_index(&self) -> u64 {
+        self.first_index + (CHUNK_SPAN - u64::from(self.entries.leading_zeros()))
+    }
+}
+
+/// The number of messages that retention has dropped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Dropped {
+    /// Because they were too old.
+    pub(super) expired: u64,
+    /// Because the stream exceeded its size limit.
+    pub(super) over_limit: u64,
+}
+
+/// The accepted messages of the entry that is being applied.
+#[derive(Clone, Debug, Default)]
+struct CurrentEntry {
+    index: u64,
+    /// The offsets of their publish payloads in the entry, ascending.
+    accepted: Vec<u32>,
+    bytes: u64,
+}
+
+/// The messages of a stream. See the module's text.
+#[derive(Clone, Debug, Default)]
+pub struct Stream {
+    /// Ascending by offset.
+    chunks: VecDeque<Chunk>,
+    /// The offset that the next message gets.
+    next: u64,
+    /// Total size of all messages' publish payloads, in bytes.
+    bytes: u64,
+    /// The offset of the first message in the current segment.
+    segment_start: u64,
+    /// The size of the current segment in bytes.
+    segment_bytes: u64,
+    /// For entries with publishes that are not part of the stream, for example duplicates: the positions of these
+    /// publishes in the order of [`publishes`], counted from 0.
+    skipped: BTreeMap<u64, Vec<NumberRange>>,
+    current: CurrentEntry,
+    freed: Vec<u64>,
+}
+
+impl Stream {
+    /// The offset of the oldest message; [`Stream::next`] if the stream is empty.
+    #[inline]
+    pub fn first(&self) -> u64 {
+        self.chunks
+            .front()
+            .map_or(self.next - self.current.accepted.len() as u64, |chunk| {
+                chunk.first_offset
+            })
+    }
+
+    /// The offset that the next message gets.
+    #[inline]
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// The number of messages.
+    #[inline]
+    pub fn len(&self) -> u64 {
+        self.next - self.first()
+    }
+
+    /// Whether the stream has no messages.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Total size of all messages' publish payloads, in bytes.
+    #[inline]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Approximate memory use in bytes.
+    pub(super) fn memory(&self) -> usize {
+        let skipped: usize = self
+            .skipped
+            .values()
+            .map(|ranges| ranges.len() * size_of::<NumberRange>())
+            .sum();
+        size_of::<Self>() + self.chunks.capacity() * size_of::<Chunk>() + skipped
+    }
+
+    pub(super) fn open(&mut self, index: u64) {
+        self.current.index = index;
+    }
+
+    /// Adds a message from the entry that is being applied.
+    #[inline]
+    pub(super) fn append(&mut self, log_ref: LogRef) {
+        self.current.accepted.push(log_ref.offset);
+        self.current.bytes += u64::from(log_ref.len);
+        self.next += 1;
+    }
+
+    /// Must be called when the entry is applied. `payload` is the whole entry. Then drops messages that exceed the
+    /// retention limits.
+    pub(super) fn close(&mut self, payload: &[u8], config: &Config, now_ms: u64) -> Dropped {
+        if !self.current.accepted.is_empty() {
+            self.add_entry(payload, config, now_ms);
+        }
+        self.apply_retention(config, now_ms)
+    }
+
+    fn add_entry(&mut self, payload: &[u8], config: &Config, now_ms: u64) {
+        let index = self.current.index;
+        let mut accepted = self.current.accepted.iter().peekable();
+        let mut skipped = Vec::new();
+        for ((offset, _), at) in publishes(payload).zip(0..) {
+            if accepted.next_if_eq(&&offset).is_none() {
+                NumberRange::push(&mut skipped, at);
+            }
+        }
+        assert!(
+            accepted.next().is_none(),
+            "entry {index} does not hold the messages that were accepted from it"
+        );
+        if !skipped.is_empty() {
+            self.skipped.insert(index, skipped);
+        }
+        let bytes = std::mem::take(&mut self.current.bytes);
+        let first_offset = self.next - self.current.accepted.len() as u64;
+        self.current.accepted.clear();
+        let starts_segment = self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        if starts_segment {
+            (self.segment_start, self.segment_bytes) = (first_offset, 0);
+        }
+        self.segment_bytes += bytes;
+        self.bytes += bytes;
+        let last_ms = self.chunks.back().map_or(now_ms, |chunk| chunk.last_ms.max(now_ms));
+        match self.chunks.back_mut() {
+            Some(chunk) if !starts_segment && chunk.has_room_for(index) => {
+                chunk.entries |= 1 << (index - chunk.first_index);
+                chunk.bytes += bytes;
+                chunk.last_ms = last_ms;
+            }
+            _ => self.chunks.push_back(Chunk {
+                first_index: index,
+                entries: 1,
+                first_offset,
+                bytes,
+                last_ms,
+            }),
+        }
+    }
+
+    fn apply_retention(&mut self, config: &Config, now_ms: u64) -> Dropped {
+        let mut dropped = Dropped::default();
+        while let Some(chunk) = self.chunks.front()
+            && chunk.first_offset < self.segment_start
+        {
+            let is_expired = config
+                .settings
+                .age_max_ms
+                .is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
+            let is_over_limit = config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.bytes - chunk.bytes >= max);
+            let first = chunk.first_offset;
+            let count = match (is_expired, is_over_limit) {
+                (true, _) => &mut dropped.expired,
+                (false, true) => &mut dropped.over_limit,
+                (false, false) => break,
+            };
+            self.drop_first_chunk();
+            *count += self.first() - first;
+        }
+        dropped
+    }
+
+    fn drop_first_chunk(&mut self) {
+        let Some(chunk) = self.chunks.pop_front() else { return };
+        self.bytes -= chunk.bytes;
+        self.freed.extend(chunk.indexes());
+        while let Some(first) = self.skipped.first_entry()
+            && *first.key() < chunk.end_index()
+        {
+            first.remove();
+        }
+        if self.chunks.len() * 4 < self.chunks.capacity() {
+            self.chunks.shrink_to(self.chunks.len() * 2);
+        }
+    }
+
+    /// When the next chunk becomes too old, in milliseconds since 1970.
+    pub(super) fn first_due(&self, config: &Config) -> Option<u64> {
+        let chunk = self
+            .chunks
+            .front()
+            .filter(|chunk| chunk.first_offset < self.segment_start)?;
+        chunk.last_ms.checked_add(config.settings.age_max_ms?)
+    }
+
+    /// Removes all messages.
+    pub(super) fn clear(&mut self) {
+        while !self.chunks.is_empty() {
+            self.drop_first_chunk();
+        }
+        self.current = CurrentEntry {
+            index: self.current.index,
+            ..CurrentEntry::default()
+        };
+        self.segment_start = self.next;
+        self.segment_bytes = 0;
+    }
+
+    /// Converts a requested start position to an offset.
+    pub(super) fn resolve(&self, from: Option<&StreamFrom>, now_ms: u64) -> StreamFrom {
+        let mut not_before_ms = 0;
+        let mut not_before = |time_ms: u64| {
+            let at = self.chunks.partition_point(|chunk| chunk.last_ms < time_ms);
+            match self.chunks.get(at) {
+                Some(chunk) => {
+                    not_before_ms = time_ms;
+                    chunk.first_offset
+                }
+                // Messages of the current entry are not in a chunk yet; their time is `now_ms`.
+                None if time_ms <= now_ms => self.next - self.current.accepted.len() as u64,
+                None => self.next,
+            }
+        };
+        let offset = match from.and_then(|from| from.at) {
+            None | Some(At::Next(_)) => self.next,
+            Some(At::First(_)) => self.first(),
+            Some(At::Last(_)) => self.next.saturating_sub(1).max(self.first()),
+            Some(At::Offset(offset)) => offset.max(self.first()),
+            Some(At::TimeMs(time_ms)) => not_before(time_ms),
+            Some(At::AgeMs(age_ms)) => not_before(now_ms.saturating_sub(age_ms)),
+        };
+        StreamFrom {
+            at: Some(At::Offset(offset)),
+            not_before_ms,
+        }
+    }
+
+    fn chunk_of_index(&self, index: u64) -> Option<usize> {
+        self.chunks
+            .partition_point(|chunk| chunk.first_index <= index)
+            .checked_sub(1)
+    }
+
+    /// Whether the log entry at `index` holds a message of the stream.
+    pub(super) fn is_live(&self, index: u64) -> bool {
+        self.chunk_of_index(index)
+            .is_some_and(|at| self.chunks[at].holds(index))
+    }
+
+    /// The indexes of the log entries that hold messages of the stream, as ascending ranges.
+    pub(super) fn live(&self) -> impl Iterator<Item = Range<u64>> {
+        self.chunks.iter().flat_map(|chunk| chunk.ranges())
+    }
+
+    pub(super) fn take_freed(&mut self, out: &mut Vec<u64>) {
+        out.append(&mut self.freed);
+    }
+
+    /// Where to start searching for the message at `offset`: the index of a log entry that is at or before it, and the
+    /// offset of that entry's first message. [`Stream::entry_after`] leads on from there. `None` if the message does
+    /// not exist.
+    pub fn entry_before(&self, offset: u64) -> Option<(u64, u64)> {
+        if offset < self.first() || offset >= self.next {
+            return None;
+        }
+        let at = self.chunks.partition_point(|chunk| chunk.first_offset <= offset);
+        let chunk = self.chunks.get(at.checked_sub(1)?)?;
+        Some((chunk.first_index, chunk.first_offset))
+    }
+
+    /// The index of the next log entry with messages after the one at `index`, which may itself have been dropped.
+    pub fn entry_after(&self, index: u64) -> Option<u64> {
+        let at = self.chunk_of_index(index).unwrap_or(0);
+        let mut indexes = self.chunks.range(at..).flat_map(|chunk| chunk.indexes());
+        indexes.find(|next| *next > index)
+    }
+
+    /// Finds the stream's messages in the payload of the log entry at `index`. Returns `(offset in the payload,
+    /// length)` of each, in bytes, in the order of their stream offsets.
+    pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<(u32, u32)> {
+        let Some(skipped) = self.skipped.get(&index) else {
+            return publishes(payload).collect();
+        };
+        let is_accepted = |at: u64| {
+            let before = skipped.partition_point(|range| range.first <= at);
+            let range = before.checked_sub(1).map(|last| skipped[last]);
+            range.is_none_or(|range| at - range.first >= u64::from(range.len))
+        };
+        let spans = publishes(payload).zip(0..).filter(|(_, at)| is_accepted(*at));
+        spans.map(|(span, _)| span).collect()
+    }
+
+    /// The state for a snapshot: first offset and size of the current segment, the chunks, the skipped publishes.
+    pub(super) fn parts(&self) -> (u64, u64, &VecDeque<Chunk>, &BTreeMap<u64, Vec<NumberRange>>) {
+        (self.segment_start, self.segment_bytes, &self.chunks, &self.skipped)
+    }
+
+    /// Restores a stream from [`Stream::parts`]. Returns `None` if the parts contradict each other. Chunk times are not
+    /// checked: the clock may have been set back.
+    pub(super) fn restore(
+        next: u64,
+        (segment_start, segment_bytes): (u64, u64),
+        chunks: VecDeque<Chunk>,
+        skipped: BTreeMap<u64, Vec<NumberRange>>,
+    ) -> Option<Self> {
+        let ascends = |(one, other): (&Chunk, &Chunk)| {
+            one.end_index() <= other.first_index && one.first_offset < other.first_offset
+        };
+        let starts = chunks
+            .iter()
+            .all(|chunk| chunk.entries & 1 == 1 && chunk.first_index > 0 && chunk.first_index < u64::MAX / 2);
+        let is_valid = starts
+            && chunks.iter().zip(chunks.iter().skip(1)).all(ascends)
+            && chunks.back().is_none_or(|last| last.first_offset < next)
+            && segment_start <= next;
+        let bytes = chunks
+            .iter()
+            .try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))?;
+        let stream = Self {
+            chunks,
+            next,
+            bytes,
+            segment_start,
+            segment_bytes,
+            skipped,
+            ..Self::default()
+        };
+        let known = stream.skipped.keys().all(|index| stream.is_live(*index));
+        let countable = bytes.max(segment_bytes) < u64::MAX / 2;
+        (is_valid && known && countable).then_some(stream)
+    }
+}

@@ -1,0 +1,208 @@
+//! How the model applies a session's batch, and each command in it.
+
+use super::*;
+
+impl Model {
+    /// Applies a batch without malformed commands.
+    pub(in crate::queue::machine::tests) fn batch(
+        &mut self,
+        session: SessionId,
+        first_seq: u64,
+        commands: &[(Command<'_>, LogRef)],
+    ) {
+        if self.ended_sessions.contains(&session) {
+            return;
+        }
+        let last_seq = self.last_seq(session);
+        if first_seq > last_seq + 1 {
+            self.report_refused(session);
+            self.effects.push(Effect::Gap {
+                session,
+                expected: last_seq + 1,
+            });
+            return;
+        }
+        for ((command, log_ref), seq) in commands.iter().zip(first_seq..) {
+            if seq > last_seq {
+                self.command(session, seq, command, *log_ref);
+                self.deliver_ready();
+            } else {
+                self.repeat_reply(session, seq, command);
+            }
+        }
+        let upto = last_seq.max(first_seq + commands.len() as u64 - 1);
+        self.last_seqs.insert(session, upto);
+        self.report_refused(session);
+        self.effects.push(Effect::Applied { session, upto });
+    }
+
+    fn command(&mut self, session: SessionId, seq: u64, command: &Command<'_>, log_ref: LogRef) {
+        match command {
+            Command::Publish { payload, .. } => {
+                if self.ended {
+                    NumberRange::push(self.refused.entry(session).or_default(), seq);
+                } else {
+                    self.publish(session, seq, payload, log_ref);
+                }
+            }
+            Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}
+            Command::RepliesReceived(heard) => {
+                if let Some(refused) = self.refused.get_mut(&session) {
+                    refused.retain(|range| range.numbers().any(|number| number > heard.upto));
+                }
+            }
+            Command::Settle { outcome, ranges } => {
+                for number in ranges.iter().flat_map(|range| range.numbers()) {
+                    if !self.unacked_by(session).contains(&number) {
+                        continue;
+                    }
+                    match outcome {
+                        Outcome::Ack => {
+                            self.messages.remove(&number);
+                            self.update_rotation();
+                        }
+                        Outcome::Discard => {
+                            self.remove_dead(number, Reason::Rejected);
+                            self.update_rotation();
+                        }
+                        Outcome::Reject | Outcome::Release => self.requeue(number, *outcome == Outcome::Reject),
+                    }
+                }
+            }
+            Command::Attach(attach) => {
+                let kind = self.attach(session, attach);
+                self.reply(session, seq, kind);
+            }
+            Command::Cancel(cancel) => {
+                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled {}));
+                let mine = |consumer: &&mut ModelConsumer| {
+                    (consumer.session, consumer.attach.consumer) == (session, cancel.consumer)
+                };
+                let Some(consumer) = self.consumers.iter_mut().find(mine) else {
+                    return;
+                };
+                let was_cancelled = std::mem::replace(&mut consumer.cancelled, true);
+                if let Some(after) = cancel.take_back_after {
+                    self.take_back(session, cancel.consumer, after);
+                }
+                if cancel.requeue {
+                    let of = |message: &Message| {
+                        message
+                            .holder
+                            .is_some_and(|holder| (holder.session, holder.consumer) == (session, cancel.consumer))
+                    };
+                    let unacked = self.messages.iter().filter(|(_, message)| of(message));
+                    for number in unacked.map(|(number, _)| *number).collect::<Vec<_>>() {
+                        self.requeue(number, false);
+                    }
+                }
+                self.update_rotation();
+                if !was_cancelled {
+                    self.record_use();
+                    self.end_if_unused();
+                }
+            }
+            Command::Get(get) => match self.get(session, seq) {
+                Some(number) => {
+                    if get.no_ack {
+                        self.messages.remove(&number);
+                    }
+                    let ready = self.ready();
+                    self.reply(session, seq, ReplyKind::GetOk(queue::GetOk { ready }));
+                }
+                None => self.reply(session, seq, ReplyKind::GetEmpty(queue::GetEmpty {})),
+            },
+            Command::Purge => {
+                let count = self.ready() + self.delayed();
+                self.messages.retain(|_, message| message.holder.is_some());
+                for consumer in &mut self.consumers {
+                    consumer.attach.purged_through = consumer.last_id;
+                }
+                self.reply(session, seq, ReplyKind::Purged(queue::Purged { count }));
+            }
+            Command::Stat => {
+                self.record_use();
+                self.stat(session, seq);
+            }
+            Command::Delete(delete) => {
+                let (ready, _, consumers) = self.counts();
+                let ready = ready + self.delayed() + self.ahead();
+                let (in_use, not_empty) = (delete.if_unused && consumers > 0, delete.if_empty && ready > 0);
+                if in_use || not_empty {
+                    self.reply(
+                        session,
+                        seq,
+                        ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
+                    );
+                    return;
+                }
+                self.reply(session, seq, ReplyKind::Deleted(queue::Deleted { count: ready }));
+                if !self.ended {
+                    self.end();
+                }
+            }
+            Command::Credit(credit) => {
+                let mine = |consumer: &&mut ModelConsumer| {
+                    (consumer.session, consumer.attach.consumer) == (session, credit.consumer)
+                };
+                if let Some(consumer) = self.consumers.iter_mut().find(mine) {
+                    let delivered = consumer.last_id - consumer.attach.taken_back;
+                    consumer.written = consumer.written.max(credit.written.min(delivered));
+                }
+            }
+            Command::Allow(allow) => {
+                let mine = |consumer: &&mut ModelConsumer| {
+                    (consumer.session, consumer.attach.consumer) == (session, allow.consumer)
+                };
+                if let Some(consumer) = self.consumers.iter_mut().find(mine) {
+                    (consumer.attach.allowance, consumer.attach.more_waits_sent) = (allow.allowance, false);
+                }
+                let kind = self.allowed(session, allow.consumer);
+                self.reply(session, seq, kind);
+            }
+            Command::ReadAhead(read_ahead) => {
+                let ignored = self.competes()
+                    || self.config.settings.len_max.is_some()
+                    || self.config.settings.bytes_max.is_some();
+                let mine = |consumer: &&mut ModelConsumer| {
+                    (consumer.session, consumer.attach.consumer) == (session, read_ahead.consumer)
+                };
+                if let Some(consumer) = self.consumers.iter_mut().find(mine) {
+                    consumer.attach.read_ahead = if ignored { 0 } else { read_ahead.messages };
+                    consumer.attach.sent_through = read_ahead.sent_through.or(consumer.attach.sent_through);
+                }
+                self.update_rotation();
+                if let Some(after) = read_ahead.take_back_after {
+                    self.take_back(session, read_ahead.consumer, after);
+                    let kind = self.taken_back(session, read_ahead.consumer);
+                    self.reply(session, seq, kind);
+                }
+            }
+            Command::SessionDown(_)
+            | Command::NodeDown { .. }
+            | Command::NodeUnreachable { .. }
+            | Command::Tick
+            | Command::DeadLettersDelivered(_)
+            | Command::EntriesLost(_)
+            | Command::Configure(_) => {
+                panic!("not a session's command")
+            }
+        }
+    }
+
+    pub(super) fn allowed(&self, session: SessionId, consumer: u32) -> ReplyKind {
+        let last = self.consumer(session, consumer).map_or(0, |consumer| consumer.last_id);
+        ReplyKind::Allowed(queue::Allowed { last })
+    }
+
+    fn get(&mut self, session: SessionId, seq: u64) -> Option<u64> {
+        self.record_use();
+        self.add_unacked(session, 0, seq)
+    }
+
+    pub(super) fn stat(&mut self, session: SessionId, seq: u64) {
+        let (ready, _, consumers) = self.counts();
+        let ready = ready + self.ahead();
+        self.reply(session, seq, ReplyKind::Stats(queue::Stats { ready, consumers }));
+    }
+}

@@ -1,0 +1,88 @@
+//! A load generator for any AMQP 0-9-1 broker: `warren-perf`.
+//!
+//! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
+//! and only its stamp is updated, and frames are parsed in place. Rare operations that must be exact (declarations,
+//! errors) use the regular codec in [`warren_core::amqp`].
+//!
+//! ```text
+//! options -> run: declares, starts one task and one connection per publisher and per consumer
+//!              publisher --(stamp in the body)--> broker --> consumer
+//!              each counts into its own Meter; run reads them every second and at the end -> report
+//! ```
+//!
+//! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
+
+use std::io;
+
+use tokio::runtime::{Builder, Runtime};
+use warren_core::amqp::{frame, method};
+
+mod connection;
+mod consumer;
+mod latency;
+mod meter;
+pub mod options;
+mod pace;
+mod process;
+mod publisher;
+pub mod report;
+pub mod run;
+pub mod uri;
+mod window;
+mod wire;
+
+#[cfg(test)]
+mod tests;
+
+pub use options::Options;
+pub use report::Report;
+
+/// Why a run failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0}")]
+    Usage(String),
+    #[error("cannot connect to {address}: {source}")]
+    Connect { address: String, source: io::Error },
+    #[error("{address} does not answer within {seconds} s")]
+    Silent { address: String, seconds: u64 },
+    #[error("connection lost: {0}")]
+    Io(#[from] io::Error),
+    #[error("the server closed the connection without giving a reason")]
+    Closed,
+    #[error("the server speaks another protocol: it offers {0:02x?}")]
+    Protocol(Vec<u8>),
+    #[error("the server sent a frame that cannot be read: {0}")]
+    Frame(#[from] frame::Error),
+    #[error("the server sent a method that cannot be read: {0}")]
+    Method(#[from] method::Error),
+    #[error("the server sent {0} out of turn")]
+    Unexpected(&'static str),
+    #[error("the server closed the connection: {code} {text}")]
+    ConnectionClosed { code: u16, text: String },
+    #[error("the server closed the channel: {code} {text}")]
+    ChannelClosed { code: u16, text: String },
+    #[error("the server cancelled consumer {0}")]
+    Cancelled(String),
+    #[error("nothing moved for {seconds} s: {waiting}")]
+    Stalled { seconds: u64, waiting: String },
+    #[error("a task of the load generator ended early: {0}")]
+    Task(String),
+}
+
+/// Runs the load test to its end. `options` must have passed [`Options::checked`].
+pub fn measure(options: &Options) -> Result<Report, Error> {
+    runtime(options.threads)?.block_on(run::run(options))
+}
+
+/// For one thread, the current-thread runtime is cheapest: it has no cross-thread wake-ups.
+fn runtime(threads: u32) -> io::Result<Runtime> {
+    if threads == 1 {
+        Builder::new_current_thread().enable_all().build()
+    } else {
+        Builder::new_multi_thread()
+            .worker_threads(threads as usize)
+            .enable_all()
+            .build()
+    }
+}

@@ -1,0 +1,497 @@
+//! Memory and disk alarms, as in RabbitMQ: while any node of the cluster has an alarm, connections that publish are
+//! blocked.
+//!
+//! Each node measures its memory and free disk space once a second, and more often the less is left. It reports to the
+//! other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
+//!
+//! What was accepted before an alarm still has to be written. So the faster a node writes, the earlier its disk alarm
+//! comes: see [`WriteRate`]. A node that runs out of space all the same starts again when there is some: see
+//! `reserve.rs`.
+//!
+//! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
+//! `connection/blocking.rs`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use warren_cluster::NodeId;
+use warren_proto::node;
+
+pub mod host;
+mod reserve;
+
+pub use self::host::{memory_bytes, resident_bytes};
+pub use self::reserve::Reserve;
+
+/// The longest and the shortest interval between two measurements.
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// The interval during an alarm.
+const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
+/// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes before they can have
+/// used up what is left.
+const FILL_RATE_MAX: u64 = 2 << 30;
+/// The disk alarm is raised early, leaving this many seconds of writes above the limit.
+const WRITE_MARGIN_S: u64 = 2;
+/// The margin is at most 1/8 of the file system.
+const WRITE_MARGIN_PART: u64 = 8;
+/// After this time without a report, a node's alarm ends: the node is down or cut off.
+const REPORT_TIMEOUT_MS: u64 = 10_000;
+
+/// The resources with an alarm, on one node or in the whole cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ActiveAlarms {
+    pub memory: bool,
+    pub disk: bool,
+}
+
+impl ActiveAlarms {
+    /// Whether there is any alarm.
+    pub fn is_any(self) -> bool {
+        self.memory || self.disk
+    }
+
+    /// The reason that connection.blocked gives to clients.
+    pub fn reason(self) -> &'static str {
+        match (self.memory, self.disk) {
+            (true, true) => "low on memory & low on disk",
+            (true, false) => "low on memory",
+            (false, true) => "low on disk",
+            (false, false) => "",
+        }
+    }
+
+    fn or(self, other: Self) -> Self {
+        Self {
+            memory: self.memory || other.memory,
+            disk: self.disk || other.disk,
+        }
+    }
+}
+
+/// The alarms of all nodes.
+#[derive(Debug, Default)]
+struct AlarmsByNode {
+    /// The nodes with an alarm, and when each last reported it.
+    nodes: BTreeMap<NodeId, (ActiveAlarms, u64)>,
+}
+
+impl AlarmsByNode {
+    fn report(&mut self, node: NodeId, active: ActiveAlarms, now_ms: u64) {
+        if active.is_any() {
+            self.nodes.insert(node, (active, now_ms));
+        } else {
+            self.nodes.remove(&node);
+        }
+    }
+
+    /// The alarms of all nodes combined. Removes nodes that have stopped reporting.
+    fn cluster(&mut self, now_ms: u64) -> ActiveAlarms {
+        self.nodes
+            .retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
+        self.nodes
+            .values()
+            .fold(ActiveAlarms::default(), |cluster, (active, _)| cluster.or(*active))
+    }
+}
+
+/// The limits that trigger alarms.
+#[derive(Clone, Debug)]
+pub struct Bounds {
+    pub memory: Watermark,
+    /// Minimum number of free bytes on the file system of `data_dir`.
+    pub disk_free: u64,
+    pub data_dir: PathBuf,
+}
+
+/// A memory limit, relative or absolute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Watermark {
+    /// Thousandths of the total memory.
+    Part(u16),
+    Bytes(u64),
+}
+
+impl Watermark {
+    /// In bytes, if `total` is known or not needed.
+    pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
+        match self {
+            Self::Part(part) => Some(total()? / 1_000 * u64::from(part)),
+            Self::Bytes(bytes) => Some(bytes),
+        }
+    }
+}
+
+/// A node's resources, in bytes. `None` if the operating system does not tell; that triggers no alarm.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    pub memory: Option<u64>,
+    pub memory_max: Option<u64>,
+    pub disk_free: Option<u64>,
+}
+
+impl Usage {
+    /// When to measure again, where `disk_free` is the limit for free disk space.
+    fn next_interval(&self, disk_free: u64) -> Duration {
+        let memory_left = self
+            .memory_max
+            .zip(self.memory)
+            .map(|(max, used)| max.checked_sub(used));
+        let disk_left = self.disk_free.map(|free| free.checked_sub(disk_free));
+        let mut interval = INTERVAL_MAX;
+        for left in memory_left.into_iter().chain(disk_left) {
+            let filled = left.map_or(INTERVAL_IN_ALARM, |left| {
+                Duration::from_millis(left.saturating_mul(1_000) / FILL_RATE_MAX).max(INTERVAL_MIN)
+            });
+            interval = interval.min(filled);
+        }
+        interval
+    }
+}
+
+/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`]. The alarm would end
+/// at once if it only depended on the current rate.
+#[derive(Clone, Copy, Debug, Default)]
+struct WriteRate {
+    /// At the last measurement: the number of bytes that were written since the start, and the time in milliseconds.
+    last: Option<(u64, u64)>,
+    rate: u64,
+}
+
+impl WriteRate {
+    const HALF_LIFE_MS: u64 = 5_000;
+    /// Over a shorter time, a single flush would count as a high rate.
+    const INTERVAL_MS: u64 = 1_000;
+
+    /// Takes the number of bytes that were written since the start.
+    fn measure(&mut self, written: u64, now_ms: u64) {
+        let Some((before, since_ms)) = self.last else {
+            self.last = Some((written, now_ms));
+            return;
+        };
+        let elapsed_ms = now_ms.saturating_sub(since_ms);
+        if elapsed_ms < Self::INTERVAL_MS {
+            return;
+        }
+        self.last = Some((written, now_ms));
+        let current = written.saturating_sub(before).saturating_mul(1_000) / elapsed_ms;
+        let half_lives = elapsed_ms as f64 / Self::HALF_LIFE_MS as f64;
+        let decayed = self.rate as f64 * 0.5_f64.powf(half_lives);
+        self.rate = current.max(decayed as u64);
+    }
+}
+
+/// The memory and disk alarms, as this node knows them.
+pub struct Alarms {
+    node: NodeId,
+    data_dir: PathBuf,
+    started: Instant,
+    state: Mutex<State>,
+    /// Triggers a measurement after a limit was changed.
+    changed: Notify,
+}
+
+struct State {
+    memory: Watermark,
+    disk_free: u64,
+    write_rate: WriteRate,
+    /// Space that must be free in addition to `disk_free`, because of the write rate.
+    disk_margin: u64,
+    by_node: AlarmsByNode,
+    usage: Usage,
+    /// The cluster's alarms as last reported to the connections.
+    cluster: ActiveAlarms,
+}
+
+impl State {
+    /// With less free space than this, there is an alarm.
+    fn disk_needed(&self) -> u64 {
+        self.disk_free.saturating_add(self.disk_margin)
+    }
+}
+
+impl Alarms {
+    /// Starts without an alarm.
+    pub fn new(node: NodeId, bounds: Bounds) -> Self {
+        let Bounds {
+            memory,
+            disk_free,
+            data_dir,
+        } = bounds;
+        let state = State {
+            memory,
+            disk_free,
+            write_rate: WriteRate::default(),
+            disk_margin: 0,
+            by_node: AlarmsByNode::default(),
+            usage: Usage::default(),
+            cluster: ActiveAlarms::default(),
+        };
+        Self {
+            node,
+            data_dir,
+            started: Instant::now(),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }
+    }
+
+    /// The memory watermark.
+    pub fn memory_watermark(&self) -> Watermark {
+        self.state().memory
+    }
+
+    /// Changes the memory watermark until the node's next start.
+    pub fn set_memory(&self, memory: Watermark) {
+        self.state().memory = memory;
+        self.changed.notify_one();
+    }
+
+    /// Changes the free disk limit, in bytes, until the node's next start.
+    pub fn set_disk_free(&self, bytes: u64) {
+        self.state().disk_free = bytes;
+        self.changed.notify_one();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    /// The cluster's alarms as of the last measurement.
+    pub fn active(&self) -> ActiveAlarms {
+        self.state().cluster
+    }
+
+    /// This node's resources as last measured, and the limit for free disk space.
+    pub fn usage(&self) -> (Usage, u64) {
+        let state = self.state();
+        (state.usage, state.disk_free)
+    }
+
+    fn disk_needed(&self) -> u64 {
+        self.state().disk_needed()
+    }
+
+    /// The nodes with an alarm.
+    pub fn nodes(&self) -> Vec<(NodeId, ActiveAlarms)> {
+        let state = self.state();
+        state
+            .by_node
+            .nodes
+            .iter()
+            .map(|(node, (active, _))| (*node, *active))
+            .collect()
+    }
+
+    /// Another node has reported its alarms.
+    pub fn report(&self, from: NodeId, alarms: node::Alarms) {
+        let node::Alarms { memory, disk } = alarms;
+        let now_ms = self.now_ms();
+        self.state().by_node.report(from, ActiveAlarms { memory, disk }, now_ms);
+    }
+
+    /// Measures this node's resources and returns its alarms.
+    fn measure(&self, reserve: &Reserve) -> ActiveAlarms {
+        let memory = self.state().memory;
+        let usage = Usage {
+            memory: resident_bytes(),
+            memory_max: memory.bytes(memory_bytes),
+            disk_free: reserve.free_bytes(),
+        };
+        let written = host::written_bytes();
+        let margin_max = host::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
+        let now_ms = self.now_ms();
+        let mut state = self.state();
+        if let Some(written) = written {
+            state.write_rate.measure(written, now_ms);
+        }
+        state.disk_margin = match state.disk_free {
+            // The operator wants no alarm.
+            0 => 0,
+            _ => state.write_rate.rate.saturating_mul(WRITE_MARGIN_S).min(margin_max),
+        };
+        let disk_needed = state.disk_needed();
+        let exceeds = |(used, max)| used > max;
+        let active = ActiveAlarms {
+            memory: usage.memory.zip(usage.memory_max).is_some_and(exceeds),
+            disk: usage.disk_free.is_some_and(|free| free < disk_needed),
+        };
+        state.usage = usage;
+        state.by_node.report(self.node, active, now_ms);
+        active
+    }
+
+    fn next_interval(&self) -> Duration {
+        let state = self.state();
+        state.usage.next_interval(state.disk_needed())
+    }
+
+    /// The cluster's alarms, if they have changed since the last call.
+    fn change(&self) -> Option<ActiveAlarms> {
+        let now_ms = self.now_ms();
+        let mut state = self.state();
+        let cluster = state.by_node.cluster(now_ms);
+        (std::mem::replace(&mut state.cluster, cluster) != cluster).then_some(cluster)
+    }
+}
+
+/// What has to be reported after a measurement.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Changes {
+    /// This node's alarms, to be sent to the other nodes. `None` if there are none and the others know that.
+    pub own: Option<ActiveAlarms>,
+    /// The cluster's alarms, to be sent to this node's connections. `None` if they have not changed.
+    pub cluster: Option<ActiveAlarms>,
+}
+
+/// Measures this node's resources periodically.
+pub struct Watch {
+    alarms: Arc<Alarms>,
+    reserve: Reserve,
+    /// The time until the next measurement.
+    interval: Duration,
+    /// This node's alarms as last reported to the other nodes.
+    reported: ActiveAlarms,
+}
+
+impl Watch {
+    /// The first call of [`Watch::next`] measures without waiting.
+    pub fn new(alarms: Arc<Alarms>) -> Self {
+        Self {
+            reserve: Reserve::of(&alarms.data_dir),
+            alarms,
+            interval: Duration::ZERO,
+            reported: ActiveAlarms::default(),
+        }
+    }
+
+    /// Waits until the next measurement is due, or an operator has changed a limit.
+    pub async fn next(&mut self) -> Changes {
+        tokio::select! {
+            () = tokio::time::sleep(self.interval) => {}
+            () = self.alarms.changed.notified() => {}
+        }
+        self.reserve.adjust().await;
+        let own = self.alarms.measure(&self.reserve);
+        self.interval = self.alarms.next_interval();
+        let ActiveAlarms { memory, disk } = own;
+        if own != self.reported {
+            let disk_needed = self.alarms.disk_needed();
+            let disk_free = self.alarms.usage().0.disk_free;
+            tracing::warn!(memory, disk, disk_free, disk_needed, "this node's alarms have changed");
+        }
+        let must_report = own.is_any() || own != self.reported;
+        self.reported = own;
+        let cluster = self.alarms.change();
+        match cluster {
+            Some(ActiveAlarms { memory, disk }) if memory || disk => {
+                tracing::warn!(
+                    memory,
+                    disk,
+                    "connections that publish are blocked until the alarm ends"
+                );
+            }
+            Some(_) => tracing::info!("connections that publish are no longer blocked: there is no alarm any more"),
+            None => {}
+        }
+        Changes {
+            own: must_report.then_some(own),
+            cluster,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MEMORY: ActiveAlarms = ActiveAlarms {
+        memory: true,
+        disk: false,
+    };
+    const DISK: ActiveAlarms = ActiveAlarms {
+        memory: false,
+        disk: true,
+    };
+
+    #[test]
+    fn one_node_with_an_alarm_is_enough_until_it_stops_reporting() {
+        let mut by_node = AlarmsByNode::default();
+        assert!(!by_node.cluster(0).is_any());
+        by_node.report(1, MEMORY, 0);
+        by_node.report(2, DISK, 5_000);
+        assert_eq!(by_node.cluster(9_999).reason(), "low on memory & low on disk");
+        assert_eq!(by_node.cluster(10_000), DISK);
+        by_node.report(2, ActiveAlarms::default(), 10_001);
+        assert!(!by_node.cluster(10_001).is_any());
+    }
+
+    #[test]
+    fn the_less_is_left_the_more_often_it_is_measured() {
+        const MIB: u64 = 1 << 20;
+        for (memory_used, disk_free, interval_ms) in [
+            (0, 100_000 * MIB, 1_000),
+            (0, 1_024 * MIB, 500),
+            (9_488 * MIB, 100_000 * MIB, 250),
+            (9_999 * MIB, 100_000 * MIB, 20),
+            (10_001 * MIB, 100_000 * MIB, 250),
+            (0, 0, 250),
+        ] {
+            let usage = Usage {
+                memory: Some(memory_used),
+                memory_max: Some(10_000 * MIB),
+                disk_free: Some(disk_free),
+            };
+            let interval = usage.next_interval(if disk_free == 0 { 1 } else { 0 });
+            assert_eq!(interval, Duration::from_millis(interval_ms), "{usage:?}");
+        }
+        assert_eq!(Usage::default().next_interval(0), INTERVAL_MAX);
+    }
+
+    #[test]
+    fn a_high_write_rate_is_forgotten_slowly() {
+        const MIB: u64 = 1 << 20;
+        let mut write_rate = WriteRate::default();
+        for (now_ms, written, expected) in [
+            (0, 500 * MIB, 0),
+            // Too soon after the last measurement.
+            (500, 600 * MIB, 0),
+            (1_000, 700 * MIB, 200),
+            (6_000, 700 * MIB, 100),
+            (11_000, 1_700 * MIB, 200),
+            (41_000, 1_700 * MIB, 3),
+        ] {
+            write_rate.measure(written, now_ms);
+            assert_eq!(write_rate.rate / MIB, expected, "after {now_ms} ms");
+        }
+    }
+
+    #[test]
+    fn limits_trigger_alarms() {
+        let alarms = |memory, disk_free| {
+            let bounds = Bounds {
+                memory,
+                disk_free,
+                data_dir: std::env::temp_dir(),
+            };
+            Alarms::new(1, bounds)
+        };
+        let reserve = Reserve::of(&std::env::temp_dir());
+        let no_alarm = alarms(Watermark::Part(1_000), 0).measure(&reserve);
+        assert_eq!(no_alarm, ActiveAlarms::default());
+        assert_eq!(alarms(Watermark::Bytes(1), 0).measure(&reserve), MEMORY);
+        assert_eq!(alarms(Watermark::Part(0), 0).measure(&reserve), MEMORY);
+        let low_disk = alarms(Watermark::Part(1_000), u64::MAX);
+        assert_eq!(low_disk.measure(&reserve), DISK);
+        assert_eq!(low_disk.change(), Some(DISK));
+        assert_eq!(low_disk.change(), None);
+        assert_eq!(low_disk.nodes(), [(1, DISK)]);
+    }
+}

@@ -1,0 +1,152 @@
+//! What all channels of a connection share: the client's session, its capabilities, and the output to its socket.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use warren_core::amqp::{Fault, Method, Output, ReplyCode, Table, Value};
+
+use crate::alarms::ActiveAlarms;
+use crate::direct_reply::CountGuard;
+use crate::session::{Reason, Receipt, Refusal, Session};
+
+/// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Capabilities {
+    pub(crate) consumer_cancel_notify: bool,
+    pub(crate) authentication_failure_close: bool,
+    pub(crate) connection_blocked: bool,
+}
+
+impl Capabilities {
+    pub(crate) fn of(properties: &Table) -> Self {
+        let has = |name| {
+            let Some(Value::Table(capabilities)) = properties.get("capabilities") else {
+                return false;
+            };
+            matches!(capabilities.get(name), Some(Value::Bool(true)))
+        };
+        Self {
+            consumer_cancel_notify: has("consumer_cancel_notify"),
+            authentication_failure_close: has("authentication_failure_close"),
+            connection_blocked: has("connection.blocked"),
+        }
+    }
+}
+
+/// A message in the output buffer that must be reported to its queue once it is written to the socket. Applies to
+/// consumers without a prefetch limit or with automatic acknowledgement.
+#[derive(Clone, Copy, Debug)]
+struct Unwritten {
+    /// Position of its last byte, counted from the connection's first byte.
+    end: u64,
+    receipt: Receipt,
+}
+
+/// The state that all channels of a connection share.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    pub(crate) output: Output,
+    pub(crate) frame_max: u32,
+    pub(crate) capabilities: Capabilities,
+    /// Channels that write publisher confirms at the end of the turn.
+    pub(crate) channels_with_confirms: Vec<u16>,
+    /// Channels that divide their channel-wide prefetch limit again at the end of the turn.
+    pub(crate) channels_to_rebalance: Vec<u16>,
+    /// Number of bytes in the open transactions of all channels.
+    pub(crate) transaction_bytes: usize,
+    /// Number of bytes in partly received messages, over all channels.
+    pub(crate) unfinished_bytes: usize,
+    /// The body size of the largest message that has begun in this turn, if it is large enough to need admission.
+    pub(crate) large_message: Option<usize>,
+    /// The resource alarms in the cluster.
+    pub(crate) alarms: ActiveAlarms,
+    /// The client has published while there was an alarm, so its connection is to be blocked.
+    pub(crate) has_published_in_alarm: bool,
+    /// Buffer for the body parts of the current message, to save allocations.
+    pub(crate) parts: Vec<Bytes>,
+    /// Number of bytes written to the socket since the connection began.
+    written_bytes: u64,
+    unwritten_deliveries: VecDeque<Unwritten>,
+    /// Direct replies in the output buffer, with the position of each one's last byte. Dropping the guard frees its
+    /// part of the client's limit for unread replies.
+    unwritten_replies: VecDeque<(u64, CountGuard)>,
+}
+
+impl Client {
+    pub(crate) fn new(session: Session) -> Self {
+        Self {
+            output: Output::new(),
+            frame_max: session.limits.frame_max,
+            session,
+            capabilities: Capabilities::default(),
+            channels_with_confirms: Vec::new(),
+            channels_to_rebalance: Vec::new(),
+            transaction_bytes: 0,
+            unfinished_bytes: 0,
+            large_message: None,
+            alarms: ActiveAlarms::default(),
+            has_published_in_alarm: false,
+            parts: Vec::new(),
+            written_bytes: 0,
+            unwritten_deliveries: VecDeque::new(),
+            unwritten_replies: VecDeque::new(),
+        }
+    }
+
+    /// Sends a method to the client on this channel.
+    pub(crate) fn reply(&mut self, channel: u16, method: &Method) {
+        self.output.put_method(channel, method);
+    }
+
+    fn output_end(&self) -> u64 {
+        self.written_bytes + self.output.len() as u64
+    }
+
+    /// To be called after a delivery was put into the output and its queue must be told when it is written.
+    pub(crate) fn track_delivery(&mut self, receipt: Receipt) {
+        let end = self.output_end();
+        self.unwritten_deliveries.push_back(Unwritten { end, receipt });
+    }
+
+    /// To be called after a direct reply was put into the output.
+    pub(crate) fn track_reply(&mut self, guard: CountGuard) {
+        self.unwritten_replies.push_back((self.output_end(), guard));
+    }
+
+    /// Removes `written` bytes from the output after they were written to the socket, and reports the deliveries among
+    /// them.
+    pub(crate) fn advance(&mut self, written: usize) {
+        self.output.advance(written);
+        self.written_bytes += written as u64;
+        let written_end = self.written_bytes;
+        while self
+            .unwritten_replies
+            .front()
+            .is_some_and(|(end, _)| *end <= written_end)
+        {
+            self.unwritten_replies.pop_front();
+        }
+        while let Some(delivery) = self.unwritten_deliveries.front().copied()
+            && delivery.end <= written_end
+        {
+            self.unwritten_deliveries.pop_front();
+            self.session.delivered(delivery.receipt);
+        }
+    }
+}
+
+/// Maps the session's refusals to AMQP reply codes. No other code does.
+impl From<Refusal> for Fault {
+    fn from(refusal: Refusal) -> Self {
+        let code = match refusal.reason {
+            Reason::AccessRefused => ReplyCode::AccessRefused,
+            Reason::NotFound => ReplyCode::NotFound,
+            Reason::Locked => ReplyCode::ResourceLocked,
+            Reason::PreconditionFailed => ReplyCode::PreconditionFailed,
+            Reason::NotAllowed => ReplyCode::NotAllowed,
+            Reason::NotSupported => ReplyCode::NotImplemented,
+            Reason::InternalError => ReplyCode::InternalError,
+        };
+        Self::new(code, refusal.text)
+    }
+}

@@ -1,0 +1,107 @@
+//! basic.qos, and the messages that tell queues their share of a channel-wide limit. See [`Window`](super::window).
+
+use warren_core::amqp::Method;
+use warren_core::queue::client::Asked;
+use warren_proto::queue;
+use warren_proto::record::Command;
+
+use super::Channel;
+use super::client::Client;
+use super::waiting::Waiting;
+use crate::session::Session;
+
+impl Channel {
+    pub(super) fn set_prefetch(&mut self, client: &mut Client, count: u16, global: bool) {
+        if !global {
+            // Applies to each consumer that starts later.
+            self.prefetch = count;
+        } else {
+            for consumer in self.set_limit(&client.session, count) {
+                self.allow(client, consumer, None);
+            }
+            self.rebalance(client);
+            if self.window.is_lowering() {
+                self.waiting = Some(Waiting::Prefetch);
+                return;
+            }
+        }
+        client.reply(self.id.number, &Method::BasicQosOk {});
+    }
+
+    /// Sets the channel-wide limit. Returns the consumers that are no longer limited.
+    fn set_limit(&mut self, session: &Session, limit: u16) -> Vec<u32> {
+        let consumers = self.consumers.values().filter_map(|id| {
+            let consumer = session.consumers.get(id)?;
+            consumer.is_limited().then_some((*id, consumer.group))
+        });
+        self.window
+            .set_limit(limit, consumers, self.ledger.unsettled_consumers())
+    }
+
+    /// The first allowance of a new consumer of the queue with group id `group`; `None` if the channel has no limit.
+    pub(super) fn first_allowance(&mut self, client: &mut Client, id: u32, group: u64) -> Option<u32> {
+        if !self.window.is_on() {
+            return None;
+        }
+        let allowance = self.window.add_consumer(id, group);
+        self.schedule_rebalance(client);
+        Some(allowance)
+    }
+
+    /// The consumer's queue has more messages for it than its allowance permits.
+    pub(crate) fn on_backlog(&mut self, client: &mut Client, consumer: u32) {
+        self.window.on_backlog(consumer);
+        self.schedule_rebalance(client);
+    }
+
+    /// The consumer's queue has applied its last allowance, or was deleted or has not answered.
+    pub(super) fn on_allowance_applied(&mut self, client: &mut Client, consumer: u32) {
+        self.window.on_applied(consumer);
+        self.schedule_rebalance(client);
+    }
+
+    /// Schedules [`Channel::end_turn`] if dividing the limit again may change something.
+    pub(super) fn schedule_rebalance(&mut self, client: &mut Client) {
+        if !self.is_rebalancing && self.window.may_rebalance() {
+            self.is_rebalancing = true;
+            client.channels_to_rebalance.push(self.id.number);
+        }
+    }
+
+    /// Divides the channel-wide limit again at the end of a turn.
+    pub(crate) fn end_turn(&mut self, client: &mut Client) {
+        self.is_rebalancing = false;
+        self.rebalance(client);
+        // A queue does not report that it has become empty, so the division is checked with every event while a
+        // consumer wants more.
+        self.schedule_rebalance(client);
+    }
+
+    fn rebalance(&mut self, client: &mut Client) {
+        if !self.window.may_rebalance() {
+            return;
+        }
+        let queues = &client.session.queues;
+        for (consumer, allowance) in self.window.rebalance(|group| queues.has_applied_all(group)) {
+            self.allow(client, consumer, Some(allowance));
+        }
+    }
+
+    fn allow(&self, client: &mut Client, consumer: u32, allowance: Option<u32>) {
+        let Some(group) = client.session.consumers.get(&consumer).map(|consumer| consumer.group) else {
+            return;
+        };
+        let allow = Command::Allow(queue::Allow { consumer, allowance });
+        client.session.ask(group, self.id, Asked::Allow(consumer), &allow);
+    }
+
+    /// Answers basic.qos once no queue applies a higher limit any more. Returns whether it did.
+    pub(crate) fn finish_qos(&mut self, client: &mut Client) -> bool {
+        if self.window.is_lowering() || !matches!(self.waiting, Some(Waiting::Prefetch)) {
+            return false;
+        }
+        self.waiting = None;
+        client.reply(self.id.number, &Method::BasicQosOk {});
+        true
+    }
+}

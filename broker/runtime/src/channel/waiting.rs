@@ -1,0 +1,159 @@
+//! What a channel waits for. Frames that arrive meanwhile are held until the answer has come.
+
+use warren_core::amqp::{Fault, Method, ShortStr};
+use warren_core::metadata::Outcome;
+use warren_core::name::QueueName;
+use warren_core::queue::client::{Asked, Notice};
+
+use super::Channel;
+use super::client::Client;
+use crate::session::{Answer, Operation, Progress, Refusal};
+
+/// What a channel waits for. It is one thing at a time.
+#[derive(Debug)]
+pub(crate) enum Waiting {
+    /// The answer of a queue or of the metadata group to a request.
+    Session(Operation, Reply),
+    /// All queues must have applied a lower limit before basic.qos is answered.
+    Prefetch,
+    /// Another node has to say whether a requester of direct replies still exists.
+    PseudoQueue { queue: QueueName, no_wait: bool },
+    /// The other nodes have to say how many channels they count for the user, because there is a limit. For
+    /// channel.open.
+    ChannelCount,
+}
+
+/// How to answer the client once a request is done.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    /// Not at all, because the client has set no-wait.
+    None,
+    /// With this method.
+    Method(Method),
+    /// With the method that belongs to the [`Answer`].
+    ByAnswer,
+}
+
+impl Reply {
+    /// The answer's own method, unless the client has set no-wait.
+    pub(super) fn unless(no_wait: bool) -> Self {
+        if no_wait { Self::None } else { Self::ByAnswer }
+    }
+
+    /// This method, unless the client has set no-wait.
+    pub(super) fn with(method: Method, no_wait: bool) -> Self {
+        if no_wait { Self::None } else { Self::Method(method) }
+    }
+}
+
+fn saturating_u32(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+impl Channel {
+    /// Answers the client if the request is done, otherwise makes the channel wait.
+    pub(super) fn proceed(&mut self, client: &mut Client, progress: Progress, reply: Reply) {
+        match progress {
+            Progress::Pending(operation) => self.waiting = Some(Waiting::Session(operation, reply)),
+            Progress::Done(answer) => self.answer(client, answer, reply),
+        }
+    }
+
+    fn answer(&mut self, client: &mut Client, answer: Answer, reply: Reply) {
+        let by_answer = match answer {
+            Answer::Queue { name, ready, consumers } => {
+                let method = Method::QueueDeclareOk {
+                    queue: ShortStr::cut(&name),
+                    message_count: saturating_u32(ready),
+                    consumer_count: saturating_u32(consumers),
+                };
+                self.last_queue = Some(name);
+                Some(method)
+            }
+            Answer::Purged(messages) => Some(Method::QueuePurgeOk {
+                message_count: saturating_u32(messages),
+            }),
+            Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
+                message_count: saturating_u32(messages),
+            }),
+            Answer::Empty(group, kind) => {
+                self.ledger.got_nothing(&mut client.session, group, kind);
+                Some(Method::BasicGetEmpty {})
+            }
+            Answer::Cancelled { consumer, tag } => {
+                self.consumers.remove(&*tag);
+                self.release_allowance(client, consumer);
+                None
+            }
+            Answer::Attached | Answer::Changed => None,
+        };
+        let method = match reply {
+            Reply::None => None,
+            Reply::Method(method) => Some(method),
+            Reply::ByAnswer => by_answer,
+        };
+        if let Some(method) = method {
+            client.reply(self.id.number, &method);
+        }
+    }
+
+    /// Takes the operation that the channel waits for. `None` if it waits for something else or nothing.
+    pub(super) fn take_operation(&mut self) -> Option<(Operation, Reply)> {
+        match self.waiting.take() {
+            Some(Waiting::Session(operation, reply)) => Some((operation, reply)),
+            waiting => {
+                self.waiting = waiting;
+                None
+            }
+        }
+    }
+
+    /// A queue has answered a request of this channel, was deleted, or did not answer in time.
+    pub(crate) fn on_answer(&mut self, client: &mut Client, notice: &Notice) -> Result<(), Fault> {
+        let (Notice::Answer(_, asked, _)
+        | Notice::Ended(_, asked)
+        | Notice::Crashed(_, asked)
+        | Notice::TimedOut(_, asked)) = notice
+        else {
+            return Ok(());
+        };
+        match asked {
+            Asked::Use | Asked::TakeBack(_) => return Ok(()),
+            Asked::Allow(consumer) => {
+                self.on_allowance_applied(client, *consumer);
+                return Ok(());
+            }
+            Asked::Attach(_) | Asked::Cancel(_) | Asked::Get | Asked::Purge | Asked::Stat | Asked::Delete => {}
+        }
+        let Some((operation, reply)) = self.take_operation() else {
+            return Ok(());
+        };
+        let progress = client.session.on_notice(self.id, operation, notice);
+        self.proceed(client, progress.map_err(|refusal| self.fault(refusal))?, reply);
+        Ok(())
+    }
+
+    /// The outcome of a metadata change that this channel has proposed. `None`: the metadata group did not answer in
+    /// time.
+    pub(crate) fn on_outcome(&mut self, client: &mut Client, outcome: Option<Outcome>) -> Result<(), Fault> {
+        let Some((operation, reply)) = self.take_operation() else {
+            return Ok(());
+        };
+        let progress = client.session.on_outcome(self.id, operation, outcome);
+        self.proceed(client, progress.map_err(|refusal| self.fault(refusal))?, reply);
+        Ok(())
+    }
+
+    /// All connections of this node have read what their clients had sent. See [`crate::session::catch_up`].
+    pub(crate) fn on_caught_up(&mut self, client: &mut Client) {
+        if let Some((operation, reply)) = self.take_operation() {
+            let progress = client.session.on_caught_up(self.id, operation);
+            self.proceed(client, progress, reply);
+        }
+    }
+
+    /// The protocol error for a refusal, with the method that the channel has waited for.
+    fn fault(&self, refusal: Refusal) -> Fault {
+        Fault::from(refusal).of(self.method)
+    }
+}

@@ -1,0 +1,238 @@
+//! The node's clock: the wall-clock time at process start plus the elapsed time, including system suspend.
+//!
+//! It does not jump when the wall clock is set, so that cannot trigger deadlines. Instead it slews towards the wall
+//! clock by at most one part in [`SLEW_DIVISOR`].
+//!
+//! A node that was started with a wrong wall clock uses the time of the other nodes. They tell it theirs before it can
+//! lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it leads to
+//! other replicas, see `queue/placement.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustix::time::{ClockId, clock_gettime};
+use warren_cluster::NodeId;
+
+/// The clock is slewed by at most 1 ms in this many.
+const SLEW_DIVISOR: i64 = 100;
+/// How often the wall clock is sampled, in milliseconds.
+const SAMPLE_MS: u64 = 100;
+/// A wall-clock jump of this many milliseconds or more is logged.
+const JUMP_WARN_MS: u64 = 60_000;
+
+/// The system's uptime at process start, and the clock.
+static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wall_ms())));
+
+/// The smallest clock skew between nodes that is corrected, in milliseconds. Less is left to the operators, because
+/// network delay distorts the measurement.
+const SKEW_MIN_MS: u64 = 10_000;
+
+/// How far the other nodes' clocks were ahead of this one's at their last reports.
+static OTHERS: Mutex<BTreeMap<NodeId, i64>> = Mutex::new(BTreeMap::new());
+/// What is added to this node's clock, in milliseconds.
+static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
+
+/// The time, in milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    own_ms().saturating_add_signed(CORRECTION_MS.load(Ordering::Relaxed))
+}
+
+/// What this node's clock says, even if it is wrong.
+pub fn own_ms() -> u64 {
+    let (start_ms, clock) = &*CLOCK;
+    let passed_ms = up_ms().saturating_sub(*start_ms);
+    match CORRECTION_MS.load(Ordering::Relaxed) {
+        0 => clock.read(passed_ms, wall_ms),
+        // Once the wall clock is repaired, slewing towards it would move the corrected time away from the others'.
+        _ => clock.time(passed_ms),
+    }
+}
+
+/// Another node says that its clock shows `time_ms`. Returns the skewed nodes, which may include this one, `own`.
+pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
+    let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
+    others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
+    let correction_ms = correction(&others);
+    let before_ms = CORRECTION_MS.swap(correction_ms, Ordering::Relaxed);
+    if correction_ms.abs_diff(before_ms) >= SKEW_MIN_MS {
+        let off_s = -correction_ms / 1_000;
+        tracing::warn!(
+            off_s,
+            "this node's clock differs from those of the other nodes; it uses their time"
+        );
+    }
+    skewed(own, &others)
+}
+
+/// The nodes whose clocks do not agree with a majority. None if no majority agrees, because then any clock may be right.
+fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
+    let mut all = others.clone();
+    all.insert(own, 0);
+    let is_skewed = |node: &NodeId| {
+        let close = all.values().filter(|off_ms| off_ms.abs_diff(all[node]) < SKEW_MIN_MS);
+        2 * close.count() <= all.len()
+    };
+    let nodes: BTreeSet<NodeId> = all.keys().copied().filter(is_skewed).collect();
+    if nodes.len() < all.len() {
+        nodes
+    } else {
+        BTreeSet::new()
+    }
+}
+
+/// The correction for this node's clock: the median offset of all nodes, or 0 if that is small.
+fn correction(others: &BTreeMap<NodeId, i64>) -> i64 {
+    let mut all: Vec<i64> = others.values().copied().chain([0]).collect();
+    all.sort_unstable();
+    // Of two medians, take the one closer to zero.
+    let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
+    let median = middle.into_iter().min_by_key(|off_ms| off_ms.abs()).unwrap_or_default();
+    if median.unsigned_abs() >= SKEW_MIN_MS {
+        median
+    } else {
+        0
+    }
+}
+
+/// The system's uptime, including suspend.
+fn up_ms() -> u64 {
+    let up = clock_gettime(ClockId::Boottime);
+    // Neither is ever negative.
+    up.tv_sec.cast_unsigned() * 1_000 + up.tv_nsec.cast_unsigned() / 1_000_000
+}
+
+/// The wall clock, in milliseconds since 1970, for timestamps that are exchanged with the outside. It may jump.
+pub fn wall_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.
+struct Clock {
+    /// The wall clock at the beginning.
+    start_ms: u64,
+    /// The accumulated slew.
+    slew_ms: AtomicI64,
+    /// The elapsed time at the last sample of the wall clock.
+    sampled_ms: AtomicU64,
+    /// The wall clock's offset at that sample.
+    off_ms: AtomicI64,
+}
+
+impl Clock {
+    fn new(start_ms: u64) -> Self {
+        Self {
+            start_ms,
+            slew_ms: AtomicI64::new(0),
+            sampled_ms: AtomicU64::new(0),
+            off_ms: AtomicI64::new(0),
+        }
+    }
+
+    /// The time, when `passed_ms` have passed since the beginning.
+    fn read(&self, passed_ms: u64, wall_ms: impl FnOnce() -> u64) -> u64 {
+        let sampled_ms = self.sampled_ms.load(Ordering::Relaxed);
+        let since_ms = passed_ms.saturating_sub(sampled_ms);
+        // If several threads find a sample due, only one takes it.
+        let looks = since_ms >= SAMPLE_MS
+            && self
+                .sampled_ms
+                .compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok();
+        if looks {
+            let off_ms = wall_ms()
+                .cast_signed()
+                .saturating_sub(self.time(passed_ms).cast_signed());
+            // The step stays this small even after a long idle time, or concurrent readers would see a jump.
+            let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
+            self.slew_ms
+                .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
+            self.tell(off_ms);
+        }
+        self.time(passed_ms)
+    }
+
+    fn time(&self, passed_ms: u64) -> u64 {
+        let steady_ms = self.start_ms.saturating_add(passed_ms);
+        steady_ms.saturating_add_signed(self.slew_ms.load(Ordering::Relaxed))
+    }
+
+    /// Logs a warning, once for each jump of the wall clock.
+    fn tell(&self, off_ms: i64) {
+        let before_ms = self.off_ms.swap(off_ms, Ordering::Relaxed);
+        if off_ms.abs_diff(before_ms) >= JUMP_WARN_MS {
+            tracing::warn!(
+                off_s = off_ms / 1_000,
+                "the wall clock was set; the node's time follows it slowly, and takes it over at the next start"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_most_others_differ_from_is_corrected() {
+        const HOUR: i64 = 3_600_000;
+        let check = |others: &[i64], expected| {
+            let others = (1..).zip(others.iter().copied()).collect();
+            assert_eq!(correction(&others), expected, "{others:?}");
+        };
+        check(&[], 0);
+        check(&[HOUR], 0);
+        check(&[HOUR, 3], 0);
+        check(&[HOUR, HOUR + 5], HOUR);
+        check(&[-HOUR, -HOUR + 5], -HOUR + 5);
+        check(&[2_000, 2_500], 0);
+        check(&[HOUR, HOUR, 4, 5], 0);
+        check(&[HOUR, HOUR + 1, HOUR + 2, 5], HOUR);
+    }
+
+    #[test]
+    fn a_node_is_skewed_only_if_a_majority_agrees_on_another_time() {
+        const HOUR: i64 = 3_600_000;
+        let check = |others: &[i64], expected: &[NodeId]| {
+            let others = (2..).zip(others.iter().copied()).collect();
+            assert_eq!(Vec::from_iter(skewed(1, &others)), expected, "{others:?}");
+        };
+        check(&[], &[]);
+        check(&[HOUR], &[]);
+        check(&[HOUR, -HOUR], &[]);
+        check(&[2_000, -2_000], &[]);
+        check(&[HOUR, 3], &[2]);
+        check(&[HOUR, HOUR + 5], &[1]);
+        check(&[HOUR, HOUR, 4, 5], &[2, 3]);
+    }
+
+    #[test]
+    fn a_wall_clock_that_jumps_is_followed_slowly() {
+        for (jump_ms, least_ms, most_ms) in [(3_600_000_i64, 0, 600), (-3_600_000, -600, 0)] {
+            let clock = Clock::new(1_000_000_000_000);
+            let mut last_ms = 0;
+            for passed_ms in (0..=60_000_u64).step_by(7) {
+                let wall_ms = (1_000_000_000_000 + passed_ms).saturating_add_signed(jump_ms);
+                let now_ms = clock.read(passed_ms, || wall_ms);
+                let off_ms = now_ms.cast_signed() - (1_000_000_000_000 + passed_ms.cast_signed());
+                assert!((least_ms..=most_ms).contains(&off_ms), "{off_ms} after {passed_ms}");
+                assert!(now_ms > last_ms, "it went back by {}", last_ms - now_ms);
+                last_ms = now_ms;
+            }
+            let off_ms = last_ms.cast_signed() - 1_000_000_060_000;
+            assert!(off_ms.abs() >= 500, "it does not follow: {off_ms}");
+        }
+    }
+
+    #[test]
+    fn a_wall_clock_that_drifts_is_kept_up_with() {
+        let clock = Clock::new(5_000);
+        for passed_ms in (0..=600_000_u64).step_by(30) {
+            let wall_ms = 5_000 + passed_ms + passed_ms / 1_000;
+            let now_ms = clock.read(passed_ms, || wall_ms);
+            assert!(now_ms.abs_diff(wall_ms) <= 2, "{now_ms}, not {wall_ms}");
+        }
+    }
+}

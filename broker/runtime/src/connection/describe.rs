@@ -1,0 +1,76 @@
+//! The state of a connection, for `list_connections` and the HTTP API.
+
+use std::net::SocketAddr;
+
+use warren_core::amqp::Table;
+use warren_core::name::{UserName, VhostName};
+use warren_proto::record::SessionId;
+
+use super::tls::TlsInfo;
+use crate::channel::ChannelInfo;
+
+/// A connection and its channels.
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// The connection.
+    pub connection: ConnectionInfo,
+    /// Its channels, ordered by number.
+    pub channels: Vec<ChannelInfo>,
+}
+
+/// A row of `list_connections`. The fields have RabbitMQ's column names where there is one.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    /// Identifies the connection in the cluster.
+    pub session: SessionId,
+    /// `peer -> local`.
+    pub name: String,
+    /// The node that it is connected to.
+    pub node: String,
+    /// Empty before login.
+    pub user: UserName,
+    /// Empty before connection.open.
+    pub vhost: VhostName,
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// This node's address.
+    pub local: SocketAddr,
+    /// `starting`, `tuning`, `opening`, `running`, `blocked`, `closing` or `closed`.
+    pub state: &'static str,
+    /// Number of open channels.
+    pub channels: u32,
+    /// Always `AMQP 0-9-1`.
+    pub protocol: &'static str,
+    /// The SASL mechanism that was used.
+    pub auth_mechanism: &'static str,
+    /// `None`: without TLS.
+    pub tls: Option<TlsInfo>,
+    /// Heartbeat interval in seconds; 0: no heartbeats.
+    pub timeout_s: u16,
+    /// The negotiated maximum frame size.
+    pub frame_max: u32,
+    /// The negotiated maximum number of channels.
+    pub channel_max: u16,
+    /// The client-properties of connection.start-ok.
+    pub client_properties: Table,
+    /// Number of bytes received.
+    pub recv_oct: u64,
+    /// Number of frames received.
+    pub recv_cnt: u64,
+    /// Number of bytes sent.
+    pub send_oct: u64,
+    /// Number of writes to the socket.
+    pub send_cnt: u64,
+    /// Number of bytes that wait to be written.
+    pub send_pend: u64,
+    /// Number of bytes sent to queues that have not applied them yet.
+    pub unapplied_bytes: u64,
+    /// Number of commands sent to queues that have not applied them yet.
+    pub unapplied_commands: u64,
+    /// Memory that the node holds for the client, in bytes.
+    pub memory: u64,
+    /// Whether the socket is being read. If not, the client has exceeded a limit and is being slowed down.
+    pub reading: bool,
+    /// In milliseconds since 1970.
+    pub connected_at_ms: u64,
+}

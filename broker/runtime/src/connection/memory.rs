@@ -1,0 +1,99 @@
+//! Counts what the node holds for one connection, and enforces the limits of `session/limits.rs`.
+
+use warren_core::amqp::{Fault, ReplyCode};
+
+use super::{Connection, Phase};
+use crate::session::Unwritten;
+use crate::session::limits::{CHANNEL_BYTES, MODEST_OPENED_BYTES, SEND_TIMEOUT_MS};
+
+impl Connection {
+    /// Must be called at the end of each turn. Closes the connection if it holds too much and slowing it down would not
+    /// help.
+    pub(super) fn check_memory(&mut self) {
+        self.count_unread();
+        // Closed channels are no longer counted, so their slots must not stay allocated.
+        if self.channels.capacity() > 4 * self.channels.len() + 16 {
+            self.channels.shrink_to_fit();
+        }
+        let (buffers, declared) = (self.count_buffers(), self.count_declared());
+        if let Err(text) = buffers.and(declared)
+            && self.phase == Phase::Running
+        {
+            self.fault(0, Fault::new(ReplyCode::ResourceError, text));
+        }
+    }
+
+    fn count_buffers(&mut self) -> Result<(), String> {
+        let queues = &self.client.session.queues;
+        let (unfinished, now_ms) = (self.client.unfinished_bytes, self.client.session.now_ms);
+        if let Some(size) = self.client.large_message.take() {
+            self.back_pressure.on_large_message(size, now_ms);
+        }
+        self.back_pressure.update(queues.unapplied_bytes(), unfinished, now_ms);
+        // Only more input can free these.
+        let needs_input = self.client.unfinished_bytes + self.client.transaction_bytes;
+        self.buffers
+            .set(needs_input + self.held_bytes + queues.unapplied_bytes() + queues.held_bytes());
+        match self.buffers.exceeded_limit() {
+            Some(max) if needs_input > self.buffers.bytes() / 2 => Err(format!(
+                "unfinished messages and transactions hold {needs_input} bytes, and all connections of the node together \
+                 more than {max}"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn count_declared(&mut self) -> Result<(), String> {
+        let session = &mut self.client.session;
+        let opened = self.channels.len() * CHANNEL_BYTES + session.consumers.bytes();
+        let has_opened_more = opened > std::mem::replace(&mut self.opened_bytes, opened);
+        let bytes = opened + self.client_properties.encoded_len() + session.queues.own_bytes();
+        let share = self.declared.share().unwrap_or(usize::MAX);
+        let cached = session.trim_route_cache(share.saturating_sub(bytes));
+        self.declared.set(bytes + cached);
+        let share = if self.declared.is_node_above(1) {
+            share
+        } else {
+            share.max(MODEST_OPENED_BYTES)
+        };
+        if has_opened_more && opened > share {
+            return Err(format!(
+                "channels and consumers hold {opened} bytes, more than this connection's share of \
+                 limits.client_memory_max ({share} bytes)"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Counts the output. Disconnects a client that does not read it if the node needs the memory.
+    pub(super) fn count_unread(&mut self) {
+        let (bytes, now_ms) = (self.client.output.len(), self.client.session.now_ms);
+        if self.unread.bytes() == 0 {
+            self.unread_since_ms = now_ms;
+        }
+        self.unread.set(bytes);
+        let is_stalled = now_ms >= self.unread_since_ms.max(self.written_ms) + SEND_TIMEOUT_MS;
+        // Answers to basic.get cannot wait in the log, so they can take the node far beyond its limit.
+        let is_urgent = self.unread.is_node_above(2) && self.unread.exceeded_limit().is_some();
+        if is_urgent || (is_stalled && self.unread.share().is_some_and(|share| bytes >= share)) {
+            let (peer, limit) = (self.addresses.peer, "limits.client_memory_max");
+            tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
+            self.hang_up();
+            self.unread.set(0);
+        }
+    }
+
+    pub(super) fn unwritten(&self) -> Unwritten {
+        Unwritten::new(self.client.output.len(), &self.unread, &self.client.session.limits)
+    }
+
+    /// With this much output that the client has not read, further deliveries wait in their queues' logs.
+    pub(super) fn unread_max(&self) -> usize {
+        self.unwritten().max
+    }
+
+    /// Whether the shell should try to write the output before it passes on more deliveries.
+    pub(super) fn is_output_filling(&self) -> bool {
+        self.client.output.len() >= self.unread_max() / 4
+    }
+}

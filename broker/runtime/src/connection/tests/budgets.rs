@@ -1,0 +1,247 @@
+//! Limits on the memory that a client can make a node use.
+
+use bytes::{Bytes, BytesMut};
+use warren_core::amqp::{Method, Properties, Value, frame, put_method};
+
+use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
+use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
+use crate::session::memory::NodeMemory;
+
+const BODY_LEN: usize = 1_000;
+
+/// Publishes messages whose bodies consist of their numbers.
+fn fill(broker: &mut Broker, queue: &str, count: u8) {
+    let at = broker.channel();
+    for number in 0..count {
+        broker.publish(at, 1, "", queue, &[number; BODY_LEN]);
+    }
+}
+
+/// A client that consumes from these queues and does not read, with room for about five messages.
+fn stalled_consumer(broker: &mut Broker, queues: &[&str]) -> usize {
+    broker.limits.unread_bytes_max = 5 * BODY_LEN;
+    let at = broker.channel();
+    for queue in queues {
+        broker.call(at, 1, &declare(queue));
+        broker.call(at, 1, &consume(queue, queue, false));
+    }
+    broker.clients[at].is_not_reading = true;
+    for queue in queues {
+        fill(broker, queue, 100);
+    }
+    assert!(broker.clients[at].core.output().len() < 7 * BODY_LEN);
+    at
+}
+
+/// Lets the client read. Returns the messages that it gets.
+fn read(broker: &mut Broker, at: usize) -> Vec<(Method, Bytes)> {
+    broker.clients[at].is_not_reading = false;
+    broker.run();
+    while broker.clients[at].core.has_unfinished_work() {
+        broker.run();
+    }
+    let content = |received| match received {
+        Received::Content(_, method, _, body) => Some((method, body)),
+        _ => None,
+    };
+    broker.clients[at].received.drain(..).filter_map(content).collect()
+}
+
+fn close_text(methods: &[Method]) -> Option<String> {
+    methods.iter().find_map(|method| match method {
+        Method::ChannelClose { reply_text, .. } | Method::ConnectionClose { reply_text, .. } => {
+            Some(reply_text.to_string())
+        }
+        _ => None,
+    })
+}
+
+#[test]
+fn unread_deliveries_wait_in_their_queues_and_arrive_once_in_order() {
+    let mut broker = Broker::new();
+    let at = stalled_consumer(&mut broker, &["a", "b"]);
+    let mut next = [0, 0];
+    for (method, body) in read(&mut broker, at) {
+        let Method::BasicDeliver {
+            consumer_tag,
+            redelivered: false,
+            ..
+        } = method
+        else {
+            panic!("{method:?}");
+        };
+        let expected = &mut next[usize::from(consumer_tag == "b")];
+        assert_eq!(body[0], *expected);
+        *expected += 1;
+        assert!(next[0].abs_diff(next[1]) <= 10, "the queues take turns: {next:?}");
+    }
+    assert_eq!(next, [100, 100]);
+}
+
+#[test]
+fn skipped_deliveries_of_a_cancelled_consumer_are_requeued() {
+    let mut broker = Broker::new();
+    let at = stalled_consumer(&mut broker, &["q"]);
+    broker.send(
+        at,
+        1,
+        &Method::BasicCancel {
+            consumer_tag: short("q"),
+            no_wait: false,
+        },
+    );
+    let received = read(&mut broker, at).len() as u64;
+    let stats = broker.stats("q");
+    assert_eq!((stats.unacked, stats.ready), (received, 100 - received));
+}
+
+#[test]
+fn gets_on_many_channels_wait_until_the_client_reads() {
+    let mut broker = Broker::new();
+    broker.limits.output_bytes_max = BODY_LEN;
+    let at = broker.channel();
+    broker.call(at, 1, &declare("q"));
+    fill(&mut broker, "q", 200);
+    let mut gets = BytesMut::new();
+    for channel in 2..102 {
+        broker.call(at, channel, &Method::ChannelOpen {});
+        for _ in 0..2 {
+            put_method(
+                &mut gets,
+                channel,
+                &Method::BasicGet {
+                    queue: short("q"),
+                    no_ack: false,
+                },
+            );
+        }
+    }
+    broker.clients[at].is_not_reading = true;
+    broker.bytes(at, &gets);
+    assert_eq!(broker.stats("q").unacked, REQUESTS_MAX as u64);
+    assert_eq!(read(&mut broker, at).len(), 200);
+}
+
+#[test]
+fn requests_with_large_arguments_go_one_at_a_time() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    broker.send(at, 1, &declare("q"));
+    broker.send(at, 2, &Method::ChannelOpen {});
+    let mut request = consume("q", "t", false);
+    if let Method::BasicConsume { arguments, .. } = &mut request {
+        arguments.insert("a", Value::LongStr(vec![0; 100_000].into()));
+    }
+    broker.wire.is_full = true;
+    for channel in [1, 2] {
+        broker.send(at, channel, &request);
+    }
+    assert_eq!(broker.clients[at].core.describe().connection.unapplied_commands, 1);
+    broker.wire.is_full = false;
+    broker.tick(20);
+    assert_eq!(broker.stats("q").consumers, 2);
+}
+
+#[test]
+fn the_connection_with_too_many_consumers_is_closed() {
+    let mut broker = Broker::new();
+    broker.limits.declared = NodeMemory::new(1 << 20);
+    let (greedy, modest) = (broker.channel(), broker.channel());
+    broker.call(greedy, 1, &declare("q"));
+    let text = (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
+    assert!(text.expect("it is closed").contains("limits.client_memory_max"));
+    assert_eq!(close_text(&broker.call(modest, 1, &consume("q", "", false))), None);
+}
+
+#[test]
+fn the_connection_that_declares_most_is_refused_first() {
+    let mut broker = Broker::new();
+    broker.limits.topology_bytes_max = 4 << 20;
+    let (greedy, modest) = (broker.channel(), broker.channel());
+    let refused = (0..1_000).find_map(|count| {
+        let text = close_text(&broker.call(greedy, 1, &declare(&count.to_string())))?;
+        Some((count, text))
+    });
+    let (count, text) = refused.expect("it is refused");
+    assert!(
+        count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"),
+        "{count}: {text}"
+    );
+    assert_eq!(close_text(&broker.call(modest, 1, &declare(&count.to_string()))), None);
+    for number in 0..=count {
+        let queue = short(&number.to_string());
+        broker.call(
+            modest,
+            1,
+            &Method::QueueDelete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+                no_wait: false,
+            },
+        );
+    }
+    assert_eq!(broker.view.catalog().topology_memory("/").total, 0);
+}
+
+#[test]
+fn a_refused_client_stays_unauthenticated_while_its_connection_closes() {
+    let mut broker = Broker::new();
+    let at = broker.connect();
+    broker.bytes(at, &frame::PROTOCOL_HEADER);
+    assert!(close_text(&broker.call(at, 0, &start_ok("PLAIN", b"\0guest\0wrong"))).is_some());
+    assert!(!broker.clients[at].core.has_logged_in());
+}
+
+#[test]
+fn a_client_that_does_not_read_is_only_disconnected_if_the_node_needs_the_memory() {
+    for (node_max, is_disconnected) in [(1 << 20, false), (150_000, true)] {
+        let mut broker = Broker::new();
+        broker.limits.unread = NodeMemory::new(node_max);
+        let at = broker.channel();
+        broker.call(at, 1, &declare("q"));
+        broker.call(at, 1, &consume("q", "", false));
+        broker.clients[at].is_not_reading = true;
+        fill(&mut broker, "q", 200);
+        broker.tick(SEND_TIMEOUT_MS - 1);
+        assert!(!broker.clients[at].core.has_hung_up());
+        broker.tick(1);
+        assert_eq!(broker.stats("q").ready, if is_disconnected { 200 } else { 0 });
+    }
+}
+
+#[test]
+fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
+    let mut broker = Broker::new();
+    broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
+    let at = broker.channel();
+    for queue in ["a", "b"] {
+        broker.call(at, 1, &declare(queue));
+        broker.call(at, 1, &bind_to_fanout(queue));
+    }
+    let mut input = BytesMut::new();
+    for _ in 0..50 {
+        put_publish(
+            &mut input,
+            1,
+            "amq.fanout",
+            "",
+            false,
+            &Properties::default(),
+            &[0; BODY_LEN],
+        );
+    }
+    put_method(
+        &mut input,
+        0,
+        &Method::ConnectionClose {
+            reply_code: 200,
+            reply_text: short(""),
+            class_id: 0,
+            method_id: 0,
+        },
+    );
+    broker.feed(at, &input);
+    assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
+    assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
+}

@@ -1,0 +1,784 @@
+//! Where everything is: the mailboxes of this node's actors and sessions, and which node leads each queue.
+//!
+//! Sessions consult it when they first use a queue and when a leader changes, not for each message: they cache the
+//! [`Leader`] and are notified of every change. Only direct replies, which have no queue, are looked up one by one.
+//!
+//! It only records and notifies; [`replicas`](crate::replicas) decides which replicas are on this node. Every update
+//! may arrive twice.
+
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use actix::prelude::*;
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message as _;
+use rustc_hash::{FxHashMap, FxHashSet};
+use warren_cluster::transport::{Envelope, Port, Transport};
+use warren_cluster::{GroupId, NodeId};
+use warren_core::amqp::ReplyCode;
+use warren_core::metadata::{NodeIncarnation, View};
+use warren_core::name::{UserName, VhostName};
+use warren_core::queue::client::ChannelId;
+use warren_proto::node::{
+    LeaderIs, LeaderQuery, NodeMessage, ReplicaCrashed, SessionEnded, SessionGone, node_message::Kind,
+};
+use warren_proto::queue;
+use warren_proto::record::{Command, Events, SessionId, system};
+
+use crate::direct_reply::{AcceptedReply, Registry};
+use crate::mailbox::{Mailbox, Post, Refused};
+use crate::statistics::Statistics;
+
+mod description;
+mod inbound;
+mod replies;
+
+pub use description::{ConsumerDescription, Crash, Description, Details};
+use inbound::Bounded;
+pub use inbound::{Inbound, Room};
+
+/// Events for a connection's actor that do not come from its socket.
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+pub enum SessionEvent {
+    /// From a queue's leader.
+    Events(Events),
+    /// The leader of a watched queue changed, or what was sent to it may have been lost.
+    Leader {
+        /// The queue's group.
+        group: GroupId,
+        /// Where it is now.
+        leader: Leader,
+    },
+    /// Most replicas of a watched queue have crashed, and stay down.
+    QueueCrashed {
+        /// The queue's group.
+        group: GroupId,
+    },
+    /// A watched queue was deleted.
+    QueueGone {
+        /// The queue's group.
+        group: GroupId,
+    },
+    /// A user or a vhost was deleted: its connections must be closed.
+    Deleted(Deleted),
+    /// A direct reply for one of its channels.
+    Reply(Box<AcceptedReply>),
+    /// Another node's answer to a channel's query whether a direct reply-to requester exists.
+    ReplyQueueIs {
+        /// The channel.
+        channel: ChannelId,
+        /// The generated name.
+        queue: String,
+        /// Whether the requester is there.
+        exists: bool,
+    },
+    /// The connection must be closed.
+    Close {
+        /// The reply code.
+        code: ReplyCode,
+        /// The text after the code's name.
+        text: String,
+    },
+}
+
+/// A deleted object whose connections must be closed.
+#[derive(Clone, Debug)]
+pub enum Deleted {
+    /// The user that a client logged in as.
+    User(UserName),
+    /// The vhost that a client is connected to.
+    Vhost(VhostName),
+}
+
+/// The limit for session ends that are resent until their queues acknowledge them.
+const ENDING_MAX: usize = 65_536;
+
+/// Where a queue's commands go.
+#[derive(Clone, Debug, Default)]
+pub enum Leader {
+    /// No leader is known at the moment.
+    #[default]
+    Unknown,
+    /// An actor of this node.
+    Local(Post<Inbound>),
+    /// Another node.
+    Remote(NodeId),
+}
+
+/// Why a batch was not sent. Nothing is lost: the session still has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotSent {
+    /// Back-pressure: try again in a moment.
+    #[error("the mailbox or the link is full")]
+    Full,
+    /// Wait for [`SessionEvent::Leader`].
+    #[error("the queue has no known leader")]
+    NoLeader,
+}
+
+/// This node's lookup table of local mailboxes and queue leaders.
+pub struct Directory {
+    node: NodeId,
+    incarnation: u64,
+    view: View,
+    transport: Arc<dyn Transport>,
+    next_session: AtomicU64,
+    groups: Mutex<FxHashMap<GroupId, Group>>,
+    /// Whether the view has caught up with everything that was committed before this incarnation started.
+    up_to_date: AtomicBool,
+    sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
+    /// Sessions of this node that have ended, with the queues that do not know it yet.
+    ending: Mutex<BTreeSet<(GroupId, SessionId)>>,
+    /// Incarnations of other nodes that have ended.
+    ended: RwLock<FxHashMap<NodeId, Ended>>,
+    /// The nodes whose clocks are far from the majority's.
+    skewed: RwLock<BTreeSet<NodeId>>,
+    replies: Arc<Registry>,
+    statistics: Arc<Statistics>,
+}
+
+/// Watermarks for a node's ended incarnations.
+#[derive(Clone, Copy, Debug, Default)]
+struct Ended {
+    /// Incarnations up to this one have certainly ended.
+    certain: u64,
+    /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
+    concluded: u64,
+    /// The latest incarnation that was marked alive, and the number below which its sessions have ended.
+    returned: (u64, u64),
+}
+
+/// A recovery epoch and a term. The leader with the greater pair is the current one. The term alone is not enough,
+/// because replicas that a forced recovery abandoned may have higher terms.
+pub type LeaderEpoch = (u64, u64);
+
+#[derive(Default)]
+struct Group {
+    mailbox: Option<Post<Inbound>>,
+    leader: Option<NodeId>,
+    leader_epoch: LeaderEpoch,
+    watchers: FxHashSet<SessionId>,
+    /// The nodes whose replicas have crashed, as far as is known since this node last asked for the leader.
+    crashed: BTreeSet<NodeId>,
+}
+
+impl Directory {
+    /// An empty directory for an incarnation of this node.
+    pub fn new(run: NodeIncarnation, view: View, transport: Arc<dyn Transport>) -> Self {
+        Self {
+            node: run.node,
+            incarnation: run.incarnation,
+            view,
+            transport,
+            next_session: AtomicU64::new(1),
+            groups: Mutex::default(),
+            up_to_date: AtomicBool::new(false),
+            sessions: Mutex::default(),
+            ending: Mutex::default(),
+            ended: RwLock::default(),
+            skewed: RwLock::default(),
+            replies: Arc::default(),
+            statistics: Arc::default(),
+        }
+    }
+
+    /// The statistics that this node's sessions and queues report to.
+    pub fn statistics(&self) -> &Arc<Statistics> {
+        &self.statistics
+    }
+
+    /// This node.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// This node's current incarnation.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    fn groups(&self) -> MutexGuard<'_, FxHashMap<GroupId, Group>> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ending(&self) -> MutexGuard<'_, BTreeSet<(GroupId, SessionId)>> {
+        self.ending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, FxHashMap<u64, Post<SessionEvent>>> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a connection and assigns its session id.
+    pub fn open_session(&self, mailbox: impl Mailbox<SessionEvent> + 'static) -> SessionId {
+        let mut sessions = self.sessions();
+        let id = self.next_session.fetch_add(1, Ordering::Relaxed);
+        sessions.insert(id, Arc::new(mailbox));
+        SessionId {
+            node: self.node,
+            incarnation: self.incarnation,
+            id,
+        }
+    }
+
+    /// Forgets a connection. Events for it are answered with [`SessionGone`] from now on.
+    pub fn close_session(&self, session: SessionId) {
+        self.sessions().remove(&session.id);
+    }
+
+    /// Whether the session is open in this incarnation of this node.
+    pub fn has_session(&self, session: SessionId) -> bool {
+        session.node == self.node
+            && session.incarnation == self.incarnation
+            && self.sessions().contains_key(&session.id)
+    }
+
+    /// Records that the node's incarnations up to this one have certainly ended.
+    pub fn run_ended(&self, node: NodeId, incarnation: u64) {
+        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
+        let ended = ended.entry(node).or_default();
+        ended.certain = ended.certain.max(incarnation);
+    }
+
+    /// Records that the metadata mark the node's incarnations up to this one as down.
+    pub fn marked_down(&self, node: NodeId, incarnation: u64) {
+        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
+        let ended = ended.entry(node).or_default();
+        ended.concluded = ended.concluded.max(incarnation);
+    }
+
+    /// Records that the metadata mark this incarnation as alive, perhaps again. Its sessions below `from` have ended.
+    pub fn marked_alive(&self, node: NodeId, incarnation: u64, from: u64) {
+        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
+        let ended = ended.entry(node).or_default();
+        ended.concluded = ended.concluded.min(incarnation.saturating_sub(1));
+        ended.returned = ended.returned.max((incarnation, from));
+    }
+
+    /// Each node's latest incarnation that is known to have ended.
+    pub fn ended_runs(&self) -> Vec<(NodeId, u64)> {
+        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
+        let run = |(node, ended): (&NodeId, &Ended)| (*node, ended.certain.max(ended.concluded));
+        ended.iter().map(run).collect()
+    }
+
+    /// Whether the session is known to have ended because its node went down. Nothing would clean up state that is
+    /// created for it now.
+    pub fn has_ended(&self, session: SessionId) -> bool {
+        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
+        ended.get(&session.node).is_some_and(|ended| {
+            let (returned, from) = ended.returned;
+            session.incarnation <= ended.certain.max(ended.concluded)
+                || session.incarnation == returned && session.id < from
+        })
+    }
+
+    /// Whether the node's clock is far from the majority's, so that it should lead no queue.
+    pub fn is_skewed(&self, node: NodeId) -> bool {
+        let skewed = self.skewed.read().unwrap_or_else(PoisonError::into_inner);
+        skewed.contains(&node)
+    }
+
+    /// Records which nodes' clocks are far from the majority's, and tells the queues of changes.
+    pub fn set_skewed(&self, nodes: &BTreeSet<NodeId>) {
+        let before = {
+            let mut skewed = self.skewed.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *skewed, nodes.clone())
+        };
+        if nodes.contains(&self.node) && !before.contains(&self.node) {
+            tracing::warn!("this node leads no queue that another node can lead: set its clock, and restart it");
+        }
+        for node in before.symmetric_difference(nodes) {
+            for mailbox in self.mailboxes() {
+                // Bounded: clocks are only compared when a link opens.
+                mailbox.always(Inbound::Drains(*node));
+            }
+        }
+    }
+
+    /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.
+    pub fn session_mailboxes(&self) -> (Vec<Post<SessionEvent>>, u64) {
+        let sessions = self.sessions();
+        let mailboxes = sessions.values().cloned().collect();
+        (mailboxes, self.next_session.load(Ordering::Relaxed))
+    }
+
+    /// Subscribes the session to the queue's leader changes. Returns the current leader.
+    pub fn watch(&self, group: GroupId, session: SessionId) -> Leader {
+        let (leader, ask) = {
+            let mut groups = self.groups();
+            let entry = groups.entry(group).or_default();
+            if entry.leader.is_none() {
+                entry.leader = self.home(group);
+            }
+            entry.watchers.insert(session);
+            (self.place(entry), entry.leader.is_none())
+        };
+        if ask {
+            self.ask(group);
+        }
+        leader
+    }
+
+    /// Cancels a [`Directory::watch`].
+    pub fn unwatch(&self, group: GroupId, session: SessionId) {
+        let ends = {
+            let ending = self.ending();
+            let first = ending.range((group, SessionId::SYSTEM)..).next();
+            first.is_some_and(|(other, _)| *other == group)
+        };
+        if let Some(entry) = self.groups().get_mut(&group) {
+            entry.watchers.remove(&session);
+        }
+        if !ends {
+            self.forget(group);
+        }
+    }
+
+    /// The home node of a transient queue, which acts as its leader.
+    fn home(&self, group: GroupId) -> Option<NodeId> {
+        self.view.queue_by_group(group)?.home().map(|run| run.node)
+    }
+
+    fn place(&self, group: &Group) -> Leader {
+        match (group.leader, &group.mailbox) {
+            (Some(node), Some(mailbox)) if node == self.node => Leader::Local(mailbox.clone()),
+            (Some(node), _) if node != self.node => Leader::Remote(node),
+            _ => Leader::Unknown,
+        }
+    }
+
+    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`].
+    pub fn ask(&self, group: GroupId) {
+        let Some(queue) = self.view.queue_by_group(group) else {
+            return;
+        };
+        if let Some(entry) = self.groups().get_mut(&group) {
+            // Replicas that are still down will report their crash again.
+            entry.crashed.clear();
+        }
+        for replica in queue.replicas() {
+            if *replica == self.node {
+                self.deliver(group, Inbound::LeaderQuery(self.node));
+            } else {
+                self.tell(*replica, Kind::LeaderQuery(LeaderQuery { group }));
+            }
+        }
+    }
+
+    /// Sends one batch of a session's commands.
+    pub fn send(&self, group: GroupId, leader: &Leader, batch: Bytes) -> Result<(), NotSent> {
+        match leader {
+            Leader::Unknown => {
+                self.ask(group);
+                Err(NotSent::NoLeader)
+            }
+            Leader::Local(mailbox) => match mailbox.offer(Inbound::batch(self.node, batch)) {
+                Ok(()) => Ok(()),
+                Err(Refused::Full) => Err(NotSent::Full),
+                Err(Refused::Closed) => Err(NotSent::NoLeader),
+            },
+            Leader::Remote(node) => self.post(*node, Port::QUEUE, group, batch).map_err(|_| NotSent::Full),
+        }
+    }
+
+    /// Asks the leader to send again what is checked out to a session.
+    pub fn resync(&self, group: GroupId, leader: &Leader, request: queue::Resync) {
+        match leader {
+            Leader::Unknown => {}
+            // If the request is lost, the session's retry timer repeats it.
+            Leader::Local(mailbox) => drop(mailbox.offer(Inbound::Resync(request))),
+            Leader::Remote(node) => drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into())),
+        }
+    }
+
+    /// Tells a queue that a session of this node has ended, and forgets that it watched.
+    ///
+    /// This is repeated until the queue acknowledges it. If too many ends are pending already, the queue's leader finds
+    /// out when it next compares its sessions with this node.
+    pub fn end_session_in(&self, group: GroupId, session: SessionId) {
+        {
+            let mut ending = self.ending();
+            if ending.len() < ENDING_MAX {
+                ending.insert((group, session));
+            }
+        }
+        self.tell_end(group, &[session]);
+        self.unwatch(group, session);
+    }
+
+    fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
+        let leader = {
+            let mut groups = self.groups();
+            // The entry may have been removed with its last watcher.
+            let entry = groups.entry(group).or_default();
+            if entry.leader.is_none() {
+                entry.leader = self.home(group);
+            }
+            self.place(entry)
+        };
+        for session in sessions {
+            let sent = self.send(group, &leader, system(&Command::SessionDown(*session)));
+            if let Err(error) = sent {
+                tracing::debug!(group, ?session, %error, "the end of a session was not sent");
+                return;
+            }
+        }
+    }
+
+    /// Tells queues again which sessions of this node have ended. To be called about once a second.
+    pub fn repeat_ends(&self) {
+        let ending: Vec<(GroupId, SessionId)> = self.ending().iter().copied().collect();
+        for ends in ending.chunk_by(|one, other| one.0 == other.0) {
+            let group = ends[0].0;
+            let sessions: Vec<SessionId> = ends.iter().map(|(_, session)| *session).collect();
+            if self.view.queue_by_group(group).is_some() {
+                self.tell_end(group, &sessions);
+            } else {
+                self.ending().retain(|(other, _)| *other != group);
+                self.forget(group);
+            }
+        }
+    }
+
+    /// A queue led from this node has applied the end of a session.
+    pub fn end_applied(&self, group: GroupId, session: SessionId) {
+        if session.node == self.node {
+            self.end_acknowledged(group, session);
+        } else {
+            let ended = SessionEnded {
+                group,
+                incarnation: session.incarnation,
+                id: session.id,
+            };
+            self.tell(session.node, Kind::SessionEnded(ended));
+        }
+    }
+
+    /// A queue has acknowledged the end of a session of this node.
+    pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
+        let known = {
+            let mut ending = self.ending();
+            let known = ending.remove(&(group, session));
+            known
+                && ending
+                    .range((group, SessionId::SYSTEM)..)
+                    .next()
+                    .is_none_or(|(other, _)| *other != group)
+        };
+        if known {
+            self.forget(group);
+        }
+    }
+
+    /// Removes the group's entry if it has no watchers and no local actor.
+    fn forget(&self, group: GroupId) {
+        if let Entry::Occupied(entry) = self.groups().entry(group)
+            && entry.get().watchers.is_empty()
+            && entry.get().mailbox.is_none()
+        {
+            entry.remove();
+        }
+    }
+
+    /// An actor for this group runs on this node now, or is about to.
+    pub fn register(&self, group: GroupId, mailbox: Post<Inbound>) {
+        let mut groups = self.groups();
+        let entry = groups.entry(group).or_default();
+        entry.mailbox = Some(Arc::new(Bounded::new(mailbox)));
+        if entry.leader.is_none() {
+            entry.leader = self.home(group);
+        }
+        self.notify(group, entry);
+    }
+
+    /// The group's actor on this node.
+    pub fn mailbox(&self, group: GroupId) -> Option<Post<Inbound>> {
+        self.groups().get(&group)?.mailbox.clone()
+    }
+
+    /// Every group actor of this node.
+    pub fn mailboxes(&self) -> Vec<Post<Inbound>> {
+        self.groups()
+            .values()
+            .filter_map(|group| group.mailbox.clone())
+            .collect()
+    }
+
+    /// Hands something to the group's actor on this node; dropped if there is none or its mailbox is full.
+    pub fn deliver(&self, group: GroupId, message: Inbound) {
+        if let Some(mailbox) = self.mailbox(group)
+            && mailbox.offer(message).is_err()
+        {
+            tracing::debug!(group, "a full mailbox dropped a message");
+        }
+    }
+
+    /// Delivers a message that must not be lost, even to a full mailbox. The actor's own activity must bound the number
+    /// of such messages.
+    pub fn deliver_always(&self, group: GroupId, message: Inbound) {
+        if let Some(mailbox) = self.mailbox(group) {
+            mailbox.always(message);
+        }
+    }
+
+    /// Records the group's leader for an epoch. `None` only advances the epoch.
+    pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
+        let mut groups = self.groups();
+        let Some(entry) = groups.get_mut(&group) else { return };
+        if leader_epoch < entry.leader_epoch
+            || (leader_epoch == entry.leader_epoch && (leader.is_none() || leader == entry.leader))
+        {
+            return;
+        }
+        entry.leader_epoch = leader_epoch;
+        if leader.is_some() {
+            entry.leader = leader;
+            entry.crashed.clear();
+            self.notify(group, entry);
+        }
+    }
+
+    /// The group's replica on `node` has crashed and stays down. If most replicas have, the queue's users are told.
+    pub fn replica_crashed(&self, node: NodeId, group: GroupId) {
+        let Some(queue) = self.view.queue_by_group(group) else {
+            return;
+        };
+        let mut groups = self.groups();
+        let Some(entry) = groups.get_mut(&group) else { return };
+        entry.crashed.insert(node);
+        if entry.leader == Some(node) {
+            // The sessions ask for another leader, and every replica answers.
+            entry.leader = None;
+            self.notify(group, entry);
+        }
+        if 2 * entry.crashed.len() <= queue.replicas().len() {
+            return;
+        }
+        let sessions = self.sessions();
+        for watcher in &entry.watchers {
+            if let Some(mailbox) = sessions.get(&watcher.id) {
+                // One message for each report, which replicas send when they crash and when they are asked.
+                mailbox.always(SessionEvent::QueueCrashed { group });
+            }
+        }
+    }
+
+    /// This node's replica of the group has crashed and stays down, or has started again after that (`is_over`): tells
+    /// `to`, or all nodes.
+    pub fn announce_crash(&self, group: GroupId, is_over: bool, to: Option<NodeId>) {
+        let nodes = match to {
+            Some(node) => vec![node],
+            None => self.peers().into_iter().chain([self.node]).collect(),
+        };
+        for node in nodes {
+            if node != self.node {
+                self.tell(node, Kind::ReplicaCrashed(ReplicaCrashed { group, is_over }));
+            } else if !is_over {
+                self.replica_crashed(node, group);
+            }
+        }
+    }
+
+    /// A node that led groups is not reachable: its queues' sessions wait for the next leader.
+    pub fn node_down(&self, node: NodeId) {
+        let mut groups = self.groups();
+        for (group, entry) in groups.iter_mut() {
+            if entry.leader == Some(node) && self.home(*group).is_none() {
+                entry.leader = None;
+                self.notify(*group, entry);
+            }
+        }
+    }
+
+    /// What was sent to or by that node may be lost: its queues' sessions send again.
+    pub fn link_reset(&self, node: NodeId) {
+        let groups = self.groups();
+        for (group, entry) in groups.iter() {
+            if entry.leader == Some(node) {
+                self.notify(*group, entry);
+            }
+        }
+    }
+
+    /// The queue was deleted on all nodes. Returns the mailbox of its actor, if this node has one.
+    pub fn queue_gone(&self, group: GroupId) -> Option<Post<Inbound>> {
+        let entry = self.groups().remove(&group)?;
+        let sessions = self.sessions();
+        for watcher in &entry.watchers {
+            if let Some(mailbox) = sessions.get(&watcher.id) {
+                mailbox.always(SessionEvent::QueueGone { group });
+            }
+        }
+        entry.mailbox
+    }
+
+    /// The group's actor on this node ends, and the queue goes on elsewhere. Returns the actor's mailbox.
+    pub fn replica_removed(&self, group: GroupId) -> Option<Post<Inbound>> {
+        let mailbox = {
+            let mut groups = self.groups();
+            let entry = groups.get_mut(&group)?;
+            let mailbox = entry.mailbox.take();
+            if entry.leader == Some(self.node) {
+                entry.leader = None;
+                self.notify(group, entry);
+            }
+            mailbox
+        };
+        self.forget(group);
+        mailbox
+    }
+
+    /// Ends a failed local session, which can no longer list its queues, in all queues that it watches.
+    pub fn end_failed_session(&self, session: SessionId) {
+        self.close_session(session);
+        let used: Vec<GroupId> = {
+            let groups = self.groups();
+            let used = groups.iter().filter(|(_, entry)| entry.watchers.contains(&session));
+            used.map(|(group, _)| *group).collect()
+        };
+        for group in used {
+            self.end_session_in(group, session);
+        }
+    }
+
+    /// Ends the sessions of this node that use the queue.
+    pub fn end_users(&self, group: GroupId, text: &str) {
+        let groups = self.groups();
+        let Some(entry) = groups.get(&group) else { return };
+        let sessions = self.sessions();
+        for watcher in &entry.watchers {
+            if let Some(mailbox) = sessions.get(&watcher.id) {
+                // One message for each session, which ends with it.
+                mailbox.always(SessionEvent::Close {
+                    code: ReplyCode::ConnectionForced,
+                    text: text.into(),
+                });
+            }
+        }
+    }
+
+    /// A node has no replica of that group, and cannot lead it: asks the others who does.
+    pub fn no_replica(&self, node: NodeId, group: GroupId) {
+        {
+            let mut groups = self.groups();
+            let Some(entry) = groups.get_mut(&group).filter(|entry| entry.leader == Some(node)) else {
+                return;
+            };
+            if self.home(group).is_some() {
+                return;
+            }
+            entry.leader = None;
+            self.notify(group, entry);
+        }
+        self.ask(group);
+    }
+
+    /// Records that the view has caught up with everything that was committed before this incarnation started.
+    pub fn caught_up(&self) {
+        self.up_to_date.store(true, Ordering::Release);
+    }
+
+    /// Whether the view's placements are recent enough to act on.
+    pub fn is_up_to_date(&self) -> bool {
+        self.up_to_date.load(Ordering::Acquire)
+    }
+
+    /// One message per watcher and change: bounded by the queues that a session uses.
+    fn notify(&self, group: GroupId, entry: &Group) {
+        let leader = self.place(entry);
+        let sessions = self.sessions();
+        for watcher in &entry.watchers {
+            if let Some(mailbox) = sessions.get(&watcher.id) {
+                mailbox.always(SessionEvent::Leader {
+                    group,
+                    leader: leader.clone(),
+                });
+            }
+        }
+    }
+
+    /// Delivers a queue's events to a local session. Returns whether the session exists.
+    pub fn session_events(&self, session: u64, events: Events) -> bool {
+        let mailbox = self.sessions().get(&session).cloned();
+        match mailbox {
+            // Bounded: deliveries by the consumers' credit, the rest by the session's unapplied window.
+            Some(mailbox) => {
+                mailbox.always(SessionEvent::Events(events));
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Wraps a queue's events for a session on another node.
+    pub fn envelope(session: SessionId, events: &Events) -> Envelope {
+        let mut bytes = BytesMut::new();
+        bytes.put_u64_le(session.incarnation);
+        events.encode(&mut bytes);
+        Envelope {
+            port: Port::SESSION,
+            to: session.id,
+            payload: bytes.freeze(),
+        }
+    }
+
+    /// Queues an envelope, or hands it back where the link is full.
+    pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
+        self.transport
+            .send(node, envelope)
+            .map_err(|error| error.into_envelope())
+    }
+
+    /// Builds an envelope and queues it in the same way.
+    pub fn post(&self, node: NodeId, port: Port, to: u64, payload: Bytes) -> Result<(), Envelope> {
+        self.post_envelope(node, Envelope { port, to, payload })
+    }
+
+    /// Sends a best-effort message to a node. Returns whether the link accepted it.
+    pub fn tell(&self, node: NodeId, kind: Kind) -> bool {
+        let payload = NodeMessage { kind: Some(kind) }.encode_to_vec().into();
+        let is_taken = self.post(node, Port::NODE, 0, payload).is_ok();
+        if !is_taken {
+            tracing::debug!(node, "a node message was dropped: the link is full or down");
+        }
+        is_taken
+    }
+
+    /// Tells a node that this one leads; returns whether the link took it.
+    pub fn tell_leader(&self, node: NodeId, group: GroupId, leader_epoch: LeaderEpoch) -> bool {
+        self.tell(node, leader_is(group, leader_epoch, self.node))
+    }
+
+    /// Tells the node `to` that a session does not exist.
+    pub fn session_gone(&self, group: GroupId, session: SessionId, to: NodeId) {
+        let gone = SessionGone {
+            group,
+            node: session.node,
+            incarnation: session.incarnation,
+            id: session.id,
+        };
+        self.tell(to, Kind::SessionGone(gone));
+    }
+
+    /// The nodes that have authenticated to this incarnation.
+    pub fn peers(&self) -> Vec<NodeId> {
+        self.transport.peers().into_iter().map(|(node, _)| node).collect()
+    }
+}
+
+/// The message that announces a group's leader to another node.
+pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
+    Kind::LeaderIs(LeaderIs {
+        group,
+        term,
+        leader,
+        recovery_epoch,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! Replicas and consumers as operators see them.
+
+use warren_cluster::group::Status;
+use warren_cluster::{GroupId, NodeId};
+use warren_core::queue::machine::{Cached, ConsumerRow, Stats};
+use warren_proto::queue;
+use warren_proto::record::SessionId;
+
+/// A queue's replica as operators see it.
+#[derive(Clone, Debug, Default)]
+pub struct Description {
+    /// The group.
+    pub group: GroupId,
+    /// The describing node.
+    pub node: NodeId,
+    /// `leader`, `follower` or `candidate`.
+    pub role: &'static str,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The Raft figures; none for a transient queue.
+    pub raft: Option<Status>,
+    /// The voters of its group, as this replica knows them; none for a transient queue.
+    pub voters: Vec<NodeId>,
+    /// The learners of its group, as this replica knows them.
+    pub learners: Vec<NodeId>,
+    /// Whether this replica may have lost its log, and has no vote until it has caught up.
+    pub may_have_lost_log: bool,
+    /// See [`warren_cluster::group::GroupCore::is_pair`].
+    pub is_pair: bool,
+    /// See [`warren_cluster::group::GroupCore::recovery_epoch`].
+    pub recovery_epoch: u64,
+    /// Voters that could lead at once, as the leader sees them.
+    pub caught_up_voters: Vec<NodeId>,
+    /// Figures of the queue machine.
+    pub stats: Stats,
+    /// The queue's consumers.
+    pub consumers: Vec<ConsumerDescription>,
+    /// The leader's consumer utilisation, 0 to 1.
+    pub utilisation: f64,
+    /// Log entries that were read from disk.
+    pub reads: u64,
+    /// Only if requested.
+    pub details: Option<Details>,
+    /// Why the replica is down.
+    pub crash: Option<Crash>,
+}
+
+/// Why a replica has crashed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Crash {
+    /// The panic's message and place.
+    pub reason: String,
+    /// The log entry on which it crashed; `None` if it did not crash while it applied an entry.
+    pub entry: Option<u64>,
+}
+
+/// Figures that take a pass over the queue's messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Details {
+    /// The timestamp property of the oldest message, in seconds.
+    pub head_timestamp: Option<u64>,
+    /// Messages in memory; `None` for a stream.
+    pub cached: Option<Cached>,
+    /// Approximate memory of this replica, in bytes.
+    pub memory: u64,
+}
+
+/// A consumer as operators see it.
+#[derive(Clone, Debug)]
+pub struct ConsumerDescription {
+    /// The consumer's session.
+    pub session: SessionId,
+    /// How it was started.
+    pub attach: queue::Attach,
+    /// Unsettled deliveries.
+    pub unsettled: u64,
+    /// Whether it is served, and does not wait behind a single active consumer.
+    pub is_active: bool,
+}
+
+impl From<ConsumerRow<'_>> for ConsumerDescription {
+    fn from(row: ConsumerRow<'_>) -> Self {
+        Self {
+            session: row.session,
+            attach: row.attach.clone(),
+            unsettled: row.unsettled,
+            is_active: row.is_active,
+        }
+    }
+}

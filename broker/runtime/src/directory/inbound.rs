@@ -1,0 +1,179 @@
+//! The messages for the actors of queues and of the metadata, and the size limit for their mailboxes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use actix::prelude::*;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_cluster::NodeId;
+use warren_cluster::group::Event;
+use warren_cluster::log::writer::Persisted;
+use warren_core::metadata::Queue;
+use warren_core::queue::machine::{BrowseFrom, BrowsedPart};
+use warren_proto::queue;
+
+use super::Description;
+use crate::mailbox::{Mailbox, Refused};
+
+/// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
+pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
+
+/// A message for the actor of a queue or of the metadata.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub enum Inbound {
+    /// For its Raft group.
+    Group(Event),
+    /// Commands for its machine.
+    Batch {
+        /// The sender's node, which is redirected if this replica is not the leader.
+        from: NodeId,
+        /// As in `record.rs`; metadata commands for the metadata group.
+        bytes: Bytes,
+        /// Its reservation in the mailbox's byte budget.
+        room: Room,
+    },
+    /// A Raft message for its group.
+    Raft {
+        /// Opaque.
+        bytes: Bytes,
+        /// Its reservation in the mailbox's byte budget.
+        room: Room,
+    },
+    /// A session asks what is checked out to it.
+    Resync(queue::Resync),
+    /// A node's incarnation has certainly ended.
+    RunEnded {
+        /// The node.
+        node: NodeId,
+        /// All its incarnations up to this one have ended.
+        incarnation: u64,
+    },
+    /// Messages to and from that node may have been lost.
+    LinkReset(NodeId),
+    /// The link to that node has room again.
+    LinkWritable(NodeId),
+    /// That node asks who the leader is.
+    LeaderQuery(NodeId),
+    /// The queue's settings changed.
+    Configured(Arc<Queue>),
+    /// The queue's target replicas and preferred leader.
+    Placed(Arc<Queue>),
+    /// A node started or stopped handing its queues over, because of maintenance or its clock.
+    Drains(NodeId),
+    /// A node is about to leave the cluster. The metadata's leader removes it from the group. Expires unless repeated.
+    Leaves(NodeId),
+    /// The queue's leader asks which placement epoch this replica knows.
+    ReplicaQuery(NodeId),
+    /// A node reports that it has a replica.
+    ReplicaIs {
+        /// The node.
+        node: NodeId,
+        /// The placement epoch that the replica knows.
+        placement_epoch: u64,
+    },
+    /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
+    /// this node must honour. The listener is notified when that is on disk.
+    Retire(Arc<dyn Persisted>),
+    /// Everything that a crashed replica had submitted to the log is written, so that it can be opened again. The
+    /// number identifies the request for this notification.
+    Restart(u64),
+    /// An operator wants a crashed replica to start again.
+    Resume,
+    /// Describe yourself for operators.
+    Describe {
+        /// Whether to include [`Details`](super::Details).
+        in_detail: bool,
+        /// Receives the description.
+        answer: oneshot::Sender<Description>,
+    },
+    /// Show messages to an operator. Only the leader answers.
+    Browse {
+        /// Where to begin.
+        from: BrowseFrom,
+        /// Receives one part of the messages.
+        answer: oneshot::Sender<BrowsedPart>,
+    },
+    /// Sample arriving messages for the live tail. Only the leader answers.
+    Tail {
+        /// The number of the first sample to return.
+        from: u64,
+        /// Receives the samples.
+        answer: oneshot::Sender<BrowsedPart>,
+    },
+    /// Stop; with `delete`, also delete all data.
+    Stop {
+        /// Whether the queue was deleted.
+        delete: bool,
+    },
+}
+
+impl Inbound {
+    /// Commands for its machine.
+    pub fn batch(from: NodeId, bytes: Bytes) -> Self {
+        let room = Room::default();
+        Self::Batch { from, bytes, room }
+    }
+
+    /// A Raft message for its group.
+    pub fn raft(bytes: Bytes) -> Self {
+        let room = Room::default();
+        Self::Raft { bytes, room }
+    }
+}
+
+/// A reservation in a mailbox's byte budget, released when the message is dropped.
+#[derive(Debug, Default)]
+pub struct Room(Option<(Arc<AtomicUsize>, usize)>);
+
+impl Room {
+    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
+    fn take(waiting: &Arc<AtomicUsize>, bytes: usize, most: usize) -> Option<Self> {
+        let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
+        waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        Some(Self(Some((waiting.clone(), bytes))))
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        if let Some((waiting, bytes)) = self.0.take() {
+            waiting.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it refuses.
+#[derive(Debug)]
+pub(super) struct Bounded<M> {
+    mailbox: M,
+    batches: Arc<AtomicUsize>,
+    raft: Arc<AtomicUsize>,
+}
+
+impl<M: Mailbox<Inbound>> Bounded<M> {
+    pub(super) fn new(mailbox: M) -> Self {
+        Self {
+            mailbox,
+            batches: Arc::default(),
+            raft: Arc::default(),
+        }
+    }
+}
+
+impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
+    fn offer(&self, mut message: Inbound) -> Result<(), Refused> {
+        let (room, bytes, waiting) = match &mut message {
+            Inbound::Batch { bytes, room, .. } => (room, bytes, &self.batches),
+            Inbound::Raft { bytes, room } => (room, bytes, &self.raft),
+            _ => return self.mailbox.offer(message),
+        };
+        *room = Room::take(waiting, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
+        self.mailbox.offer(message)
+    }
+
+    fn always(&self, message: Inbound) {
+        self.mailbox.always(message);
+    }
+}

@@ -1,0 +1,137 @@
+//! Files of the process: how many it may open, who may read those that it writes, and how much space is left for them.
+//!
+//! The store must always be able to open its next file, so clients only get what is left of the limit.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use rustix::fs::Mode;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
+
+/// 512 for the store, 64 for unauthenticated connections to the cluster port, and the rest for the links to other nodes
+/// and the node's own files.
+const RESERVED: u64 = 672;
+/// Clients get at least this many, even if the limit is too low.
+const FOR_CLIENTS_MIN: u64 = 128;
+
+/// How many sockets of each kind may be open, so that all together leave the reserved files alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sockets {
+    /// AMQP connections.
+    pub amqp: usize,
+    /// AMQP connections beyond their limit, which are only accepted to be told so.
+    pub refused: usize,
+    /// Closed AMQP connections whose clients have not closed their sockets yet.
+    pub lingering: usize,
+    /// HTTP connections that have not authenticated, which includes those for metrics.
+    pub http_anonymous: usize,
+    /// HTTP connections that have authenticated.
+    pub http: usize,
+    /// Sessions of the HTTP API. They have no sockets, so the two files that are set aside for each are a margin.
+    pub internal: usize,
+}
+
+impl Sockets {
+    /// For the file limit of this process.
+    pub fn of_process() -> Self {
+        Self::within(limit_now())
+    }
+
+    fn within(limit: u64) -> Self {
+        let files = limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
+        let files = usize::try_from(files).unwrap_or(usize::MAX);
+        let (refused, lingering) = ((files / 32).min(64), (files / 16).min(16_384));
+        let (http_anonymous, http) = ((files / 10).min(512), (files / 10).min(1_024));
+        let internal = (files / 24).min(256);
+        Self {
+            amqp: files - refused - lingering - http_anonymous - http - 2 * internal,
+            refused,
+            lingering,
+            http_anonymous,
+            http,
+            internal,
+        }
+    }
+}
+
+/// Raises the limit for this process as far as the system lets it. Returns the limit.
+pub fn raise_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::warn!(%error, "the limit for open files cannot be raised");
+    }
+    let limit = limit_now();
+    if limit < RESERVED + FOR_CLIENTS_MIN {
+        tracing::warn!(
+            limit,
+            "the limit for open files is too low: the node needs {RESERVED}, and one for each client"
+        );
+    }
+    limit
+}
+
+/// Free bytes on the file system of `path`, as available to this process.
+pub fn free_bytes(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    disk.f_bavail.checked_mul(disk.f_frsize)
+}
+
+fn limit_now() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// From now on, files that this process creates can only be read by its user. The same for what is in `directory`, which
+/// holds messages and password hashes.
+pub fn keep_private(directory: &Path) -> io::Result<()> {
+    umask(Mode::RWXG | Mode::RWXO);
+    let mode = fs::metadata(directory)?.permissions().mode();
+    if mode & 0o077 != 0 {
+        fs::set_permissions(directory, Permissions::from_mode(mode & 0o700))?;
+    }
+    Ok(())
+}
+
+/// Returns an error if everybody on this machine can read or change a file that holds a secret.
+pub fn check_secret(path: &Path) -> Result<(), String> {
+    let mode = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
+    let mode = mode.permissions().mode() & 0o777;
+    match mode & 0o007 {
+        0 => Ok(()),
+        _ => Err(format!(
+            "every user of this machine can use it (mode {mode:03o}): chmod o= {}",
+            path.display()
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_store_keeps_its_files_whatever_the_limit_is() {
+        let limit = raise_limit();
+        assert_eq!(Some(limit), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
+        for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 58_698)] {
+            assert_eq!(Sockets::within(limit).amqp, amqp, "{limit}");
+        }
+    }
+
+    #[test]
+    fn a_secret_that_everybody_can_read_is_refused() {
+        let path = std::env::temp_dir().join(format!("warren-secret-{}", std::process::id()));
+        fs::write(&path, "hush").expect("the directory can be written");
+        for (mode, is_good) in [(0o600, true), (0o640, true), (0o644, false), (0o602, false)] {
+            fs::set_permissions(&path, Permissions::from_mode(mode)).expect("it is ours");
+            let checked = check_secret(&path);
+            assert_eq!(checked.is_ok(), is_good, "{mode:o}: {checked:?}");
+        }
+        fs::remove_file(&path).expect("it is ours");
+    }
+}

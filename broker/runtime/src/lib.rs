@@ -1,0 +1,30 @@
+//! The message path of a node: listeners, connections, sessions, and the actors around `warren_core`'s state machines.
+//!
+//! This crate knows nothing of raft-rs, RocksDB or tonic: groups, logs and links are `warren_cluster`'s. Nor does it
+//! know the configuration file, the HTTP API or operators' commands, which are `warren_broker`'s.
+
+pub mod alarms;
+pub mod channel;
+pub mod clock;
+pub mod connection;
+pub mod contain;
+pub mod data_dir;
+pub mod direct_reply;
+pub mod directory;
+pub mod fatal;
+pub mod files;
+pub mod listener;
+pub mod mailbox;
+pub mod metadata;
+pub mod node;
+pub mod passwords;
+pub mod queue;
+pub mod replicas;
+pub mod reset;
+pub mod session;
+pub mod stage;
+pub mod statistics;
+
+/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they
+/// use.
+pub const RABBITMQ_VERSION: &str = "4.3.6";

@@ -1,0 +1,322 @@
+//! Accepts clients: connection limit, back-off when the process runs out of descriptors, orderly stop.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::ArbiterHandle;
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use warren_cluster::admission::Admission;
+use warren_cluster::tls::Credentials;
+use warren_core::amqp::{Fault, ReplyCode};
+
+use crate::alarms::Alarms;
+use crate::connection::Limits;
+use crate::connection::actor::{ConnectionActor, Shared};
+use crate::connection::registry::{Registry, Total};
+use crate::directory::Directory;
+use crate::files::Sockets;
+use crate::metadata::client::MetadataClient;
+use crate::session::catch_up::PublishCounts;
+use crate::session::counts::{ConnectionCounts, OtherNodes};
+
+/// How long the HTTP API waits for a session while all are in use.
+const INTERNAL_WAIT: Duration = Duration::from_secs(30);
+/// The back-off after a failed accept.
+const BACK_OFF_MIN: Duration = Duration::from_millis(50);
+const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+/// How often a stopping listener looks whether the last connection has gone.
+const STOP_POLL: Duration = Duration::from_millis(20);
+
+/// What all listeners of a node share.
+#[derive(Clone)]
+pub struct Service {
+    /// The limit for the node's concurrent connections.
+    pub connections_max: usize,
+    /// The current number of connections.
+    pub connections: Total,
+    /// Admission control for connections that have not authenticated yet.
+    pub admission: Admission,
+    /// One permit for each socket that may stay open after its connection has closed.
+    pub lingering: Arc<Semaphore>,
+    pub publish_counts: Arc<PublishCounts>,
+    pub limits: Limits,
+    /// The threads that connections are assigned to, round-robin; not empty.
+    pub arbiters: Vec<ArbiterHandle>,
+    pub directory: Arc<Directory>,
+    pub metadata: MetadataClient,
+    pub alarms: Arc<Alarms>,
+    pub counts: Arc<ConnectionCounts>,
+    pub other_nodes: Arc<dyn OtherNodes>,
+}
+
+impl Service {
+    /// What the connections of one listener share.
+    fn shared(self, tls: Option<Credentials>) -> Shared {
+        Shared {
+            directory: self.directory,
+            metadata: self.metadata,
+            limits: Arc::new(self.limits),
+            alarms: self.alarms,
+            registry: Registry::new(self.connections),
+            tls,
+            lingering: self.lingering,
+            counts: self.counts,
+            other_nodes: self.other_nodes,
+            threads: self.arbiters.into(),
+            publish_counts: self.publish_counts,
+        }
+    }
+}
+
+/// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits count them.
+#[derive(Clone)]
+pub struct Inside {
+    shared: Shared,
+    /// One for each session.
+    permits: Arc<Semaphore>,
+}
+
+impl Inside {
+    /// For sessions with the same limits as the service's connections.
+    pub fn new(service: &Service) -> Self {
+        Self {
+            shared: service.clone().shared(None),
+            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+        }
+    }
+
+    pub fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    /// Waits until another session may be opened. The caller keeps the permit as long as it uses the session.
+    pub async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
+        let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await else {
+            return Err(io::Error::other(
+                "too many requests are in progress for the node's limit of open files",
+            ));
+        };
+        Ok(permit)
+    }
+}
+
+/// One open port of this node's AMQP service.
+pub struct Listener {
+    shared: Shared,
+    address: SocketAddr,
+    door: ListenerControl,
+    task: JoinHandle<()>,
+}
+
+/// A listener's desired state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    Accept,
+    /// Close the port. Open connections continue.
+    Suspend,
+    Stop,
+}
+
+/// Suspends and resumes a listener. Clones control the same one.
+#[derive(Clone, Debug)]
+pub struct ListenerControl {
+    order: watch::Sender<Order>,
+    is_open: watch::Receiver<bool>,
+}
+
+impl ListenerControl {
+    /// Returns once the port is closed, or open again.
+    pub async fn suspend(&self, suspends: bool) {
+        let order = if suspends { Order::Suspend } else { Order::Accept };
+        self.order.send_if_modified(|known| {
+            let changes = *known != order && *known != Order::Stop;
+            if changes {
+                *known = order;
+            }
+            changes
+        });
+        // Fails if the listener has stopped.
+        let _ = self.is_open.clone().wait_for(|is_open| *is_open != suspends).await;
+    }
+}
+
+impl Listener {
+    /// Binds the address and starts accepting; with credentials, clients must use TLS. Must be called in a tokio
+    /// runtime, which does the accepting.
+    pub fn start(address: SocketAddr, tls: Option<Credentials>, service: Service) -> io::Result<Self> {
+        let (connections_max, connections) = (service.connections_max, service.connections.clone());
+        let admission = service.admission.clone();
+        let arbiters = service.arbiters.clone();
+        if arbiters.is_empty() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "connections need a thread to run on",
+            ));
+        }
+        let socket = bind(address)?;
+        let address = socket.local_addr()?;
+        let shared = service.shared(tls);
+        let (order, orders) = watch::channel(Order::Accept);
+        let (opened, is_open) = watch::channel(true);
+        let accepting = Accepting {
+            shared: shared.clone(),
+            admission,
+            refused_max: Sockets::of_process().refused,
+            connections_max,
+            connections,
+            arbiters,
+            next: 0,
+        };
+        let task = tokio::spawn(accepting.run(socket, address, orders, opened));
+        tracing::info!(%address, tls = shared.tls.is_some(), "listening for AMQP clients");
+        Ok(Self {
+            shared,
+            address,
+            door: ListenerControl { order, is_open },
+            task,
+        })
+    }
+
+    /// The bound address. If port 0 was requested, it has the actual port.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Suspends and resumes this listener.
+    pub fn door(&self) -> &ListenerControl {
+        &self.door
+    }
+
+    /// Whether clients must use TLS.
+    pub fn is_tls(&self) -> bool {
+        self.shared.tls.is_some()
+    }
+
+    /// The connections that this listener has accepted.
+    pub fn registry(&self) -> &Registry {
+        &self.shared.registry
+    }
+
+    /// Stops accepting, closes all connections and waits up to `within` for them to end. Returns how many remain.
+    pub async fn stop(self, within: Duration) -> usize {
+        self.door.order.send_replace(Order::Stop);
+        if let Err(error) = self.task.await {
+            tracing::error!(%error, "a listener ended abnormally");
+        }
+        let text = "broker forced connection closure with reason 'shutdown'";
+        self.shared.registry.close_all(ReplyCode::ConnectionForced, text);
+        let until = Instant::now() + within;
+        while !self.shared.registry.is_empty() && Instant::now() < until {
+            sleep(STOP_POLL).await;
+        }
+        self.shared.registry.len()
+    }
+}
+
+/// Opens the port of a suspended listener again when it is resumed. `None` if the listener shall stop.
+async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) -> Option<TcpListener> {
+    loop {
+        let order = orders
+            .wait_for(|order| *order != Order::Suspend)
+            .await
+            .map(|order| *order);
+        if !matches!(order, Ok(Order::Accept)) {
+            return None;
+        }
+        match bind(address) {
+            Ok(socket) => return Some(socket),
+            Err(error) => {
+                tracing::warn!(%address, %error, "cannot listen for clients again yet");
+                sleep(BACK_OFF_MAX).await;
+            }
+        }
+    }
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = std::net::TcpListener::bind(address)?;
+    socket.set_nonblocking(true)?;
+    TcpListener::from_std(socket)
+}
+
+struct Accepting {
+    shared: Shared,
+    admission: Admission,
+    /// How many connections beyond `connections_max` get an error reply. Further ones are dropped.
+    refused_max: usize,
+    connections_max: usize,
+    connections: Total,
+    arbiters: Vec<ArbiterHandle>,
+    next: usize,
+}
+
+impl Accepting {
+    async fn run(
+        mut self,
+        socket: TcpListener,
+        address: SocketAddr,
+        mut orders: watch::Receiver<Order>,
+        opened: watch::Sender<bool>,
+    ) {
+        let mut open = socket;
+        loop {
+            self.accept(open, &mut orders).await;
+            opened.send_replace(false);
+            match open_again(address, &mut orders).await {
+                Some(socket) => open = socket,
+                None => return,
+            }
+            opened.send_replace(true);
+        }
+    }
+
+    /// Accepts clients until the listener is suspended or stopped.
+    async fn accept(&mut self, socket: TcpListener, orders: &mut watch::Receiver<Order>) {
+        let mut back_off = BACK_OFF_MIN;
+        loop {
+            let accepted = tokio::select! {
+                _ = orders.wait_for(|order| *order != Order::Accept) => return,
+                accepted = socket.accept() => accepted,
+            };
+            match accepted {
+                Ok((stream, peer)) => {
+                    back_off = BACK_OFF_MIN;
+                    match stream.into_std() {
+                        Ok(stream) => self.start(stream, peer).await,
+                        Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
+                    }
+                }
+                // Mostly a lack of descriptors: the client waits in the backlog meanwhile.
+                Err(error) => {
+                    tracing::warn!(%error, "a connection could not be accepted");
+                    sleep(back_off).await;
+                    back_off = (back_off * 2).min(BACK_OFF_MAX);
+                }
+            }
+        }
+    }
+
+    async fn start(&mut self, stream: std::net::TcpStream, peer: SocketAddr) {
+        let (count, max) = (self.connections.count(), self.connections_max);
+        if count >= max + self.refused_max {
+            tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
+            return;
+        }
+        // Further clients wait in the listener's backlog meanwhile.
+        let admitted = self.admission.admit(peer.ip()).await;
+        let refusal = (count >= max).then(|| {
+            let text = format!("connection refused: node connection limit ({max}) is reached");
+            Fault::new(ReplyCode::NotAllowed, text)
+        });
+        let arbiter = &self.arbiters[self.next % self.arbiters.len()];
+        self.next = self.next.wrapping_add(1);
+        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, peer, refusal, Some(admitted)) {
+            tracing::error!(%peer, "a connection was dropped: its thread has ended");
+        }
+    }
+}

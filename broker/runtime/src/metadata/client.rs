@@ -1,0 +1,101 @@
+//! How everything else on this node changes the metadata.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use actix::prelude::*;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_cluster::GroupId;
+use warren_core::metadata::{Change, NodeIncarnation, Outcome, Request, View};
+
+use crate::mailbox::{Mailbox, Post};
+
+/// The change may or may not take effect: no majority answered in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the metadata group did not answer in time")]
+pub struct Unavailable;
+
+/// A request from this node to its metadata actor.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Submit {
+    /// Identifies the request.
+    pub request: Request,
+    /// The command as it goes into the log.
+    pub command: Bytes,
+    /// Gets the outcome once the change is applied here and on every reachable node. Dropped on timeout.
+    pub answer: Option<oneshot::Sender<Outcome>>,
+}
+
+/// A handle on this node's replica of the metadata. Clones are the same handle.
+#[derive(Clone)]
+pub struct MetadataClient {
+    view: View,
+    run: NodeIncarnation,
+    actor: Post<Submit>,
+    next: Arc<AtomicU64>,
+}
+
+impl MetadataClient {
+    /// Creates a handle on `actor` for this incarnation of the node.
+    pub fn new(view: View, run: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
+        Self {
+            view,
+            run,
+            actor: Arc::new(actor),
+            next: Arc::new(AtomicU64::new(1)),
+        }
+    }
+
+    /// This node's view of the metadata.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    fn request(&self) -> Request {
+        Request {
+            node: self.run.node,
+            incarnation: self.run.incarnation,
+            id: self.next.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Makes a change. Resolves when it is applied on this node and on every reachable one, so that a client that gets
+    /// the reply sees the change on any of them.
+    pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
+        self.ask(change).await.map_err(|_| Unavailable)
+    }
+
+    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the outcome, or is closed
+    /// where `submit` would fail.
+    pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
+        let (answer, outcome) = oneshot::channel();
+        let request = self.request();
+        let command = change.encode(request);
+        // Bounded by the channels and operators' calls of this node: each waits for its answer.
+        self.actor.always(Submit {
+            request,
+            command,
+            answer: Some(answer),
+        });
+        outcome
+    }
+
+    /// Submits a change without waiting for its outcome. For changes that are submitted again if they get lost.
+    pub fn submit_later(&self, change: Change) {
+        let request = self.request();
+        let command = change.encode(request);
+        // Bounded by what happens to nodes and queues, not by what clients send.
+        self.actor.always(Submit {
+            request,
+            command,
+            answer: None,
+        });
+    }
+
+    /// The queue has ended: takes it out of the metadata.
+    pub fn remove_queue(&self, group: GroupId) {
+        self.submit_later(Change::DeleteQueue { group });
+    }
+}

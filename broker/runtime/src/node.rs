@@ -1,0 +1,264 @@
+//! Dispatches messages from the links and the log writer to the actors' mailboxes.
+//!
+//! It runs on the links' and the log writer's threads, so nothing here may block, except for receiving snapshots.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use prost::Message as _;
+use warren_cluster::group::Event;
+use warren_cluster::group::shell::Events;
+use warren_cluster::group::staging::SnapshotStager;
+use warren_cluster::log::writer::Persisted;
+use warren_cluster::transport::{Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink};
+use warren_cluster::{GroupId, NodeId};
+use warren_proto::node::{AdminForward, AdminRows, NoReplica, NodeMessage, node_message::Kind};
+use warren_proto::record::{Command, SessionId, system};
+use warren_proto::{queue, record};
+
+use crate::alarms::Alarms;
+use crate::clock;
+use crate::directory::{Directory, Inbound};
+use crate::fatal;
+use crate::mailbox::Post;
+use crate::replicas::metadata::News;
+
+/// Dispatches messages from the links to the actors' mailboxes.
+pub struct NodeInbox {
+    pub directory: Arc<Directory>,
+    /// The actor of this node's replicas.
+    pub metadata: Post<News>,
+    /// Handles admin requests that other nodes forward, and their replies.
+    pub admin: Arc<dyn Forwarded>,
+    pub alarms: Arc<Alarms>,
+    /// Receives snapshots.
+    pub stager: SnapshotStager,
+}
+
+/// Receives admin queries and answers from other nodes.
+pub trait Forwarded: Send + Sync {
+    /// Another node queries this node's local state.
+    fn asked(&self, from: NodeId, forward: AdminForward);
+    /// Another node answers a query of this node.
+    fn answered(&self, from: NodeId, rows: AdminRows);
+}
+
+impl NodeInbox {
+    fn node_message(&self, from: NodeId, kind: Kind) {
+        match kind {
+            Kind::LeaderIs(is) => {
+                let leader = (is.leader != 0).then_some(is.leader);
+                self.directory.leader_is(is.group, (is.recovery_epoch, is.term), leader);
+            }
+            Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
+            Kind::ReplicaQuery(query) => self.directory.deliver(query.group, Inbound::ReplicaQuery(from)),
+            Kind::ReplicaIs(is) => {
+                let message = Inbound::ReplicaIs {
+                    node: from,
+                    placement_epoch: is.placement_epoch,
+                };
+                self.directory.deliver(is.group, message);
+            }
+            Kind::ReplicaCrashed(crashed) => {
+                // For the group it is as if the replica's node had ended, or come back.
+                let event = match crashed.is_over {
+                    true => Event::PeerUp(from),
+                    false => Event::PeerDown(from),
+                };
+                self.directory.deliver(crashed.group, Inbound::Group(event));
+                if !crashed.is_over {
+                    self.directory.replica_crashed(from, crashed.group);
+                }
+            }
+            Kind::LeaderQuery(query) => self.directory.deliver(query.group, Inbound::LeaderQuery(from)),
+            Kind::SessionGone(gone) => {
+                // Only the session's own node may end it.
+                if gone.node == from {
+                    let session = SessionId {
+                        node: gone.node,
+                        incarnation: gone.incarnation,
+                        id: gone.id,
+                    };
+                    let bytes = system(&Command::SessionDown(session));
+                    let own = self.directory.node();
+                    self.directory.deliver(gone.group, Inbound::batch(own, bytes));
+                }
+            }
+            Kind::SessionCheck(check) => {
+                for id in check.ids {
+                    let session = SessionId {
+                        node: self.directory.node(),
+                        incarnation: check.incarnation,
+                        id,
+                    };
+                    if !self.directory.has_session(session) {
+                        self.directory.session_gone(check.group, session, from);
+                        // Repeated until the queue acknowledges it. Earlier notices may have reached only replicas that
+                        // a forced recovery has abandoned.
+                        self.directory.end_session_in(check.group, session);
+                    }
+                }
+            }
+            Kind::SessionEnded(ended) => {
+                let session = SessionId {
+                    node: self.directory.node(),
+                    incarnation: ended.incarnation,
+                    id: ended.id,
+                };
+                self.directory.end_acknowledged(ended.group, session);
+            }
+            Kind::DirectReply(reply) => self.directory.reply_arrived(&reply),
+            Kind::DirectReplyQuery(query) => self.directory.reply_asked(from, query),
+            Kind::DirectReplyIs(answer) => self.directory.reply_queue_is(answer),
+            Kind::Barrier(barrier) => self.news(News::BarrierAsked(from, barrier)),
+            Kind::BarrierPassed(passed) => self.news(News::BarrierPassed(from, passed)),
+            Kind::Alarms(alarms) => {
+                self.alarms.report(from, alarms);
+            }
+            Kind::AdminForward(forward) => {
+                self.admin.asked(from, forward);
+            }
+            Kind::AdminRows(rows) => {
+                self.admin.answered(from, rows);
+            }
+        }
+    }
+
+    /// Bounded by the changes that clients wait for, and by what happens to nodes.
+    fn news(&self, news: News) {
+        self.metadata.always(news);
+    }
+
+    fn session_events(&self, from: NodeId, session: u64, mut payload: Bytes) {
+        if payload.len() < 8 {
+            tracing::warn!(from, "a node sent malformed events");
+            return;
+        }
+        let incarnation = payload.get_u64_le();
+        match record::Events::decode(&payload) {
+            Ok(events) => {
+                let group = events.group;
+                let known = incarnation == self.directory.incarnation();
+                if !known || !self.directory.session_events(session, events) {
+                    let session = SessionId {
+                        node: self.directory.node(),
+                        incarnation,
+                        id: session,
+                    };
+                    self.directory.session_gone(group, session, from);
+                }
+            }
+            Err(error) => tracing::warn!(from, %error, "a node sent malformed events"),
+        }
+    }
+}
+
+impl Inbox for NodeInbox {
+    fn deliver(&self, from: NodeId, envelope: Envelope) {
+        let Envelope { port, to, payload } = envelope;
+        match port {
+            // Dropping is safe: Raft retransmits, and sessions and requesters retry.
+            Port::RAFT => self.directory.deliver(to, Inbound::raft(payload)),
+            Port::QUEUE | Port::RESYNC if self.directory.mailbox(to).is_none() => {
+                // Without a replica, this node cannot redirect the sender to the leader.
+                self.directory.tell(from, Kind::NoReplica(NoReplica { group: to }));
+            }
+            Port::QUEUE | Port::METADATA => self.directory.deliver(to, Inbound::batch(from, payload)),
+            Port::SESSION => self.session_events(from, to, payload),
+            Port::RESYNC => match queue::Resync::decode(payload) {
+                Ok(request) => self.directory.deliver(to, Inbound::Resync(request)),
+                Err(error) => tracing::warn!(from, %error, "a node sent a malformed question"),
+            },
+            Port::NODE => match NodeMessage::decode(payload) {
+                Ok(NodeMessage { kind: Some(kind) }) => self.node_message(from, kind),
+                Ok(NodeMessage { kind: None }) => tracing::debug!(from, "a node message of a newer version"),
+                Err(error) => tracing::warn!(from, %error, "a node sent a malformed message"),
+            },
+            Port(other) => tracing::warn!(from, port = other, "an envelope for an unknown port"),
+        }
+    }
+
+    fn peer_changed(&self, node: NodeId, state: PeerState) {
+        tracing::info!(node, ?state, "peer");
+        let up = matches!(state, PeerState::Up { .. });
+        if !up {
+            self.directory.node_down(node);
+        }
+        if let PeerState::Dead { incarnation } = state {
+            self.directory.run_ended(node, incarnation);
+        }
+        for mailbox in self.directory.mailboxes() {
+            let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
+            // One message for each group and change of state: bounded by the number of groups.
+            mailbox.always(Inbound::Group(event));
+            if let PeerState::Dead { incarnation } = state {
+                mailbox.always(Inbound::RunEnded { node, incarnation });
+            }
+        }
+        self.news(News::Peer { node, state });
+    }
+
+    fn link_reset(&self, node: NodeId) {
+        for mailbox in self.directory.mailboxes() {
+            // Bypassing the mailbox's limit is safe: each link reset sends only two messages per group.
+            mailbox.always(Inbound::Group(Event::LinkReset(node)));
+            mailbox.always(Inbound::LinkReset(node));
+        }
+        self.directory.link_reset(node);
+    }
+
+    fn link_writable(&self, node: NodeId) {
+        for mailbox in self.directory.mailboxes() {
+            // At most one for each send that the link refused.
+            mailbox.always(Inbound::LinkWritable(node));
+        }
+    }
+
+    fn forgotten(&self, reason: String) {
+        fatal::forgotten(&reason);
+    }
+
+    fn introduced(&self, peer: Introduction) {
+        if peer.time_ms > 0 {
+            let skewed = clock::compare(self.directory.node(), peer.node, peer.time_ms);
+            self.directory.set_skewed(&skewed);
+        }
+        // One for each stream that opens.
+        self.news(News::Introduced(peer));
+    }
+
+    fn snapshot_begin(&self, from: NodeId, offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
+        let group = offer.group;
+        let Some(replica) = self.directory.mailbox(group) else {
+            return Err(Refused(format!("group {group} has no replica here")));
+        };
+        // At most one snapshot of a group is received at a time.
+        self.stager
+            .begin(from, offer, move |event| replica.always(Inbound::Group(event)))
+    }
+}
+
+/// Forwards the completions of log writes and snapshot transfers to the groups' mailboxes.
+pub struct Reports(Arc<Directory>);
+
+impl Reports {
+    /// Forwards to the mailboxes that are registered in `directory`.
+    pub fn new(directory: Arc<Directory>) -> Self {
+        Self(directory)
+    }
+}
+
+impl Persisted for Reports {
+    fn persisted(&self, group: GroupId, number: u64) {
+        // Bounded by the writes that the group has in flight; a lost one would stop the group.
+        self.0.deliver_always(group, Inbound::Group(Event::Persisted(number)));
+    }
+}
+
+impl Events for Reports {
+    fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool) {
+        // At most one for each snapshot that the group began.
+        self.0
+            .deliver_always(group, Inbound::Group(Event::SnapshotSent { to, ok }));
+    }
+}

@@ -1,0 +1,130 @@
+//! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::prelude::*;
+use warren_cluster::group::shell::Io;
+use warren_cluster::group::{Error, Options};
+use warren_core::metadata::Queue;
+
+use super::supervisor::{Environment, SupervisedReplica};
+use super::timer::{HasTimer, QueueTimer};
+use crate::clock::now_ms;
+use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::fatal;
+use crate::mailbox::start_registered;
+use crate::metadata::client::MetadataClient;
+
+/// The capacity of the mailbox, in messages.
+const MAILBOX: usize = 1_024;
+/// The length of a Raft tick.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The actor that runs one replica of a durable queue.
+pub struct QueueActor {
+    replica: SupervisedReplica,
+    ticking: Option<SpawnHandle>,
+    timer: QueueTimer,
+}
+
+impl QueueActor {
+    /// Starts the actor of a replica on `arbiter`. `register` gets its mailbox before that.
+    pub fn start(
+        arbiter: &ArbiterHandle,
+        queue: Arc<Queue>,
+        directory: Arc<Directory>,
+        metadata: MetadataClient,
+        io: Io,
+        options: Options,
+        register: impl FnOnce(Addr<Self>),
+    ) {
+        start_registered(arbiter, MAILBOX, register, move |ctx| {
+            let environment = Environment {
+                directory,
+                metadata,
+                dead_letter_events: Arc::new(ctx.address().recipient()),
+                mailbox: Arc::new(ctx.address().recipient()),
+                io,
+                options,
+            };
+            Self {
+                replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
+                ticking: None,
+                timer: QueueTimer::default(),
+            }
+        });
+    }
+
+    fn after(&mut self, result: Result<(), Error>, ctx: &mut Context<Self>) {
+        if let Err(error) = result {
+            fatal::stop_group(&error);
+        }
+        self.run_ticks(ctx);
+        match self.replica.next_wake(now_ms()) {
+            Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
+                let is_due = actor.timer.needs_entry(now_ms());
+                let result = actor.replica.wake(is_due, now_ms());
+                actor.after(result, ctx);
+            }),
+            None => self.timer.stop(ctx),
+        }
+    }
+
+    /// Runs the Raft ticks only while the replica needs them.
+    fn run_ticks(&mut self, ctx: &mut Context<Self>) {
+        match (self.replica.needs_ticks(), self.ticking) {
+            (true, None) => {
+                self.ticking = Some(ctx.run_interval(TICK, |actor, ctx| {
+                    let result = actor.replica.tick(now_ms());
+                    actor.after(result, ctx);
+                }));
+            }
+            (false, Some(handle)) => {
+                ctx.cancel_future(handle);
+                self.ticking = None;
+                self.replica.release_memory(now_ms());
+            }
+            _ => {}
+        }
+    }
+}
+
+impl HasTimer for QueueActor {
+    fn queue_timer(&mut self) -> &mut QueueTimer {
+        &mut self.timer
+    }
+}
+
+impl Actor for QueueActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        let result = self.replica.begin(now_ms());
+        self.after(result, ctx);
+    }
+}
+
+impl Handler<Inbound> for QueueActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
+        let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
+        let result = self.replica.handle(message, now_ms());
+        if ends {
+            ctx.stop();
+            return;
+        }
+        self.after(result, ctx);
+    }
+}
+
+impl Handler<SessionEvent> for QueueActor {
+    type Result = ();
+
+    /// An event for the session through which the queue sends its dead letters.
+    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
+        let result = self.replica.handle_dead_letter_event(event, now_ms());
+        self.after(result, ctx);
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads messages for an operator who looks at them, a small part at a time: the queue's own work goes on between two parts.
+
+use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+
+use super::readers::StreamLog;
+
+/// The messages of one part, and their bytes; the message that exceeds these is the last one.
+const MESSAGES_MAX: usize = 128;
+const BYTES_MAX: usize = 512 << 10;
+
+/// The messages from there on.
+pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart {
+    let from = log.machine().browse_start(from);
+    if log.machine().stream().is_some() {
+        return browse_stream(log, from);
+    }
+    // One more than is shown tells whether there is a next part.
+    let found = log.machine().browse(from, MESSAGES_MAX + 1);
+    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
+    let mut entry = None;
+    for (number, log_ref, state, deliveries) in found {
+        if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+            part.next = Some(number);
+            break;
+        }
+        // Messages that were published together share an entry.
+        if entry.as_ref().is_none_or(|(index, _)| *index != log_ref.index) {
+            entry = log.entry(log_ref.index).map(|read| (log_ref.index, read));
+        }
+        let Some((_, (time_ms, payload))) = &entry else {
+            continue;
+        };
+        let start = log_ref.offset as usize;
+        let end = start + log_ref.len as usize;
+        if payload.len() < end {
+            continue;
+        }
+        bytes += end - start;
+        part.messages.push(BrowsedMessage {
+            number,
+            state,
+            deliveries,
+            time_ms: *time_ms,
+            payload: payload.slice(start..end),
+            truncated_bytes: 0,
+        });
+    }
+    part
+}
+
+fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
+    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
+    let Some(stream) = log.machine().stream() else {
+        return part;
+    };
+    let Some((mut index, mut offset)) = stream.entry_before(from) else {
+        return part;
+    };
+    loop {
+        let Some((time_ms, payload)) = log.entry(index) else {
+            return part;
+        };
+        let Some(stream) = log.machine().stream() else {
+            return part;
+        };
+        for (start, len) in stream.message_spans(index, &payload) {
+            let number = offset;
+            offset += 1;
+            if number < from {
+                continue;
+            }
+            if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+                part.next = Some(number);
+                return part;
+            }
+            bytes += len as usize;
+            part.messages.push(BrowsedMessage {
+                number,
+                state: MessageState::Ready,
+                deliveries: 0,
+                time_ms,
+                payload: payload.slice(start as usize..(start + len) as usize),
+                truncated_bytes: 0,
+            });
+        }
+        match stream.entry_after(index) {
+            Some(next) => index = next,
+            None => return part,
+        }
+    }
+}

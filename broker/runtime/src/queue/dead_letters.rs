@@ -1,0 +1,460 @@
+//! Sends a queue's dead letters to its dead-letter exchange. Only the leader does this.
+//!
+//! ```text
+//!   state machine: dead letter ──▶ new headers ──▶ routing ──▶ QueueClient of each target ──▶ the target's leader
+//!              ▲                                                        │
+//!              └──────────── DeadLettersDelivered in the log ◀──────────┘  once sent (at-most-once),
+//!                                                                          or once all targets have confirmed it
+//! ```
+//!
+//! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
+//! queue that held them, without an `x-death` header, and always delivered at least once.
+//!
+//! The target queues see an ordinary session. It ends when this replica stops leading. The next leader sends all dead
+//! letters again that are still in the state machine; the targets detect duplicates by their [`Origin`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster::GroupId;
+use warren_core::exchange::{Arrival, TURN_STEPS_MAX, Work};
+use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
+use warren_core::metadata::{Purpose, Queue, Unroutable, View};
+use warren_core::queue::client::{ChannelId, Notice};
+use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
+use warren_proto::record::{Command, NumberRange, Origin, Publish, SessionId, put_short_string, system};
+
+use self::outgoing::OutgoingMessage;
+use crate::directory::{Directory, SessionEvent};
+use crate::mailbox::Post;
+use crate::session::leaders::Leaders;
+use crate::session::{Queues, Unwritten};
+
+mod outgoing;
+
+/// The limits for unconfirmed dead letters, in number and in bytes. The number also limits how many are processed in
+/// one call.
+const DEAD_LETTERS_MAX: u64 = 256;
+const BYTES_MAX: usize = 4 << 20;
+/// When to send a dead letter again that a target has refused, or that had no target.
+const REDELIVERY_MS: u64 = 1_000;
+/// The shortest time between two log lines about dead letters that would turn in circles.
+const CYCLE_LOG_MS: u64 = 60_000;
+/// How often to check for timeouts while targets have not answered.
+const TICK_MS: u64 = 300;
+/// How soon to send a batch again after a mailbox or link was full.
+const RESEND_MS: u64 = 10;
+/// How long to wait for a target's confirm before the dead letter counts as refused.
+const TIMEOUT_MS: u64 = 30_000;
+/// The clients of queues expect a channel, but there is none here.
+const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
+
+/// Read access to the queue's state machine and messages.
+pub(super) trait MessageSource {
+    fn machine(&self) -> &QueueMachine;
+
+    /// Reads a publish payload.
+    fn read(&mut self, at: LogRef) -> Option<Bytes>;
+}
+
+/// Publishes a queue's dead letters to its dead-letter exchange. Runs on the leader.
+pub(super) struct DeadLetterPublisher {
+    queue: Arc<Queue>,
+    directory: Arc<Directory>,
+    view: View,
+    session: Option<Box<PublisherSession>>,
+}
+
+/// Exists once this replica has had to send a dead letter, until it stops leading.
+struct PublisherSession {
+    id: SessionId,
+    clients: Queues,
+    leaders: Leaders,
+    /// All queues that were targets of this session.
+    targets: BTreeSet<GroupId>,
+    /// The number of the next dead letter to process.
+    next_id: u64,
+    /// The targets that have not confirmed yet, by dead letter.
+    undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
+    /// Whether the last call stopped before all dead letters were processed.
+    has_more: bool,
+    /// The cost of routing in this call, in steps.
+    steps: u32,
+    /// Dead letters to send again, from `repeat_ms` on.
+    to_repeat: BTreeSet<u64>,
+    repeat_ms: u64,
+    /// When the log last said that dead letters would turn in circles.
+    cycle_logged_ms: u64,
+    /// Dead letters that the state machine can remove.
+    delivered: Vec<u64>,
+    notices: Vec<Notice>,
+    /// Whether a target has ended this session, because it counted this node as dead.
+    is_lost: bool,
+}
+
+/// The number by which targets remember what they have received from this queue. It is another one after a forced
+/// recovery: the queue may have lost some of its log then, and gives the numbers of dead letters in it to others.
+fn source_number(queue: &Queue) -> u64 {
+    queue.group ^ queue.recovery_epoch().rotate_left(32)
+}
+
+impl DeadLetterPublisher {
+    pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, view: View) -> Self {
+        let publisher = Self {
+            queue,
+            directory,
+            view,
+            session: None,
+        };
+        publisher.warn_if_at_most_once();
+        publisher
+    }
+
+    /// Changes the settings for dead letters that were not sent yet.
+    pub(super) fn apply_settings(&mut self, queue: Arc<Queue>) {
+        let has_changed = self.queue.settings != queue.settings;
+        self.queue = queue;
+        if has_changed {
+            self.warn_if_at_most_once();
+        }
+    }
+
+    fn warn_if_at_most_once(&self) {
+        let strategy = self.queue.settings.dead_letter_strategy;
+        if strategy == DeadLetterStrategy::AtLeastOnce && !self.is_at_least_once() {
+            tracing::warn!(
+                queue = %self.queue.name,
+                "at-least-once dead-lettering needs overflow reject-publish: dead letters go at most once"
+            );
+        }
+    }
+
+    /// Whether a dead letter is kept until all targets have confirmed it. This also requires the overflow mode
+    /// reject-publish, as in RabbitMQ: a queue that drops messages cannot guarantee it.
+    fn is_at_least_once(&self) -> bool {
+        let settings = &self.queue.settings;
+        settings.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && settings.overflow == Overflow::RejectPublish
+    }
+
+    /// Sends dead letters, within the limits. Returns the command that removes the delivered ones from the state
+    /// machine.
+    pub(super) fn work(
+        &mut self,
+        source: &mut impl MessageSource,
+        now_ms: u64,
+        mailbox: &Post<SessionEvent>,
+    ) -> Option<Bytes> {
+        if self.session.is_none() {
+            if !source.machine().has_dead_letters() {
+                return None;
+            }
+            let id = self.directory.open_session(Arc::clone(mailbox));
+            self.session = Some(Box::new(PublisherSession {
+                id,
+                clients: Queues::new(id),
+                leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
+                targets: BTreeSet::new(),
+                next_id: 0,
+                undelivered: BTreeMap::new(),
+                has_more: false,
+                steps: 0,
+                to_repeat: BTreeSet::new(),
+                repeat_ms: 0,
+                cycle_logged_ms: 0,
+                delivered: Vec::new(),
+                notices: Vec::new(),
+                is_lost: false,
+            }));
+        }
+        let first = |source: &dyn MessageSource, id| {
+            source
+                .machine()
+                .dead_letters(id)
+                .next()
+                .map(|(id, dead_letter)| (id, *dead_letter))
+        };
+        let floor = first(source, 0).map_or(0, |(id, _)| id);
+        let session = self.session.as_mut()?;
+        session.steps = 0;
+        if now_ms >= session.repeat_ms {
+            let mut to_repeat = std::mem::take(&mut session.to_repeat);
+            while self.session.as_ref()?.steps < TURN_STEPS_MAX
+                && let Some(id) = to_repeat.pop_first()
+            {
+                if let Some((_, dead_letter)) = first(source, id).filter(|(other, _)| *other == id) {
+                    self.send(id, &dead_letter, floor, source, now_ms);
+                }
+            }
+            self.session.as_mut()?.to_repeat.append(&mut to_repeat);
+        }
+        let mut looked_at = 0;
+        loop {
+            let session = self.session.as_mut()?;
+            session.has_more = looked_at == DEAD_LETTERS_MAX || session.steps >= TURN_STEPS_MAX;
+            let waiting = (session.undelivered.len() + session.to_repeat.len()) as u64;
+            if session.has_more
+                || waiting.max(session.clients.unapplied_commands()) >= DEAD_LETTERS_MAX
+                || session.clients.unapplied_bytes() >= BYTES_MAX
+            {
+                break;
+            }
+            let Some((id, dead_letter)) = first(source, session.next_id) else {
+                break;
+            };
+            self.send(id, &dead_letter, floor, source, now_ms);
+            self.session.as_mut()?.next_id = id + 1;
+            looked_at += 1;
+        }
+        self.flush(now_ms);
+        let session = self.session.as_mut()?;
+        if session.delivered.is_empty() {
+            return None;
+        }
+        let mut ranges = Vec::new();
+        session.delivered.sort_unstable();
+        session.delivered.dedup();
+        session
+            .delivered
+            .drain(..)
+            .for_each(|id| NumberRange::push(&mut ranges, id));
+        Some(system(&Command::DeadLettersDelivered(ranges)))
+    }
+
+    /// Routes a dead letter and passes it to the clients of its target queues.
+    fn send(&mut self, id: u64, dead_letter: &DeadLetter, floor: u64, source: &mut impl MessageSource, now_ms: u64) {
+        let at_least_once = self.is_at_least_once();
+        let queue = Arc::clone(&self.queue);
+        let Some(session) = &mut self.session else { return };
+        // A policy has removed the dead-letter exchange in the meantime.
+        let Some(exchange) = &queue.settings.dead_letter_exchange else {
+            return session.delivered.push(id);
+        };
+        let payload = source.read(dead_letter.log_ref);
+        let outgoing = payload.as_ref().and_then(|payload| match queue.is_delay() {
+            true => OutgoingMessage::from_delayed(payload),
+            false => OutgoingMessage::from_dead_letter(&queue, dead_letter, payload),
+        });
+        let (Some(payload), Some(outgoing)) = (&payload, outgoing) else {
+            tracing::error!(queue = %queue.name, id, "a dead letter cannot be read");
+            return session.delivered.push(id);
+        };
+        let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
+        let catalog = self.view.catalog();
+        let arrival = Arrival {
+            routing_keys: &keys,
+            headers: Some(&outgoing.headers),
+            properties: &outgoing.properties,
+            draw: pseudo_random(queue.group, id),
+            work: Work::default(),
+            node: self.directory.node(),
+        };
+        let mut targets = match catalog.route(&queue.vhost, exchange, &arrival) {
+            Ok(targets) => targets,
+            Err(Unroutable::NoExchange) => Vec::new(),
+            Err(error @ Unroutable::TooMuchWork) => {
+                tracing::warn!(queue = %queue.name, id, %error, "a dead letter cannot be routed");
+                Vec::new()
+            }
+        };
+        session.steps += arrival.work.steps();
+        let routed = targets.len();
+        let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name, dead_letter.reason);
+        targets.retain(|target| !is_cycle(target));
+        if targets.len() < routed {
+            if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
+                session.cycle_logged_ms = now_ms;
+                tracing::warn!(queue = %queue.name, "dead letters that would form a cycle are dropped");
+            }
+        } else if targets.is_empty() && at_least_once && !queue.is_delay() {
+            session.to_repeat.insert(id);
+            session.repeat_ms = now_ms + REDELIVERY_MS;
+            return;
+        }
+        let mut further = Vec::new();
+        for key in &keys[1..] {
+            put_short_string(&mut further, key.as_bytes());
+        }
+        let body = payload.slice_ref(outgoing.stored.body);
+        let mut publish = Publish {
+            persistent: outgoing.stored.persistent,
+            priority: outgoing.stored.priority,
+            ttl_ms: outgoing.ttl_ms,
+            origin: Some(Origin {
+                group: source_number(&queue),
+                id,
+                floor,
+            }),
+            bcc: &further,
+            // A delayed message keeps the exchange that it was published to.
+            exchange: if queue.is_delay() {
+                outgoing.stored.exchange
+            } else {
+                exchange.as_bytes()
+            },
+            routing_key: keys[0].as_bytes(),
+            properties: &outgoing.properties,
+            body: &[body],
+        };
+        for target in &targets {
+            let confirm = at_least_once.then_some((CHANNEL, id));
+            publish.ttl_ms = match target.purpose {
+                Purpose::Clients => outgoing.ttl_ms,
+                Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
+                Purpose::History => None,
+            };
+            session.targets.insert(target.group);
+            session.clients.client(target.group).publish(&publish, confirm, now_ms);
+        }
+        if at_least_once && !targets.is_empty() {
+            let targets = targets.iter().map(|target| target.group).collect();
+            session.undelivered.insert(id, targets);
+        } else {
+            session.delivered.push(id);
+        }
+    }
+
+    fn flush(&mut self, now_ms: u64) {
+        let Some(session) = &mut self.session else { return };
+        session.clients.flush(Unwritten::NONE, now_ms, &mut session.leaders);
+        for group in session.leaders.end_turn() {
+            session.target_deleted(group);
+        }
+    }
+
+    /// Handles an event for the session: from a target's leader or from the directory.
+    pub(super) fn on_event(&mut self, event: SessionEvent, now_ms: u64) {
+        let Some(session) = &mut self.session else { return };
+        match event {
+            SessionEvent::Events(events) => {
+                let mut notices = std::mem::take(&mut session.notices);
+                if let Some(client) = session.clients.known(events.group) {
+                    client.apply(&events, now_ms, &mut notices);
+                    client.finish(&events, now_ms, &mut notices);
+                }
+                session.handle_notices(&mut notices, Some(events.group), now_ms);
+                session.notices = notices;
+            }
+            SessionEvent::Leader { group, leader } => {
+                session.leaders.moved(group, leader);
+                if let Some(client) = session.clients.known(group) {
+                    client.rewind(now_ms);
+                }
+            }
+            SessionEvent::QueueGone { group } => session.target_deleted(group),
+            SessionEvent::QueueCrashed { group } => {
+                let mut notices = std::mem::take(&mut session.notices);
+                session.is_lost |= session.clients.crashed(group, &mut notices);
+                session.handle_notices(&mut notices, Some(group), now_ms);
+                session.notices = notices;
+            }
+            // The session belongs to no user.
+            SessionEvent::Deleted(_) => {}
+            // The cluster has counted this node as dead and ended its sessions.
+            SessionEvent::Close { .. } => session.is_lost = true,
+            // Only sessions with channels get direct replies.
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
+        }
+        self.replace_lost_session();
+    }
+
+    /// If a target has ended the session, starts a new one, which sends all remaining dead letters again.
+    fn replace_lost_session(&mut self) {
+        if self.session.as_ref().is_some_and(|session| session.is_lost) {
+            tracing::warn!(queue = %self.queue.name, "a target has crashed, or took this node for dead: dead letters are sent again");
+            self.stop();
+        }
+    }
+
+    /// Handles timeouts.
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        let Some(session) = &mut self.session else { return };
+        session.leaders.on_tick(now_ms);
+        let mut notices = std::mem::take(&mut session.notices);
+        session.clients.tick(now_ms, TIMEOUT_MS, &mut notices);
+        session.handle_notices(&mut notices, None, now_ms);
+        session.notices = notices;
+        self.replace_lost_session();
+    }
+
+    /// When to call [`DeadLetterPublisher::tick`] next.
+    pub(super) fn next_tick_ms(&self, now_ms: u64) -> Option<u64> {
+        let session = self.session.as_ref()?;
+        let to_repeat = (!session.to_repeat.is_empty()).then_some(session.repeat_ms);
+        let clients = if session.clients.has_unsent() {
+            Some(now_ms + RESEND_MS)
+        } else {
+            session.clients.needs_tick().then_some(now_ms + TICK_MS)
+        };
+        let behind = session.has_more.then_some(now_ms);
+        to_repeat.into_iter().chain(clients).chain(behind).min()
+    }
+
+    /// Ends the session, because this replica stops leading.
+    pub(super) fn stop(&mut self) {
+        let Some(session) = self.session.take() else { return };
+        self.directory.close_session(session.id);
+        for group in session.targets {
+            self.directory.end_session_in(group, session.id);
+        }
+    }
+}
+
+/// A number for exchanges that choose a target at random. It depends only on the dead letter, so that a repeated one
+/// goes to the same target, which then detects the duplicate.
+fn pseudo_random(group: GroupId, id: u64) -> u64 {
+    let mixed = (id ^ group.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93) >> 16
+}
+
+impl PublisherSession {
+    fn handle_notices(&mut self, notices: &mut Vec<Notice>, group: Option<GroupId>, now_ms: u64) {
+        for notice in notices.drain(..) {
+            match notice {
+                Notice::Confirmed(_, range) | Notice::Lost(_, range) => {
+                    range.numbers().for_each(|id| self.on_confirmed(id, group))
+                }
+                Notice::Refused(_, range) => {
+                    for id in range.numbers() {
+                        if self.undelivered.remove(&id).is_some() {
+                            self.to_repeat.insert(id);
+                            self.repeat_ms = now_ms + REDELIVERY_MS;
+                        }
+                    }
+                }
+                // The target was told that this node's process had ended, and accepts nothing more from this session.
+                Notice::Forgotten => self.is_lost = true,
+                Notice::Answer(..)
+                | Notice::Ended(..)
+                | Notice::Crashed(..)
+                | Notice::TimedOut(..)
+                | Notice::ConsumerTimedOut(_)
+                | Notice::ReaderLost(_)
+                | Notice::MoreWaits(_) => {}
+            }
+        }
+    }
+
+    fn on_confirmed(&mut self, id: u64, group: Option<GroupId>) {
+        let Some(targets) = self.undelivered.get_mut(&id) else {
+            return;
+        };
+        if let Some(group) = group {
+            targets.remove(&group);
+        }
+        if targets.is_empty() {
+            self.undelivered.remove(&id);
+            self.delivered.push(id);
+        }
+    }
+
+    /// Removes a deleted target. Everything that was sent to it counts as delivered.
+    fn target_deleted(&mut self, group: GroupId) {
+        self.leaders.forget(group);
+        self.targets.remove(&group);
+        let mut notices = std::mem::take(&mut self.notices);
+        self.clients.remove(group, &mut notices);
+        self.handle_notices(&mut notices, Some(group), 0);
+        self.notices = notices;
+    }
+}

@@ -1,0 +1,351 @@
+//! Collects what a queue's leader has to send to sessions, and sends it as one message per session.
+//!
+//! A new leader first announces itself to every node. Otherwise sessions that have nothing to send would not find out
+//! which replica to ask for missed deliveries.
+//!
+//! If the link to a node is full, messages for its sessions must wait. The message that the full link refused stays
+//! encoded. Later deliveries are kept as log references, so that they take little memory, and are read from the log
+//! when the link has room.
+//!
+//! Sessions of this node have no link that could be full. Their deliveries are deferred in the same way after a burst,
+//! until the queue's timer fires, so that they can write or skip what they got before more is read from the log.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use warren_cluster::transport::Envelope;
+use warren_cluster::{GroupId, NodeId};
+use warren_core::queue::machine::{Effect, LogRef};
+use warren_proto::record::{Events, SessionId};
+
+use crate::directory::{Directory, LeaderEpoch};
+
+/// When the deliveries in a message reach this size, the message is sent and a new one is started.
+const EVENTS_BYTES_MAX: usize = 1 << 20;
+/// The size of a burst of deliveries to sessions of this node.
+const LOCAL_BURST_BYTES: usize = 4 << 20;
+
+pub(super) struct Outbox {
+    group: GroupId,
+    directory: Arc<Directory>,
+    buffers: FxHashMap<SessionId, Buffer>,
+    /// Encoded messages that a full link has refused, by node, in order.
+    stalled: FxHashMap<NodeId, Vec<Envelope>>,
+    /// Effects that have to wait until these are sent. No list is empty.
+    deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
+    /// The size of the current burst of deliveries to sessions of this node.
+    local_bytes: usize,
+    /// Set while this replica leads: its recovery epoch and term.
+    leader_epoch: Option<LeaderEpoch>,
+    /// Nodes that were not told that this replica leads, because their links were full.
+    uninformed: BTreeSet<NodeId>,
+    /// Whether the queue has ended and the metadata still contains it.
+    has_ended: bool,
+    /// The number of deliveries to consumers of a stream since this replica started.
+    stream_deliveries: u64,
+}
+
+struct Deferred {
+    effect: Effect,
+    term: u64,
+    /// The publish payload, if it could not be read from the log later: basic.get without acknowledgement removes the
+    /// message.
+    payload: Option<Bytes>,
+}
+
+#[derive(Default)]
+struct Buffer {
+    events: Events,
+    bytes: usize,
+}
+
+impl Outbox {
+    pub(super) fn new(group: GroupId, directory: Arc<Directory>) -> Self {
+        Self {
+            group,
+            directory,
+            buffers: FxHashMap::default(),
+            stalled: FxHashMap::default(),
+            deferred: FxHashMap::default(),
+            local_bytes: 0,
+            leader_epoch: None,
+            uninformed: BTreeSet::new(),
+            has_ended: false,
+            stream_deliveries: 0,
+        }
+    }
+
+    /// Must be called when this replica becomes the leader. Announces that to all other nodes.
+    pub(super) fn start_leading(&mut self, leader_epoch: LeaderEpoch) {
+        self.leader_epoch = Some(leader_epoch);
+        let own = self.directory.node();
+        self.directory.leader_is(self.group, leader_epoch, Some(own));
+        for peer in self.directory.peers() {
+            self.announce_to(peer);
+        }
+    }
+
+    /// Announces to a node that this replica leads; does nothing if it does not.
+    pub(super) fn announce_to(&mut self, node: NodeId) {
+        let Some(leader_epoch) = self.leader_epoch else { return };
+        if self.directory.tell_leader(node, self.group, leader_epoch) {
+            self.uninformed.remove(&node);
+        } else {
+            self.uninformed.insert(node);
+        }
+    }
+
+    /// Adds an effect for its session. `payload` reads a message from the log.
+    pub(super) fn add(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> Option<Bytes>) {
+        match effect {
+            Effect::SessionEnded { session } => self.directory.end_applied(self.group, session),
+            Effect::QueueEnded => self.has_ended = true,
+            _ => {
+                // A message that a basic.get returns may be deleted right afterwards.
+                let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
+                self.add_to_session(effect, term, is_kept, payload);
+            }
+        }
+    }
+
+    /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the log.
+    pub(super) fn add_redelivery(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> Option<Bytes>) {
+        self.add_to_session(effect, term, true, payload);
+    }
+
+    /// `is_kept` says whether the message will still be in the log later.
+    fn add_to_session(
+        &mut self,
+        effect: Effect,
+        term: u64,
+        is_kept: bool,
+        payload: impl FnOnce(LogRef) -> Option<Bytes>,
+    ) {
+        let Some(session) = effect.session() else { return };
+        let must_wait = self.must_wait(session.node);
+        let place = effect.log_ref().filter(|_| !(must_wait && is_kept));
+        let payload = place.map(|at| (at, payload(at)));
+        if let Some((at, None)) = payload {
+            tracing::error!(
+                group = self.group,
+                index = at.index,
+                "the log does not hold a live message"
+            );
+            return;
+        }
+        let payload = payload.and_then(|(_, payload)| payload);
+        if must_wait {
+            let deferred = Deferred { effect, term, payload };
+            self.deferred.entry(session.node).or_default().push_back(deferred);
+        } else {
+            self.add_to_buffer(session, effect, term, payload.unwrap_or_default());
+        }
+    }
+
+    /// Adds a delivery from a stream. The readers skip nodes whose links are full, so it never has to wait.
+    pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
+        if let Some(session) = effect.session() {
+            self.stream_deliveries += 1;
+            self.add_to_buffer(session, effect, term, payload);
+        }
+    }
+
+    fn add_to_buffer(&mut self, session: SessionId, effect: Effect, term: u64, payload: Bytes) {
+        let bytes = payload.len();
+        if session.node == self.directory.node() {
+            self.local_bytes += bytes;
+        }
+        let buffer = self.buffer_of(session, term);
+        effect.add_to(&mut buffer.events, payload);
+        buffer.bytes += bytes;
+        if buffer.bytes > EVENTS_BYTES_MAX {
+            buffer.bytes = 0;
+            let next = Events {
+                group: buffer.events.group,
+                term,
+                applied: buffer.events.applied,
+                ..Events::default()
+            };
+            let full = std::mem::replace(&mut buffer.events, next);
+            self.send(session, full);
+        }
+    }
+
+    /// Whether earlier messages for this node are still waiting.
+    fn must_wait(&self, node: NodeId) -> bool {
+        self.is_full(node) || self.deferred.contains_key(&node)
+    }
+
+    fn is_full(&self, node: NodeId) -> bool {
+        self.stalled.contains_key(&node) || (self.is_pausing() && node == self.directory.node())
+    }
+
+    /// Whether deliveries to sessions of this node wait for [`Outbox::end_pause`].
+    pub(super) fn is_pausing(&self) -> bool {
+        self.local_bytes > LOCAL_BURST_BYTES
+    }
+
+    /// Must be called once other actors have had their turn.
+    pub(super) fn end_pause(&mut self) {
+        self.local_bytes = 0;
+    }
+
+    /// Whether a link has room again for which effects were deferred.
+    pub(super) fn can_send_deferred(&self) -> bool {
+        self.deferred.keys().any(|node| !self.is_full(*node))
+    }
+
+    /// Adds the deferred effects for links that have room again, until these are full. `payload` reads a message from
+    /// the log.
+    pub(super) fn send_deferred(&mut self, mut payload: impl FnMut(LogRef) -> Option<Bytes>) {
+        for (node, mut deferred) in std::mem::take(&mut self.deferred) {
+            let mut bytes = 0;
+            while !self.is_full(node)
+                && let Some(next) = deferred.pop_front()
+            {
+                let Some(session) = next.effect.session() else { continue };
+                let message = next.payload.or_else(|| match next.effect.log_ref() {
+                    Some(at) => payload(at),
+                    None => Some(Bytes::new()),
+                });
+                // If the message is no longer in the log, the delivery was settled or requeued in the meantime.
+                if let Some(message) = message {
+                    bytes += message.len();
+                    self.add_to_buffer(session, next.effect, next.term, message);
+                }
+                // Sends from time to time, so that a link that is full again stops the loop before it has read too many
+                // messages.
+                if bytes > EVENTS_BYTES_MAX {
+                    bytes = 0;
+                    self.send_to_node(node);
+                }
+            }
+            if !deferred.is_empty() {
+                self.deferred.insert(node, deferred);
+            }
+        }
+    }
+
+    /// Sends the collected messages for all sessions of a node.
+    fn send_to_node(&mut self, node: NodeId) {
+        let of_node = self.buffers.extract_if(|session, _| session.node == node);
+        for (session, buffer) in of_node.collect::<Vec<_>>() {
+            self.send(session, buffer.events);
+        }
+    }
+
+    /// Must be called when a session asks for its deliveries again. Removes its deferred deliveries, because the resync
+    /// repeats them.
+    pub(super) fn on_resync(&mut self, session: SessionId) {
+        let Some(deferred) = self.deferred.get_mut(&session.node) else {
+            return;
+        };
+        let is_repeated = |deferred: &Deferred| deferred.effect.log_ref().is_some() && deferred.payload.is_none();
+        deferred.retain(|deferred| deferred.effect.session() != Some(session) || !is_repeated(deferred));
+        if deferred.is_empty() {
+            self.deferred.remove(&session.node);
+        }
+    }
+
+    /// Must be called when this replica stops leading. The new leader sends everything that is still missing.
+    pub(super) fn stop_leading(&mut self) {
+        self.deferred.clear();
+        self.leader_epoch = None;
+        self.uninformed.clear();
+    }
+
+    fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {
+        let group = self.group;
+        self.buffers.entry(session).or_insert_with(|| Buffer {
+            events: Events {
+                group,
+                term,
+                ..Events::default()
+            },
+            bytes: 0,
+        })
+    }
+
+    /// Sends all collected messages. Returns the sessions of this node that no longer exist.
+    pub(super) fn flush(&mut self) -> Vec<SessionId> {
+        if !self.deferred.contains_key(&self.directory.node()) {
+            self.end_pause();
+        }
+        let mut gone = Vec::new();
+        for (session, buffer) in std::mem::take(&mut self.buffers) {
+            if !self.send(session, buffer.events) {
+                gone.push(session);
+            }
+        }
+        gone
+    }
+
+    fn send(&mut self, session: SessionId, events: Events) -> bool {
+        if session == SessionId::SYSTEM {
+            return true;
+        }
+        if session.node == self.directory.node() {
+            return session.incarnation == self.directory.incarnation()
+                && self.directory.session_events(session.id, events);
+        }
+        let envelope = Directory::envelope(session, &events);
+        // Messages to the same node stay in order.
+        let refused = if self.stalled.contains_key(&session.node) {
+            Err(envelope)
+        } else {
+            self.directory.post_envelope(session.node, envelope)
+        };
+        if let Err(envelope) = refused {
+            self.stalled.entry(session.node).or_default().push(envelope);
+        }
+        true
+    }
+
+    /// Returns true once after the queue has ended, as soon as everything was sent. Sessions learn from the metadata
+    /// that the queue is gone, and that must not overtake the reply to the session that deleted it.
+    pub(super) fn take_queue_ended(&mut self) -> bool {
+        let is_sent = self.buffers.is_empty() && self.stalled.is_empty() && self.deferred.is_empty();
+        is_sent && std::mem::take(&mut self.has_ended)
+    }
+
+    /// The number of deliveries to consumers of a stream since this replica started.
+    pub(super) fn stream_deliveries(&self) -> u64 {
+        self.stream_deliveries
+    }
+
+    /// The nodes for which messages are waiting because their links were full.
+    pub(super) fn stalled(&self) -> Vec<NodeId> {
+        self.stalled.keys().chain(self.deferred.keys()).copied().collect()
+    }
+
+    /// Must be called when a link has room again. Sends the messages that it had refused.
+    pub(super) fn on_link_writable(&mut self, node: NodeId) {
+        if self.uninformed.contains(&node) {
+            self.announce_to(node);
+        }
+        let Some(stalled) = self.stalled.remove(&node) else {
+            return;
+        };
+        let mut rest = stalled.into_iter();
+        for envelope in rest.by_ref() {
+            if let Err(envelope) = self.directory.post_envelope(node, envelope) {
+                let mut left = vec![envelope];
+                left.extend(rest);
+                self.stalled.insert(node, left);
+                return;
+            }
+        }
+    }
+
+    /// Must be called when a link was reset. Discards what was waiting for it, since the sessions of that node will ask
+    /// for a resync.
+    pub(super) fn on_link_reset(&mut self, node: NodeId) {
+        self.stalled.remove(&node);
+        self.deferred.remove(&node);
+    }
+}
+
+#[cfg(test)]
+mod tests;

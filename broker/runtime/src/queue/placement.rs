@@ -1,0 +1,154 @@
+//! The leader's plan to bring a queue's Raft group to its decided placement: which membership changes and leader
+//! transfers are still necessary, and when to try them.
+//!
+//! Has no clock and does no IO: the replica passes the time in and performs the next step.
+
+use std::collections::BTreeMap;
+
+use warren_cluster::NodeId;
+use warren_core::metadata::Queue;
+
+/// After a node has come back, its queues wait this long before they transfer leadership to it.
+const SETTLE_MS: u64 = 2_000;
+/// Leader transfers of many queues for the same reason are spread over this time.
+const SPREAD_MS: u64 = 3_000;
+/// Leader transfers that an operator waits for are spread over this shorter time.
+const REQUESTED_SPREAD_MS: u64 = 300;
+/// How often to ask a node whether it has created its replica.
+const ASK_INTERVAL_MS: u64 = 200;
+/// A leader transfer that did not succeed is tried again after this time.
+const TRANSFER_RETRY_MS: u64 = 5_000;
+
+/// A voter of the group, as its leader sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Voter {
+    pub(super) node: NodeId,
+    /// Whether the node is reachable.
+    pub(super) is_up: bool,
+    /// Whether the replica has caught up, so that it could lead at once.
+    pub(super) has_caught_up: bool,
+    /// Whether the node hands its queues over: it is in maintenance mode, or its clock is far off.
+    pub(super) drains: bool,
+}
+
+/// Why a leader transfer may be necessary, which determines how soon it happens.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TransferReason {
+    /// An operator has requested it.
+    Requested,
+    /// A node came back, or leadership has just changed.
+    Automatic,
+}
+
+/// The membership changes and leader transfers that a queue still needs to reach its placement.
+#[derive(Debug, Default)]
+pub(super) struct PlacementPlan {
+    /// Whether the group's members may differ from the decided placement.
+    needs_reconfiguration: bool,
+    /// When to check whether another replica should lead.
+    transfer_check_ms: Option<u64>,
+    /// Nodes that have created their replica, with the epoch of the placement decision that they know.
+    created_replicas: BTreeMap<NodeId, u64>,
+    /// When to ask the other nodes again whether they have created their replicas.
+    ask_ms: Option<u64>,
+}
+
+impl PlacementPlan {
+    /// Must be called when the members or the leader may have to change: after a leader change or a new placement
+    /// decision, and when a node has come back. `drains` says whether this node hands its queues over.
+    pub(super) fn changed(&mut self, queue: &Queue, own: NodeId, drains: bool, reason: TransferReason, now_ms: u64) {
+        self.needs_reconfiguration = true;
+        if !drains && [0, own].contains(&queue.preferred_leader()) {
+            return;
+        }
+        // Depends on the queue, so that not all queues elect a leader at the same time.
+        let spread = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let at_ms = match reason {
+            TransferReason::Requested => now_ms + spread % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic if drains => now_ms + spread % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic => now_ms + SETTLE_MS + spread % SPREAD_MS,
+        };
+        self.transfer_check_ms = Some(self.transfer_check_ms.map_or(at_ms, |known| known.min(at_ms)));
+    }
+
+    /// Whether the group's members may have to change.
+    pub(super) fn needs_reconfiguration(&self) -> bool {
+        self.needs_reconfiguration
+    }
+
+    /// Must be called when the group has the decided members.
+    pub(super) fn reconfigured(&mut self) {
+        self.needs_reconfiguration = false;
+        self.ask_ms = None;
+        self.created_replicas.clear();
+    }
+
+    /// When to call [`PlacementPlan::transfer_target`] or [`PlacementPlan::nodes_to_ask`] next.
+    pub(super) fn next_check_ms(&self) -> Option<u64> {
+        self.transfer_check_ms.into_iter().chain(self.ask_ms).min()
+    }
+
+    /// Records that a node has created its replica and knows this placement decision.
+    pub(super) fn replica_created(&mut self, node: NodeId, placement_epoch: u64) {
+        self.created_replicas.insert(node, placement_epoch);
+    }
+
+    /// The nodes whose replicas can be added to the group. They know the current placement decision; a node that only
+    /// knows an earlier one might still remove its replica.
+    pub(super) fn created_replicas(&self, queue: &Queue) -> Vec<NodeId> {
+        let wanted = queue.wanted().iter().copied();
+        let is_current = |node: &NodeId| self.created_replicas.get(node) == Some(&queue.placement_epoch());
+        wanted.filter(is_current).collect()
+    }
+
+    /// The nodes to ask now whether they have created their replicas.
+    pub(super) fn nodes_to_ask(&mut self, queue: &Queue, known: impl Fn(NodeId) -> bool, now_ms: u64) -> Vec<NodeId> {
+        let created = self.created_replicas(queue);
+        let missing = queue.wanted().iter().copied();
+        let missing: Vec<NodeId> = missing
+            .filter(|node| !known(*node) && !created.contains(node))
+            .collect();
+        if missing.is_empty() {
+            self.ask_ms = None;
+            return missing;
+        }
+        if self.ask_ms.is_some_and(|ask_ms| ask_ms > now_ms) {
+            return Vec::new();
+        }
+        self.ask_ms = Some(now_ms + ASK_INTERVAL_MS);
+        missing
+    }
+
+    /// The node to transfer leadership to, if it is time for that. If this node hands its queues over, any other
+    /// replica can take over, else only the preferred leader.
+    pub(super) fn transfer_target(
+        &mut self,
+        queue: &Queue,
+        own: NodeId,
+        is_draining: bool,
+        voters: &[Voter],
+        now_ms: u64,
+    ) -> Option<NodeId> {
+        self.transfer_check_ms.take_if(|check_ms| *check_ms <= now_ms)?;
+        let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
+        let may =
+            |voter: &&Voter| voter.node != own && voter.is_up && !voter.drains && (is_draining || is_preferred(voter));
+        let candidates: Vec<&Voter> = voters.iter().filter(may).collect();
+        if !candidates.is_empty() {
+            // Try again later, because a replica may lag behind or the transfer may fail. An unreachable node needs no
+            // retry: its return triggers a check.
+            self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
+        }
+        // Queues start with different replicas, so that leadership is spread over the nodes.
+        let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
+        let mut caught_up = candidates
+            .iter()
+            .copied()
+            .cycle()
+            .skip(first)
+            .take(candidates.len())
+            .filter(|voter| voter.has_caught_up);
+        let preferred = caught_up.clone().find(is_preferred);
+        preferred.or_else(|| caught_up.next()).map(|voter| voter.node)
+    }
+}

@@ -1,0 +1,426 @@
+//! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's position and credit.
+//!
+//! This state is not replicated and needs no log entries. Each session knows the position of its consumers and tells it
+//! to a new leader. Every delivery says from which offset on it is the next one. So a session notices if it has missed
+//! something, and asks the leader to go back.
+//!
+//! The consumers get messages in turn. The amount that is read per millisecond is limited for all of them together, so
+//! that they do not starve other queues on the same thread.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster::NodeId;
+use warren_core::message;
+use warren_core::queue::machine::{Effect, LogRef, QueueMachine, Stream};
+use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::queue::{self, Attach, Resync};
+use warren_proto::record::SessionId;
+
+/// How many bytes may be read per millisecond for all consumers together.
+const BYTES_PER_MS: usize = 512 << 10;
+/// How many bytes are read for one consumer before it is the next one's turn.
+const READER_BYTES: usize = 64 << 10;
+/// The cost of delivering a message or comparing it with a filter, in bytes, in addition to its size.
+const MESSAGE_COST: usize = 256;
+/// The cost of finding each message in a log entry, in bytes, in addition to the entry's size.
+const SPAN_COST: usize = 16;
+/// The size limit for the cache of decoded entries, in bytes. Consumers at similar positions share them. The latest
+/// entry always stays in the cache.
+const DECODED_BYTES_MAX: usize = 4 << 20;
+
+/// After a filter has skipped this many messages, the session is told, so that it need not start before them after a
+/// leader change.
+const SKIPPED_MIN: u64 = if cfg!(test) { 10 } else { 1_000 };
+
+/// Read access to the log of the stream's group.
+pub(super) trait StreamLog {
+    fn machine(&self) -> &QueueMachine;
+
+    /// Reads the log entry at `index`. Returns its time and its payload; `None` if the log does not contain it.
+    fn entry(&mut self, index: u64) -> Option<(u64, Bytes)>;
+}
+
+/// A consumer's position in the log: the log entry at `index`, whose messages have the offsets `first..end`.
+#[derive(Clone, Copy, Debug)]
+struct Cursor {
+    index: u64,
+    first: u64,
+    end: u64,
+}
+
+#[derive(Debug)]
+struct Reader {
+    /// The number of the next delivery.
+    next: u64,
+    /// The number of the last delivery that the session has room for.
+    delivery_max: u64,
+    /// Total size of all deliveries so far in bytes, and the size at which to stop. The last delivery may exceed it.
+    bytes: u64,
+    bytes_max: u64,
+    /// The offset after the last delivered message.
+    from: u64,
+    /// The offset of the next message to look at. Higher than `from` after messages that did not match the filter.
+    position: u64,
+    /// The offset before which the session expects no more messages.
+    reported: u64,
+    cursor: Option<Cursor>,
+    /// Skips the messages of entries that are older than this, until the first newer entry.
+    not_before_ms: u64,
+    filter: Option<Arc<Filter>>,
+}
+
+#[derive(Debug)]
+struct Filter {
+    values: BTreeSet<String>,
+    /// Whether messages without a filter value match as well.
+    unfiltered: bool,
+}
+
+impl Filter {
+    fn of(attach: &Attach) -> Option<Arc<Self>> {
+        let filter = Self {
+            values: attach.filter.iter().cloned().collect(),
+            unfiltered: attach.match_unfiltered,
+        };
+        (!filter.values.is_empty()).then(|| Arc::new(filter))
+    }
+
+    /// Whether the message in this publish payload matches.
+    fn matches(&self, payload: &Bytes) -> bool {
+        match message::filter_value(payload) {
+            Some(value) => self.values.contains(&value),
+            // As in RabbitMQ, a missing value counts as an empty one.
+            None => self.unfiltered || self.values.contains(""),
+        }
+    }
+}
+
+/// A decoded log entry.
+struct DecodedEntry {
+    index: u64,
+    time_ms: u64,
+    payload: Bytes,
+    spans: Vec<(u32, u32)>,
+}
+
+impl DecodedEntry {
+    /// The cost of decoding the entry, in bytes.
+    fn cost(&self) -> usize {
+        self.payload.len() + self.spans.len() * SPAN_COST
+    }
+
+    /// Returns the publish payload at `(offset, len)`. A small payload is copied, so that it does not keep the whole
+    /// entry in memory.
+    fn message(&self, (offset, len): (u32, u32)) -> Bytes {
+        let (start, len) = (offset as usize, len as usize);
+        let payload = &self.payload[start..start + len];
+        if len.saturating_mul(4) < self.payload.len() {
+            Bytes::copy_from_slice(payload)
+        } else {
+            self.payload.slice_ref(payload)
+        }
+    }
+}
+
+/// A session and its number for the consumer.
+type Key = (SessionId, u32);
+
+/// A stream's consumers on the leader, with their positions and credit.
+#[derive(Default)]
+pub(super) struct Readers {
+    readers: BTreeMap<Key, Reader>,
+    /// The readers that might have something to read.
+    candidates: BTreeSet<Key>,
+    /// Cache of decoded entries; the most recently used one is last.
+    decoded: VecDeque<Arc<DecodedEntry>>,
+    /// The reader that had the last turn.
+    last_served: Option<Key>,
+    /// Whether a reader could continue at once.
+    continues: bool,
+    /// The bytes that were read until `read_ms`, minus the allowance for the time that has passed since then.
+    read: usize,
+    read_ms: u64,
+    /// The stream's next offset at the time of the last call.
+    known_next: u64,
+}
+
+impl Readers {
+    /// Applies a session's request: sets the position and credit of its readers.
+    pub(super) fn on_resync(&mut self, request: &Resync, machine: &QueueMachine) {
+        let session = request.session();
+        for asked in &request.consumers {
+            let Some(offset) = asked.offset else { continue };
+            let Some(attach) = machine.attached(session, asked.consumer) else {
+                continue;
+            };
+            let key = (session, asked.consumer);
+            self.candidates.insert(key);
+            match self.readers.get_mut(&key) {
+                Some(reader) if asked.credit_only => {
+                    reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
+                    reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
+                }
+                _ => {
+                    let reader = Reader {
+                        next: asked.next,
+                        delivery_max: asked.delivery_max,
+                        bytes: asked.bytes,
+                        bytes_max: asked.bytes_max,
+                        from: offset,
+                        position: offset,
+                        reported: offset,
+                        cursor: None,
+                        not_before_ms: match attach.from {
+                            Some(from) if asked.next == 1 => from.not_before_ms,
+                            _ => 0,
+                        },
+                        filter: Filter::of(attach),
+                    };
+                    self.readers.insert(key, reader);
+                }
+            }
+        }
+        let attached = machine.stats().consumers;
+        if self.readers.len() as u64 > attached {
+            self.readers
+                .retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
+        }
+    }
+
+    /// Removes all readers, because this replica no longer leads.
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Clears the cache.
+    pub(super) fn clear_cache(&mut self) {
+        self.decoded = VecDeque::new();
+    }
+
+    /// Whether [`Readers::work`] should be called again at once.
+    pub(super) fn continues(&self) -> bool {
+        self.continues
+    }
+
+    /// Reads messages for readers that have credit, within the limits of one turn. Passes each effect to `deliver` with
+    /// the message's publish payload, or with empty bytes if it delivers no message. Skips sessions on nodes for which
+    /// `is_stalled` returns true.
+    pub(super) fn work(
+        &mut self,
+        log: &mut impl StreamLog,
+        now_ms: u64,
+        is_stalled: impl Fn(NodeId) -> bool,
+        mut deliver: impl FnMut(Effect, Bytes),
+    ) {
+        let Some(stream) = log.machine().stream() else { return };
+        let next = stream.next();
+        if next != self.known_next {
+            self.known_next = next;
+            let may_read = self.readers.iter().filter(|(_, reader)| reader.may_read(next));
+            self.candidates.extend(may_read.map(|(key, _)| *key));
+        }
+        self.continues = false;
+        if self.candidates.is_empty() {
+            return;
+        }
+        let passed = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
+        self.read = self.read.saturating_sub(passed.saturating_mul(BYTES_PER_MS));
+        self.read_ms = now_ms;
+        let mut stalled = Vec::new();
+        while let Some(key) = self.next_candidate() {
+            if is_stalled(key.0.node) {
+                self.candidates.remove(&key);
+                stalled.push(key);
+                continue;
+            }
+            let is_attached = log.machine().attached(key.0, key.1).is_some();
+            let reader = self.readers.get(&key).filter(|reader| reader.may_read(next));
+            if !is_attached || reader.is_none() {
+                self.candidates.remove(&key);
+                if !is_attached {
+                    self.readers.remove(&key);
+                }
+                continue;
+            }
+            if self.read >= BYTES_PER_MS {
+                self.continues = true;
+                break;
+            }
+            let Some(mut reader) = self.readers.remove(&key) else {
+                continue;
+            };
+            if self.serve(key, &mut reader, log, &mut deliver) {
+                self.readers.insert(key, reader);
+            }
+            self.last_served = Some(key);
+        }
+        self.candidates.extend(stalled);
+    }
+
+    /// The reader whose turn it is.
+    fn next_candidate(&self) -> Option<Key> {
+        let after = self.last_served.map_or(Unbounded, Excluded);
+        let next = self.candidates.range((after, Unbounded)).next();
+        next.or_else(|| self.candidates.first()).copied()
+    }
+
+    /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.
+    fn serve(
+        &mut self,
+        (session, consumer): (SessionId, u32),
+        reader: &mut Reader,
+        log: &mut impl StreamLog,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) -> bool {
+        let budget_end = self.read.saturating_add(READER_BYTES);
+        // Delivers from a decoded entry even if decoding it has used up the budget: it may no longer be cached at the
+        // next turn.
+        let mut sent = 0;
+        while self.read < budget_end {
+            let Some(stream) = log.machine().stream() else {
+                return false;
+            };
+            if !reader.may_read(stream.next()) {
+                return true;
+            }
+            let Some(cursor) = reader.find(stream) else { return true };
+            let Some(decoded) = self.decode(cursor.index, log) else {
+                // Skipping the missing entry would lose messages without notice, so the reader ends.
+                tracing::error!(index = cursor.index, consumer, "the log does not hold a stream's entry");
+                let kind = ReplyKind::ReaderLost(queue::ReaderLost { consumer });
+                deliver(unsolicited_reply(session, kind), Bytes::new());
+                return false;
+            };
+            let end = cursor.first + decoded.spans.len() as u64;
+            reader.cursor = Some(Cursor { end, ..cursor });
+            if decoded.time_ms < reader.not_before_ms {
+                reader.position = reader.position.max(end);
+            } else {
+                reader.not_before_ms = 0;
+            }
+            // An entry without matching messages also costs something.
+            self.read += MESSAGE_COST;
+            while reader.position < end && reader.has_credit() && sent < READER_BYTES {
+                let nth = usize::try_from(reader.position - cursor.first).unwrap_or(usize::MAX);
+                let Some(&(offset, len)) = decoded.spans.get(nth) else {
+                    break;
+                };
+                let payload = decoded.message((offset, len));
+                let cost = payload.len() + MESSAGE_COST;
+                sent += cost;
+                self.read += cost;
+                let seq = reader.position;
+                reader.position += 1;
+                if reader.filter.as_ref().is_some_and(|filter| !filter.matches(&payload)) {
+                    continue;
+                }
+                let effect = Effect::Deliver {
+                    session,
+                    consumer,
+                    delivery_id: reader.next,
+                    get_seq: reader.from,
+                    seq,
+                    redelivered: false,
+                    acquired: 0,
+                    failed: 0,
+                    log_ref: LogRef {
+                        index: cursor.index,
+                        offset,
+                        len,
+                    },
+                };
+                reader.next += 1;
+                reader.bytes += u64::from(len);
+                reader.from = reader.position;
+                reader.reported = reader.position;
+                deliver(effect, payload);
+            }
+            if reader.filter.is_some() && reader.position.saturating_sub(reader.reported) >= SKIPPED_MIN {
+                let (next, offset) = (reader.next, reader.position);
+                reader.reported = offset;
+                let passed = queue::ReaderPassed { consumer, next, offset };
+                deliver(
+                    unsolicited_reply(session, ReplyKind::ReaderPassed(passed)),
+                    Bytes::new(),
+                );
+            }
+        }
+        true
+    }
+
+    fn decode(&mut self, index: u64, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {
+        if let Some(at) = self.decoded.iter().rposition(|decoded| decoded.index == index) {
+            let decoded = self.decoded.remove(at)?;
+            self.decoded.push_back(decoded.clone());
+            return Some(decoded);
+        }
+        let (time_ms, payload) = log.entry(index)?;
+        let spans = log.machine().stream()?.message_spans(index, &payload);
+        let decoded = Arc::new(DecodedEntry {
+            index,
+            time_ms,
+            payload,
+            spans,
+        });
+        self.read += decoded.cost();
+        self.decoded.push_back(decoded.clone());
+        let mut bytes: usize = self.decoded.iter().map(|decoded| decoded.cost()).sum();
+        while bytes > DECODED_BYTES_MAX
+            && self.decoded.len() > 1
+            && let Some(oldest) = self.decoded.pop_front()
+        {
+            bytes -= oldest.cost();
+        }
+        Some(decoded)
+    }
+}
+
+/// A message to a session that is not a reply to a command.
+fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
+    Effect::Reply {
+        session,
+        seq: 0,
+        reply: queue::Reply { kind: Some(kind) },
+    }
+}
+
+impl Reader {
+    fn has_credit(&self) -> bool {
+        self.next <= self.delivery_max && self.bytes < self.bytes_max
+    }
+
+    /// Whether the reader has credit, and the stream has messages from its position on. `next` is the stream's next
+    /// offset.
+    fn may_read(&self, next: u64) -> bool {
+        self.has_credit() && self.position < next
+    }
+
+    /// Finds the log entry with the message at the reader's position. If this is another entry than before, its `end`
+    /// is not known yet.
+    fn find(&mut self, stream: &Stream) -> Option<Cursor> {
+        if self.position < stream.first() {
+            self.position = stream.first();
+            self.cursor = None;
+        }
+        let known = match self.cursor {
+            Some(cursor) if self.position < cursor.end => Some(cursor),
+            Some(cursor) => stream.entry_after(cursor.index).map(|index| Cursor {
+                index,
+                first: cursor.end,
+                end: cursor.end,
+            }),
+            None => None,
+        };
+        known.or_else(|| {
+            let (index, first) = stream.entry_before(self.position)?;
+            let end = first;
+            Some(Cursor { index, first, end })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

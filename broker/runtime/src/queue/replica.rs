@@ -1,0 +1,889 @@
+//! One replica of a durable queue: connects its Raft group, the state machine and the queue's sessions.
+//!
+//! The leader collects all waiting commands into one log entry while earlier entries are being committed. It performs
+//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower only applies entries.
+//!
+//! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster::group::shell::{GroupShell, Io, Output};
+use warren_cluster::group::{Error, Event, GroupCore, Options, ProposeError, Role};
+use warren_cluster::transport::PeerState;
+use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::{Catalog, Queue};
+use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
+use warren_proto::node::{ReplicaIs, SessionCheck, node_message::Kind};
+use warren_proto::queue;
+use warren_proto::record::{self, Command, SessionId, batches, system};
+
+use self::lost_entries::LostEntries;
+use super::Deadline;
+use super::browse::browse;
+use super::dead_letters::{DeadLetterPublisher, MessageSource};
+use super::outbox::Outbox;
+use super::pending::{Demand, PendingBatches};
+use super::placement::{PlacementPlan, TransferReason};
+use super::readers::{Readers, StreamLog};
+use super::report::HeadTimestamp;
+use super::tail::Tail;
+use super::unreachable::UnreachableNodes;
+use super::utilisation::Utilisation;
+use crate::directory::{Directory, Inbound, LeaderEpoch, SessionEvent, leader_is};
+use crate::mailbox::Post;
+use crate::metadata::client::MetadataClient;
+use crate::statistics::Reporter;
+
+mod describe;
+mod lost_entries;
+mod members;
+
+/// While fewer entries than this are uncommitted, the leader proposes the next one at once.
+const ENTRIES_AT_ONCE: u64 = 2;
+/// While more are uncommitted, it proposes an entry at this interval. So the slower the disks are, the more entries are
+/// on their way, and each sync writes all that has arrived since the one before.
+const PROPOSE_INTERVAL_MS: u64 = 2;
+/// The size limit for uncommitted entries.
+const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
+/// The size limit for one log entry. A single batch that is larger still gets an entry.
+const ENTRY_BYTES_MAX: usize = 1 << 20;
+/// The same for a stream. Entries are smaller, because reading a single message requires the whole entry.
+const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
+/// This many ready messages are enough to keep the consumers busy.
+const BACKLOG_MIN: u64 = 1_000;
+/// The size limit for commands that wait for the next entry, in bytes. Beyond it, batches are dropped; their sessions
+/// send them again.
+const PENDING_BYTES_MAX: usize = 16 << 20;
+/// After a forced recovery, the leader checks again after these times whether its sessions still exist.
+const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
+/// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
+/// is not answered.
+const RESYNCS_MAX: usize = 4_096;
+
+/// One replica of a durable queue.
+pub struct QueueReplica {
+    queue: Arc<Queue>,
+    directory: Arc<Directory>,
+    metadata: MetadataClient,
+    io: Io,
+    shell: GroupShell<QueueMachine>,
+    outputs: Vec<Output<Effect>>,
+    outbox: Outbox,
+    dead_letters: DeadLetterPublisher,
+    /// The mailbox for events to the session through which the queue sends its dead letters.
+    dead_letter_events: Post<SessionEvent>,
+    pending: PendingBatches,
+    /// The consumers of a stream, with their positions.
+    readers: Readers,
+    /// Resync requests that wait until this replica is the leader.
+    pending_resyncs: Vec<queue::Resync>,
+    role: Role,
+    term: u64,
+    /// The version of the settings that this leader has last proposed.
+    proposed_settings: u64,
+    /// When this leader last proposed an entry.
+    proposed_ms: u64,
+    /// When to propose the waiting commands, unless a commit or a message comes first.
+    next_proposal_ms: Option<u64>,
+    /// The replica that should become the first leader; `None` if the group is not new.
+    first_leader: Option<NodeId>,
+    placement: PlacementPlan,
+    /// When to check again whether the sessions still exist, ascending.
+    session_checks_ms: Vec<u64>,
+    unreachable_nodes: UnreachableNodes,
+    lost_entries: LostEntries,
+    /// The consumer utilisation, measured while this replica leads.
+    utilisation: Utilisation,
+    reporter: Reporter,
+    /// `None` if reports leave out the head message's timestamp.
+    head_timestamp: Option<HeadTimestamp>,
+    tail: Tail,
+}
+
+impl QueueReplica {
+    /// Opens the replica. [`QueueReplica::begin`] must be called next. Events that arrive through `dead_letter_events`
+    /// must be passed to [`QueueReplica::handle_dead_letter_event`].
+    pub fn open(
+        queue: Arc<Queue>,
+        directory: Arc<Directory>,
+        metadata: MetadataClient,
+        dead_letter_events: Post<SessionEvent>,
+        io: Io,
+        options: Options,
+    ) -> Result<Self, Error> {
+        let group = queue.group;
+        let new = !io.is_stored(group)?;
+        let machine = QueueMachine::new(super::declared(&queue));
+        let catalog = metadata.view().catalog();
+        let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
+        let options = Options {
+            placement_epoch: queue.placement_epoch(),
+            recovery_epoch: queue.recovery_epoch(),
+            added_since_epoch: added_since_epoch(&catalog, &io),
+            may_have_lost_log,
+            skipped_entries: queue.skipped_entries.clone(),
+            ..options
+        };
+        // The node may have lost an earlier replica of this group. Then the leader has to say who the members are now.
+        let founders = if may_have_lost_log && queue.placement_epoch() > 0 {
+            &[]
+        } else {
+            queue.founders()
+        };
+        let mut shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
+        shell
+            .core_mut()
+            .force_recovery(queue.founders(), queue.recovery_epoch());
+        if new && shell.core().may_have_lost_log() {
+            tracing::warn!(group, queue = %queue.resource(), "the replica on this node may have lost its log; its leader restores it");
+        }
+        let first_leader = first_leader(&queue).filter(|_| new);
+        let outbox = Outbox::new(group, directory.clone());
+        let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
+        let reporter = Reporter::new(directory.statistics().clone());
+        if first_leader == Some(io.node) && queue.placement_epoch() == 0 {
+            reporter.created(&queue);
+        }
+        Ok(Self {
+            queue,
+            directory,
+            metadata,
+            io,
+            shell,
+            outputs: Vec::new(),
+            outbox,
+            dead_letters,
+            dead_letter_events,
+            pending: PendingBatches::default(),
+            readers: Readers::default(),
+            pending_resyncs: Vec::new(),
+            role: Role::Follower,
+            term: 0,
+            proposed_settings: 0,
+            proposed_ms: 0,
+            next_proposal_ms: None,
+            first_leader,
+            placement: PlacementPlan::default(),
+            session_checks_ms: Vec::new(),
+            unreachable_nodes: UnreachableNodes::default(),
+            lost_entries: LostEntries::default(),
+            utilisation: Utilisation::default(),
+            reporter,
+            head_timestamp: None,
+            tail: Tail::default(),
+        })
+    }
+
+    /// Finds out which peers are reachable, and starts an election if this replica should be the first leader.
+    pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.shell.detect_unreachable_members();
+        let is_alone = self.queue.replicas().len() == 1;
+        match self.first_leader {
+            Some(leader) if leader != self.io.node && !is_alone => self.shell.core_mut().let_campaign_first(leader),
+            None if !is_alone => {}
+            _ => self.shell.handle(Event::Campaign),
+        }
+        self.drive(now_ms)
+    }
+
+    /// Handles one message. Must not be called again after [`Inbound::Stop`].
+    pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
+        match message {
+            Inbound::Group(event) => {
+                let (up, down) = match event {
+                    Event::PeerUp(node) => (Some(node), None),
+                    Event::PeerDown(node) => (None, Some(node)),
+                    _ => (None, None),
+                };
+                self.shell.handle(event);
+                if let Some(node) = up {
+                    self.unreachable_nodes.remove(node);
+                    self.check_placement(TransferReason::Automatic, now_ms);
+                }
+                if let Some(node) = down {
+                    self.unreachable_nodes.insert(node, now_ms);
+                }
+            }
+            Inbound::Placed(queue) => {
+                self.queue = queue;
+                let (survivors, recovery_epoch) = (self.queue.founders().to_vec(), self.queue.recovery_epoch());
+                self.shell.core_mut().force_recovery(&survivors, recovery_epoch);
+                self.check_placement(TransferReason::Requested, now_ms);
+            }
+            Inbound::ReplicaQuery(from) => {
+                let (group, placement_epoch) = (self.group(), self.queue.placement_epoch());
+                self.directory
+                    .tell(from, Kind::ReplicaIs(ReplicaIs { group, placement_epoch }));
+            }
+            // Epoch 0 after a forced recovery: the sender is a replica that was given up, and it has only now learned
+            // that. Sessions on its node may have ended in the meantime.
+            Inbound::ReplicaIs { placement_epoch: 0, .. } if self.queue.recovery_epoch() > 0 => {
+                if self.role == Role::Leader {
+                    self.check_sessions(None);
+                    self.schedule_session_checks(now_ms);
+                }
+            }
+            Inbound::ReplicaIs { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
+            Inbound::Drains(_) => self.check_placement(TransferReason::Requested, now_ms),
+            // `Leaves` is only for the metadata group, the others are for replicas that have crashed.
+            Inbound::Leaves(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
+            Inbound::Retire(listener) => {
+                self.dead_letters.stop();
+                self.reporter.step_down(self.queue.group);
+                return self.shell.retire(listener);
+            }
+            Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
+            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
+            Inbound::Resync(request) => self.resync(request)?,
+            Inbound::RunEnded { node, incarnation } => {
+                // A replica that becomes the leader later finds these sessions in `check_sessions`.
+                if self.role == Role::Leader {
+                    self.end_sessions_of(node, incarnation);
+                }
+            }
+            Inbound::LinkReset(node) => {
+                self.outbox.on_link_reset(node);
+                if self.role == Role::Leader {
+                    // The node may have missed the announcement that this replica leads, and everything that was sent
+                    // since.
+                    let machine = self.shell.core().machine();
+                    if machine.sessions().any(|session| session.node == node) {
+                        self.outbox.announce_to(node);
+                    }
+                    self.check_sessions(Some(node));
+                    self.schedule_session_checks(now_ms);
+                }
+            }
+            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
+            Inbound::LeaderQuery(from) => self.tell_leader(from),
+            Inbound::Configured(queue) => {
+                self.update_queue(queue);
+                self.propose_settings();
+            }
+            Inbound::Describe { in_detail, answer } => {
+                let description = self.describe(in_detail, now_ms)?;
+                drop(answer.send(description));
+            }
+            Inbound::Browse { from, answer } => {
+                if self.role == Role::Leader {
+                    let mut log = Log::of(&mut self.shell);
+                    drop(answer.send(browse(&mut log, from)));
+                    log.end()?;
+                }
+                return Ok(());
+            }
+            Inbound::Tail { from, answer } => {
+                if self.role == Role::Leader {
+                    drop(answer.send(self.tail.read(from, now_ms)));
+                }
+                return Ok(());
+            }
+            Inbound::Stop { delete } => {
+                self.dead_letters.stop();
+                if delete {
+                    self.reporter.deleted(&self.queue);
+                    self.shell.drop_group();
+                }
+                self.reporter.step_down(self.queue.group);
+                return Ok(());
+            }
+        }
+        self.drive(now_ms)
+    }
+
+    /// Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
+    pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.shell.handle(Event::Tick);
+        self.drive(now_ms)
+    }
+
+    /// Whether Raft ticks are needed.
+    pub fn needs_ticks(&self) -> bool {
+        self.shell.core().is_active() || !self.pending.is_empty() || self.must_step_down()
+    }
+
+    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the time of the next
+    /// check. `None` if this replica does not lead.
+    pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
+        if self.role != Role::Leader {
+            return None;
+        }
+        let publishes = self.next_proposal_ms.map(|at_ms| at_ms.max(now_ms));
+        let dead_letters = self.dead_letters.next_tick_ms(now_ms);
+        let reads = (self.readers.continues() || self.outbox.is_pausing()).then_some(now_ms);
+        let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
+        let check_ms =
+            publishes
+                .into_iter()
+                .chain(dead_letters)
+                .chain(session_checks_ms)
+                .chain(reads)
+                .chain(self.disconnected_timeout_ms().and_then(|disconnected_timeout_ms| {
+                    self.unreachable_nodes.next_timeout_ms(disconnected_timeout_ms)
+                }))
+                .chain(self.placement.next_check_ms())
+                .chain(self.reporter.next_check_ms())
+                .min();
+        let core = self.shell.core_mut();
+        let deadline_ms = core.machine().next_deadline();
+        let deadline = deadline_ms.map(|deadline_ms| Deadline {
+            deadline_ms,
+            at_ms: core.local_time_ms(deadline_ms, now_ms),
+        });
+        Some((deadline, check_ms))
+    }
+
+    /// Must be called at the times that [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's
+    /// deadline has passed and no entry was requested for it yet.
+    pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
+        self.outbox.end_pause();
+        if is_due && self.role == Role::Leader {
+            self.pending.push(system(&Command::Tick));
+        }
+        if self.session_checks_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
+            self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
+            self.check_sessions(None);
+        }
+        self.dead_letters.tick(now_ms);
+        self.drive(now_ms)
+    }
+
+    /// Schedules further session checks after a forced recovery. Nodes that were given up may answer the first check
+    /// with outdated information, until they learn of the recovery.
+    fn schedule_session_checks(&mut self, now_ms: u64) {
+        if self.queue.recovery_epoch() > 0 {
+            self.session_checks_ms = SESSION_CHECKS_MS.map(|pause_ms| now_ms + pause_ms).to_vec();
+        }
+    }
+
+    /// Handles an event for the session through which the queue sends its dead letters.
+    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
+        self.dead_letters.on_event(event, now_ms);
+        self.drive(now_ms)
+    }
+
+    /// Ends what the replica does outside of its group, after it has crashed.
+    pub(super) fn abandon(mut self) {
+        self.dead_letters.stop();
+        self.reporter.step_down(self.queue.group);
+    }
+
+    /// Frees memory that is only needed while the queue is active.
+    pub fn release_memory(&mut self) {
+        self.readers.clear_cache();
+        self.shell.core_mut().release_memory();
+    }
+
+    /// Read access to the Raft group.
+    pub fn core(&self) -> &GroupCore<QueueMachine> {
+        self.shell.core()
+    }
+
+    /// The queue's metadata.
+    pub fn queue(&self) -> &Arc<Queue> {
+        &self.queue
+    }
+
+    fn group(&self) -> GroupId {
+        self.queue.group
+    }
+
+    /// Does everything that is possible now. Must be called after each message, tick or timer.
+    fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.transfer_leadership(now_ms);
+        self.report_unreachable_nodes(now_ms);
+        self.propose_and_perform(now_ms)?;
+        // Dead letters are sent only once per call, in limited number, so that other work is not held up.
+        if let Some(delivered) = self.send_dead_letters(now_ms)? {
+            self.pending.push(delivered);
+            self.propose_and_perform(now_ms)?;
+        }
+        if self.remove_lost_messages()? {
+            self.propose_and_perform(now_ms)?;
+        }
+        let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
+        self.utilisation.note(has_waiting_messages, now_ms);
+        if self.role == Role::Leader {
+            self.report(now_ms);
+        }
+        Ok(())
+    }
+
+    /// Sends dead letters. Returns the command that removes those that were delivered.
+    fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
+        // Dead letters are sent through a session of this node's process. Until the node has caught up with the
+        // metadata, the cluster may not know this process, and then nobody would end the session if it failed.
+        if self.role != Role::Leader || !self.directory.is_up_to_date() {
+            return Ok(None);
+        }
+        let mut log = Log::of(&mut self.shell);
+        let delivered = self.dead_letters.work(&mut log, now_ms, &self.dead_letter_events);
+        log.end()?;
+        Ok(delivered)
+    }
+
+    fn propose_and_perform(&mut self, now_ms: u64) -> Result<(), Error> {
+        loop {
+            self.propose(now_ms);
+            self.reconfigure(now_ms);
+            self.shell.poll(&mut self.outputs)?;
+            if self.outputs.is_empty() {
+                self.send_deferred()?;
+                self.serve_readers(now_ms)?;
+                let gone = self.outbox.flush();
+                if gone.is_empty() {
+                    if self.outbox.take_queue_ended() {
+                        self.metadata.remove_queue(self.queue.group);
+                    }
+                    return Ok(());
+                }
+                for session in gone {
+                    self.pending.push(system(&Command::SessionDown(session)));
+                }
+            } else {
+                let outputs = std::mem::take(&mut self.outputs);
+                self.perform(outputs, now_ms)?;
+            }
+        }
+    }
+
+    /// Sends what full links had delayed.
+    fn send_deferred(&mut self) -> Result<(), Error> {
+        if !self.outbox.can_send_deferred() {
+            return Ok(());
+        }
+        let mut log = Log::of(&mut self.shell);
+        self.outbox.send_deferred(|at| log.read(at));
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        log.end()
+    }
+
+    /// Delivers messages of a stream to consumers that have credit.
+    fn serve_readers(&mut self, now_ms: u64) -> Result<(), Error> {
+        if self.role != Role::Leader || self.shell.core().machine().stream().is_none() {
+            return Ok(());
+        }
+        let (outbox, term) = (&mut self.outbox, self.term);
+        let stalled = outbox.stalled();
+        let mut log = Log::of(&mut self.shell);
+        let is_stalled = |node| stalled.contains(&node);
+        self.readers.work(&mut log, now_ms, is_stalled, |effect, payload| {
+            outbox.add_stream_delivery(effect, term, payload);
+        });
+        log.end()
+    }
+
+    /// Whether the next entry may be proposed now.
+    fn may_propose(&self, now_ms: u64) -> bool {
+        if self.must_step_down() {
+            return false;
+        }
+        let core = self.shell.core();
+        let is_due = now_ms < self.proposed_ms || now_ms >= self.proposed_ms + PROPOSE_INTERVAL_MS;
+        core.in_flight() < ENTRIES_AT_ONCE || (is_due && core.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX)
+    }
+
+    fn propose(&mut self, now_ms: u64) {
+        while !self.pending.is_empty() && self.role == Role::Leader && self.may_propose(now_ms) {
+            let machine = self.shell.core().machine();
+            if machine.has_expiry_backlog(now_ms) {
+                if self.shell.core().in_flight() == 0 && self.shell.propose(&[system(&Command::Tick)], now_ms).is_ok() {
+                    self.proposed_ms = now_ms;
+                }
+                break;
+            }
+            let demand = Demand {
+                now_ms,
+                settled: machine.settled_total(),
+                backlog: machine.ready_len() >= BACKLOG_MIN,
+                dead_letters: machine.dead_letters_len(),
+            };
+            let bytes_max = match machine.stream() {
+                Some(_) => STREAM_ENTRY_BYTES_MAX,
+                None => ENTRY_BYTES_MAX,
+            };
+            let entry = self.pending.take(bytes_max, demand);
+            if entry.is_empty() {
+                break;
+            }
+            match self.shell.propose(&entry, now_ms) {
+                Ok(()) => {
+                    self.proposed_ms = now_ms;
+                    self.pending.proposed(&entry, self.shell.status().last_index);
+                }
+                Err(ProposeError::Full) => {
+                    self.pending.put_back(entry);
+                    break;
+                }
+                // The sessions send these batches again to the next leader.
+                Err(ProposeError::NotLeader) => {
+                    self.pending.clear();
+                    break;
+                }
+            }
+        }
+        let interval_ends_ms = self.proposed_ms + PROPOSE_INTERVAL_MS;
+        self.next_proposal_ms = match self.may_propose(now_ms) {
+            _ if self.pending.is_empty() => None,
+            true => Some(now_ms + self.pending.throttle_ms()),
+            false if now_ms < interval_ends_ms => Some(interval_ends_ms),
+            // The next commit, or the return of a peer, lets the leader go on.
+            false => None,
+        };
+    }
+
+    fn perform(&mut self, outputs: Vec<Output<Effect>>, now_ms: u64) -> Result<(), Error> {
+        for output in outputs {
+            match output {
+                Output::Machine(effect) => self.effect(effect)?,
+                Output::Role { role, term, leader } => self.role_changed(role, term, leader, now_ms)?,
+                // Only the leader's state is visible to sessions, so there is nothing to do.
+                Output::Restored | Output::Members => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn effect(&mut self, effect: Effect) -> Result<(), Error> {
+        let mut log = Log::of(&mut self.shell);
+        self.outbox.add(effect, self.term, |at| log.read(at));
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        log.end()
+    }
+
+    fn role_changed(&mut self, role: Role, term: u64, leader: Option<NodeId>, now_ms: u64) -> Result<(), Error> {
+        let was = std::mem::replace(&mut self.role, role);
+        self.term = term;
+        if role != Role::Leader {
+            self.dead_letters.stop();
+            self.readers.clear();
+            self.outbox.stop_leading();
+            self.reporter.step_down(self.queue.group);
+        }
+        match role {
+            Role::Leader => {
+                if was != Role::Leader {
+                    tracing::debug!(queue = %self.queue.name, term, "became the leader");
+                    self.lost_entries = LostEntries::default();
+                    self.outbox.start_leading(self.leader_epoch(term));
+                    self.check_placement(TransferReason::Automatic, now_ms);
+                    let mut effects = Vec::new();
+                    self.shell.core().machine().entered_leader(&mut effects);
+                    for request in std::mem::take(&mut self.pending_resyncs) {
+                        self.readers.on_resync(&request, self.shell.core().machine());
+                        self.shell.core().machine().resync(&request, &mut effects);
+                    }
+                    for effect in effects {
+                        self.effect(effect)?;
+                    }
+                    self.check_sessions(None);
+                    self.schedule_session_checks(now_ms);
+                    self.find_unreachable_nodes(now_ms);
+                    self.proposed_settings = 0;
+                    self.utilisation = Utilisation::begin(now_ms);
+                    if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
+                        self.update_queue(queue);
+                    }
+                    self.propose_settings();
+                    // Before the queue receives messages: what is counted from here on is a change.
+                    self.report(now_ms);
+                }
+            }
+            Role::Elected => {}
+            Role::Follower => {
+                // The sessions send these batches again to the next leader.
+                self.pending.clear();
+                if leader != Some(self.io.node) {
+                    self.directory.leader_is(self.group(), self.leader_epoch(term), leader);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the queue's metadata, unless they are older than the known ones.
+    fn update_queue(&mut self, queue: Arc<Queue>) {
+        if queue.configured >= self.queue.configured {
+            self.queue = queue;
+            self.dead_letters.apply_settings(self.queue.clone());
+        }
+    }
+
+    /// Proposes the settings from the metadata, if they are newer than the machine's. Every new leader does this again;
+    /// the machine ignores versions that it knows.
+    fn propose_settings(&mut self) {
+        let version = self.queue.configured;
+        let known = self.shell.core().machine().config_version().max(self.proposed_settings);
+        if self.role == Role::Leader && version > known {
+            self.proposed_settings = version;
+            let configure = super::config(&self.queue).to_proto(version);
+            self.pending.push(system(&Command::Configure(configure)));
+        }
+    }
+
+    /// Ends all sessions of processes that have ended, and asks the other nodes whether their sessions still exist.
+    /// `only` limits the questions to one node.
+    fn check_sessions(&mut self, only: Option<NodeId>) {
+        for (node, state) in self.io.transport.peers() {
+            let incarnation = match state {
+                PeerState::Dead { incarnation } => incarnation,
+                PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
+            };
+            self.end_sessions_of(node, incarnation);
+        }
+        for (node, incarnation) in self.directory.ended_runs() {
+            self.end_sessions_of(node, incarnation);
+        }
+        let mut asked: std::collections::BTreeMap<(NodeId, u64), Vec<u64>> = std::collections::BTreeMap::new();
+        let mut gone = Vec::new();
+        for session in self.shell.core().machine().sessions() {
+            if only.is_some_and(|only| only != session.node) {
+                continue;
+            }
+            if session.node == self.io.node {
+                if !self.directory.has_session(session) {
+                    gone.push(session);
+                }
+            } else {
+                asked
+                    .entry((session.node, session.incarnation))
+                    .or_default()
+                    .push(session.id);
+            }
+        }
+        for session in gone {
+            self.pending.push(system(&Command::SessionDown(session)));
+        }
+        for ((node, incarnation), ids) in asked {
+            let check = SessionCheck {
+                group: self.group(),
+                incarnation,
+                ids,
+            };
+            self.directory.tell(node, Kind::SessionCheck(check));
+        }
+    }
+
+    /// Ends all sessions of the processes of `node` up to `incarnation`.
+    fn end_sessions_of(&mut self, node: NodeId, incarnation: u64) {
+        let has_ended = |session: SessionId| session.node == node && session.incarnation <= incarnation;
+        // Batches that are not applied yet could still create such a session.
+        let is_busy = !self.pending.is_empty() || self.shell.core().in_flight() > 0;
+        if is_busy || self.shell.core().machine().sessions().any(has_ended) {
+            self.pending.push(system(&Command::NodeDown { node, incarnation }));
+        }
+    }
+
+    /// How long the queue waits for an unreachable node. `None` if it waits forever.
+    fn disconnected_timeout_ms(&self) -> Option<u64> {
+        self.queue.settings.disconnected_timeout_ms
+    }
+
+    /// Finds the nodes that are unreachable, for a new leader.
+    fn find_unreachable_nodes(&mut self, now_ms: u64) {
+        self.unreachable_nodes.became_leader();
+        let peers = self.io.transport.peers();
+        let is_up = |node| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
+        for session in self.shell.core().machine().sessions() {
+            if session.node != self.io.node && !is_up(session.node) {
+                self.unreachable_nodes.insert(session.node, now_ms);
+            }
+        }
+    }
+
+    /// Tells the state machine which nodes have been unreachable for too long, so that it requeues the messages of
+    /// their sessions.
+    fn report_unreachable_nodes(&mut self, now_ms: u64) {
+        let Some(disconnected_timeout_ms) = self.disconnected_timeout_ms().filter(|_| self.role == Role::Leader) else {
+            return;
+        };
+        for node in self.unreachable_nodes.timed_out(disconnected_timeout_ms, now_ms) {
+            let sessions = self.shell.core().machine().sessions();
+            let incarnations = sessions.filter(|session| session.node == node);
+            let known = incarnations.map(|session| session.incarnation).max();
+            if let Some(incarnation) = known.or_else(|| self.possible_incarnation(node)) {
+                tracing::info!(queue = %self.queue.name, node, "requeues the messages of an unreachable node");
+                self.pending
+                    .push(system(&Command::NodeUnreachable { node, incarnation }));
+            }
+        }
+    }
+
+    /// The incarnation of a node without sessions here, if a batch that is not applied yet could create one.
+    fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
+        if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
+            return None;
+        }
+        let peers = self.io.transport.peers();
+        let known = peers.into_iter().find(|(peer, _)| *peer == node);
+        known.map(|(_, state)| match state {
+            PeerState::Up { incarnation }
+            | PeerState::Unreachable { incarnation }
+            | PeerState::Dead { incarnation } => incarnation,
+        })
+    }
+
+    fn batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
+        // An elected replica collects batches although it cannot propose yet, because sessions already send to it.
+        if self.role == Role::Follower {
+            self.tell_leader(from);
+            return;
+        }
+        if self.pending.bytes() + bytes.len() > PENDING_BYTES_MAX && !self.pending.is_empty() {
+            tracing::debug!(queue = %self.queue.name, "too many commands wait for the log; a batch was dropped and will be sent again");
+            return;
+        }
+        // A malformed batch must not reach the log: the machine would ignore it, and its session would not find out.
+        if batches(&bytes).any(|batch| batch.is_err()) {
+            tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
+            return;
+        }
+        // A late batch from an ended process would create a session that nobody ends.
+        if self.directory.has_ended(record::peek(&bytes).0) {
+            return;
+        }
+        if self.pending.is_large_duplicate(&bytes, self.shell.status().applied) {
+            return;
+        }
+        self.tail.sample(&bytes, now_ms);
+        self.pending.push(bytes);
+    }
+
+    /// Tells a node who leads the group, after it has sent something to the wrong replica.
+    fn tell_leader(&self, from: NodeId) {
+        let status = self.shell.core().status();
+        let leader = match self.role {
+            Role::Leader => Some(self.io.node),
+            Role::Elected => None,
+            Role::Follower => status.leader.filter(|leader| *leader != self.io.node),
+        };
+        if from == self.io.node {
+            self.directory
+                .leader_is(self.group(), self.leader_epoch(status.term), leader);
+        } else if let Some(leader) = leader {
+            let leader_epoch = self.leader_epoch(status.term);
+            self.directory.tell(from, leader_is(self.group(), leader_epoch, leader));
+        }
+    }
+
+    fn leader_epoch(&self, term: u64) -> LeaderEpoch {
+        (self.shell.core().recovery_epoch(), term)
+    }
+
+    fn resync(&mut self, request: queue::Resync) -> Result<(), Error> {
+        if self.role != Role::Leader {
+            if self.role == Role::Follower {
+                // The session may have nothing else to send, and so no other way to find the leader.
+                self.tell_leader(request.node);
+            }
+            // Only a session's latest request needs an answer.
+            self.pending_resyncs
+                .retain(|waiting| waiting.session() != request.session());
+            if self.pending_resyncs.len() < RESYNCS_MAX {
+                self.pending_resyncs.push(request);
+            }
+            return Ok(());
+        }
+        let mut effects = Vec::new();
+        self.outbox.on_resync(request.session());
+        self.readers.on_resync(&request, self.shell.core().machine());
+        self.shell.core().machine().resync(&request, &mut effects);
+        let mut log = Log::of(&mut self.shell);
+        for effect in effects {
+            self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
+        }
+        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        log.end()
+    }
+}
+
+/// Reads messages from the group's log. Keeps the first error.
+struct Log<'a> {
+    core: &'a mut GroupCore<QueueMachine>,
+    failed: Option<Error>,
+    /// Whether the entry of a message that is still in the queue was not found.
+    lacks_live_entry: bool,
+}
+
+impl<'a> Log<'a> {
+    fn of(shell: &'a mut GroupShell<QueueMachine>) -> Self {
+        Self {
+            core: shell.core_mut(),
+            failed: None,
+            lacks_live_entry: false,
+        }
+    }
+
+    fn end(self) -> Result<(), Error> {
+        self.failed.map_or(Ok(()), Err)
+    }
+}
+
+impl MessageSource for Log<'_> {
+    fn machine(&self) -> &QueueMachine {
+        self.core.machine()
+    }
+
+    fn read(&mut self, at: LogRef) -> Option<Bytes> {
+        match self.core.payload(at.index) {
+            Ok(payload) => {
+                self.lacks_live_entry |= payload.is_none() && self.core.machine().is_live(at.index);
+                let start = at.offset as usize;
+                let end = start + at.len as usize;
+                payload
+                    .filter(|payload| payload.len() >= end)
+                    .map(|payload| payload.slice(start..end))
+            }
+            Err(error) => {
+                self.failed.get_or_insert(error);
+                None
+            }
+        }
+    }
+}
+
+impl StreamLog for Log<'_> {
+    fn machine(&self) -> &QueueMachine {
+        self.core.machine()
+    }
+
+    fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
+        match self.core.payload_with_time(index) {
+            Ok(entry) => entry,
+            Err(error) => {
+                self.failed.get_or_insert(error);
+                None
+            }
+        }
+    }
+}
+
+/// The node that should become the group's first leader.
+fn first_leader(queue: &Queue) -> Option<NodeId> {
+    match queue.preferred_leader() {
+        0 => queue.replicas().first().copied(),
+        leader => Some(leader),
+    }
+}
+
+/// From this placement epoch on, a decision that adds a replica on this node refers to the present data directory.
+/// Earlier ones refer to a directory that the node has lost.
+fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
+    match catalog.node(io.node) {
+        Some(known) if known.directory == io.data_dir_id => known.first_group,
+        // The metadata do not know this data directory yet, so no decision counts; the leader says when the replica has
+        // caught up.
+        _ => u64::MAX,
+    }
+}
+
+/// Whether this node may have had a replica of the group before, in a data directory that it has lost.
+fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
+    match catalog.nodes().find(|(node, _)| *node == io.node) {
+        Some((_, known)) if known.directory == io.data_dir_id => group < known.first_group,
+        // The metadata only know an earlier data directory of this node, so the group may be older than the present
+        // one.
+        _ => true,
+    }
+}

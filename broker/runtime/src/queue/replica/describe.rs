@@ -1,0 +1,102 @@
+//! Describes a replica for operators, and reports its statistics.
+
+use warren_cluster::NodeId;
+use warren_cluster::group::{Error, Role};
+use warren_core::message::timestamp;
+
+use super::super::dead_letters::MessageSource as _;
+use super::super::report::{HeadTimestamp, ReplicaStats, report};
+use super::{Log, QueueReplica};
+use crate::directory::{Description, Details};
+
+impl QueueReplica {
+    pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Description, Error> {
+        let details = if in_detail { Some(self.details()?) } else { None };
+        let status = self.shell.status();
+        let machine = self.shell.core().machine();
+        let role = match (status.role, status.leader) {
+            (Role::Leader | Role::Elected, _) => "leader",
+            (Role::Follower, Some(_)) => "follower",
+            (Role::Follower, None) => "candidate",
+        };
+        Ok(Description {
+            group: self.group(),
+            node: self.io.node,
+            role,
+            leader: status.leader,
+            raft: Some(status),
+            voters: self.shell.core().members().to_vec(),
+            learners: self.shell.core().learners().to_vec(),
+            may_have_lost_log: self.shell.core().may_have_lost_log(),
+            is_pair: self.shell.core().is_pair(),
+            recovery_epoch: self.shell.core().recovery_epoch(),
+            caught_up_voters: self.caught_up_voters(),
+            stats: machine.stats(),
+            consumers: machine.consumers().map(Into::into).collect(),
+            utilisation: self.utilisation.share(now_ms),
+            reads: self.shell.core().cache().reads,
+            details,
+            crash: None,
+        })
+    }
+
+    /// Includes the head message's timestamp in reports, at the cost of at most one log read per report.
+    pub(crate) fn enable_head_timestamp(&mut self) {
+        self.head_timestamp = Some(HeadTimestamp::default());
+    }
+
+    /// Reports the statistics to the node, if the last report was long enough ago.
+    pub(super) fn report(&mut self, now_ms: u64) {
+        let mut has_read = false;
+        self.reporter.note(&self.queue, now_ms, || {
+            let head = self.shell.core().machine().approximate_head();
+            let read = |at| {
+                has_read = true;
+                // A read error is ignored: statistics must not stop the queue.
+                Log::of(&mut self.shell).read(at)
+            };
+            let head_timestamp = self.head_timestamp.as_mut().and_then(|cache| cache.refresh(head, read));
+            let core = self.shell.core();
+            let replica = ReplicaStats {
+                stream_deliveries: self.outbox.stream_deliveries(),
+                memory: size_of::<Self>() as u64 + core.cache().bytes,
+                utilisation: self.utilisation.share(now_ms),
+                disk_reads: core.cache().reads,
+                head_timestamp,
+                raft: Some(self.shell.status()),
+            };
+            report(core.machine(), replica)
+        });
+        // An idle replica has emptied its read cache already, and would otherwise keep the head's entry.
+        if has_read && !self.needs_ticks() {
+            self.release_memory();
+        }
+    }
+
+    fn details(&mut self) -> Result<Details, Error> {
+        let cache = self.shell.core().cache();
+        let details = self.shell.core().machine().details(cache.first_index);
+        let mut log = Log::of(&mut self.shell);
+        let head = details.head.and_then(|at| log.read(at));
+        log.end()?;
+        Ok(Details {
+            head_timestamp: head.as_ref().and_then(timestamp),
+            cached: details.cached,
+            memory: details.memory + size_of::<Self>() as u64 + cache.bytes,
+        })
+    }
+
+    fn caught_up_voters(&self) -> Vec<NodeId> {
+        let core = self.shell.core();
+        let caught_up = core
+            .members()
+            .iter()
+            .copied()
+            .filter(|member| core.has_caught_up(*member));
+        if self.role == Role::Leader {
+            caught_up.collect()
+        } else {
+            Vec::new()
+        }
+    }
+}

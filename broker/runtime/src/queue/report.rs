@@ -1,0 +1,123 @@
+//! The statistics that a queue's leader reports to its node.
+
+use bytes::Bytes;
+use warren_cluster::group::Status;
+use warren_core::message::timestamp;
+use warren_core::queue::machine::{LogRef, QueueMachine};
+
+use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
+
+/// The values that the state machine does not know.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplicaStats {
+    /// Deliveries to consumers of a stream since this replica started.
+    pub(crate) stream_deliveries: u64,
+    /// Memory of the replica without the state machine, in bytes.
+    pub(crate) memory: u64,
+    pub(crate) utilisation: f64,
+    /// Messages read from disk since this replica started.
+    pub(crate) disk_reads: u64,
+    pub(crate) head_timestamp: Option<u64>,
+    /// `None` for a transient queue.
+    pub(crate) raft: Option<Status>,
+}
+
+/// Caches the `timestamp` property of a queue's head message between reports.
+#[derive(Debug, Default)]
+pub(super) struct HeadTimestamp {
+    /// The message that `timestamp` was read from.
+    head: Option<LogRef>,
+    timestamp: Option<u64>,
+}
+
+impl HeadTimestamp {
+    /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the last read failed.
+    pub(super) fn refresh(&mut self, head: Option<LogRef>, read: impl FnOnce(LogRef) -> Option<Bytes>) -> Option<u64> {
+        if head != self.head {
+            let payload = head.and_then(read);
+            self.head = payload.as_ref().and(head);
+            self.timestamp = payload.as_ref().and_then(timestamp);
+        }
+        self.timestamp
+    }
+}
+
+pub(crate) fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
+    let stats = machine.stats();
+    let (initial, local) = machine.local_totals();
+    let totals = &stats.totals;
+    let deliver_no_ack = local.delivered_no_ack;
+    let delivered = totals.delivered - initial.delivered - local.delivered_again;
+    let deliver = delivered - deliver_no_ack + replica.stream_deliveries;
+    let got = totals.got - initial.got;
+    let is_transient = replica.raft.is_none();
+    let in_memory = |value: u64| if is_transient { value } else { 0 };
+    let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
+    let publish = totals.published - initial.published;
+    QueueReport {
+        messages: Messages {
+            publish,
+            deliver,
+            deliver_no_ack,
+            get: got - local.got_no_ack,
+            get_no_ack: local.got_no_ack,
+            get_empty: local.got_empty,
+            deliver_get: deliver + deliver_no_ack + got,
+            redeliver: totals.redelivered - initial.redelivered,
+            ack: totals.acked - initial.acked - local.acked_no_ack,
+            ..Messages::default()
+        },
+        lengths: Lengths {
+            messages,
+            messages_ready: stats.ready,
+            messages_unacknowledged: stats.unacked,
+        },
+        gauges: QueueGauges {
+            queues: 1,
+            consumers: stats.consumers,
+            message_bytes_ready: stats.ready_bytes,
+            message_bytes_unacknowledged: stats.unacked_bytes,
+            messages_ram: in_memory(messages),
+            message_bytes_ram: in_memory(stats.ready_bytes + stats.unacked_bytes),
+            memory: machine.memory() as u64 + replica.memory,
+            messages_delayed: stats.delayed,
+            messages_dlx: stats.dead_letters,
+        },
+        dead_lettered: DeadLettered {
+            expired: totals.expired - initial.expired,
+            maxlen: totals.overflowed - initial.overflowed,
+            rejected: totals.discarded - initial.discarded,
+            delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
+            confirmed: totals.dead_letters_removed - initial.dead_letters_removed,
+        },
+        disk: Disk {
+            reads: replica.disk_reads,
+            writes: if is_transient { 0 } else { publish },
+        },
+        utilisation: replica.utilisation,
+        head_timestamp: replica.head_timestamp,
+        raft: replica.raft,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_head_is_read_only_after_a_change_or_a_failed_read() {
+        let mut cache = HeadTimestamp::default();
+        let mut reads = Vec::new();
+        for (index, succeeds) in [(1, true), (1, true), (2, false), (2, true), (2, true)] {
+            let head = LogRef {
+                index,
+                ..LogRef::default()
+            };
+            cache.refresh(Some(head), |at| {
+                reads.push(at.index);
+                succeeds.then(Bytes::new)
+            });
+        }
+        assert_eq!(reads, [1, 2, 2]);
+    }
+}

@@ -1,0 +1,305 @@
+//! A queue's replica that survives its own panics.
+//!
+//! ```text
+//!            panic                     its writes are done
+//! Running ──────────▶ Stopped, restarts ──────────▶ Running
+//!    ▲   panic at the same entry ─▶ Stopped, stays down ─┐
+//!    └────── an operator resumes it, or skips the entry ─┘
+//! ```
+//!
+//! After a panic, the replica may be half-changed. It is dropped and opened again from its log, as after a restart of the
+//! node. All replicas apply the same entries, so an entry on which the state machine panics stops every replica of the
+//! queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the queue.
+//!
+//! Errors of the store are not contained: the node ends.
+
+use std::sync::Arc;
+
+use warren_cluster::GroupId;
+use warren_cluster::group::shell::Io;
+use warren_cluster::group::{Error, Options};
+use warren_cluster::log::writer::Persisted;
+use warren_core::metadata::Queue;
+
+use super::Deadline;
+use super::replica::QueueReplica;
+use crate::contain::{Panic, contain};
+use crate::directory::{Crash, Description, Directory, Inbound, SessionEvent};
+use crate::mailbox::Post;
+use crate::metadata::client::MetadataClient;
+
+/// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
+const CRASHES_MAX: usize = 3;
+/// See [`CRASHES_MAX`].
+const CRASHES_WITHIN_MS: u64 = 60_000;
+
+/// What a replica needs, whenever it is opened.
+#[derive(Clone)]
+pub struct Environment {
+    /// Where everything is.
+    pub directory: Arc<Directory>,
+    /// Reads and changes the metadata.
+    pub metadata: MetadataClient,
+    /// Gets events for the session through which the queue sends its dead letters. They must be passed to
+    /// [`SupervisedReplica::handle_dead_letter_event`].
+    pub dead_letter_events: Post<SessionEvent>,
+    /// Gets [`Inbound::Restart`], which must be passed to [`SupervisedReplica::handle`].
+    pub mailbox: Post<Inbound>,
+    /// The log and the links.
+    pub io: Io,
+    /// Options of the Raft group.
+    pub options: Options,
+}
+
+enum State {
+    Running(Box<QueueReplica>),
+    /// It starts again when [`Inbound::Restart`] with this number arrives. `None`: it stays down.
+    Stopped(Option<u64>),
+}
+
+/// A queue replica that is restarted after a panic.
+pub struct SupervisedReplica {
+    queue: Arc<Queue>,
+    environment: Environment,
+    state: State,
+    /// The latest crashes, with their times. Empty once an operator has resumed the replica.
+    crashes: Vec<(u64, Crash)>,
+    /// The number of restarts that were requested so far.
+    restarts: u64,
+    /// Whether the other nodes were told that the replica stays down.
+    is_announced: bool,
+    /// See [`SupervisedReplica::with_head_timestamp`].
+    reports_head_timestamp: bool,
+}
+
+/// Asks the replica to restart, once everything that it had submitted to the log is written.
+struct RestartAfterWrites(Post<Inbound>);
+
+impl Persisted for RestartAfterWrites {
+    fn persisted(&self, _: GroupId, number: u64) {
+        // One for each crash, and those are few.
+        self.0.always(Inbound::Restart(number));
+    }
+}
+
+impl SupervisedReplica {
+    /// A replica that is not open yet. [`SupervisedReplica::begin`] must be called next.
+    pub fn new(queue: Arc<Queue>, environment: Environment) -> Self {
+        Self {
+            queue,
+            environment,
+            state: State::Stopped(None),
+            crashes: Vec::new(),
+            restarts: 0,
+            is_announced: false,
+            reports_head_timestamp: false,
+        }
+    }
+
+    /// Makes the leader report its head message's timestamp. Off by default, because the log reads for it would change
+    /// which reads a simulation's disk faults hit.
+    pub(super) fn with_head_timestamp(mut self) -> Self {
+        self.reports_head_timestamp = true;
+        self
+    }
+
+    /// Opens the replica and starts it.
+    pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
+        let Environment {
+            directory,
+            metadata,
+            dead_letter_events,
+            io,
+            options,
+            ..
+        } = self.environment.clone();
+        let queue = self.queue.clone();
+        match contain(|| QueueReplica::open(queue, directory, metadata, dead_letter_events, io, options)) {
+            Ok(replica) => {
+                let mut replica = Box::new(replica?);
+                if self.reports_head_timestamp {
+                    replica.enable_head_timestamp();
+                }
+                self.state = State::Running(replica);
+                if std::mem::take(&mut self.is_announced) {
+                    self.environment.directory.announce_crash(self.queue.group, true, None);
+                }
+            }
+            Err(panic) => self.crashed(&panic, now_ms),
+        }
+        self.run(now_ms, |replica| replica.begin(now_ms)).unwrap_or(Ok(()))
+    }
+
+    /// Handles one message. Must not be called again after [`Inbound::Stop`] and [`Inbound::Retire`].
+    pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
+        if let Inbound::Placed(queue) | Inbound::Configured(queue) = &message {
+            let is_changed = queue.skipped_entries != self.queue.skipped_entries;
+            self.queue = queue.clone();
+            if is_changed {
+                self.skipped_entries_changed()?;
+            }
+        }
+        if matches!(self.state, State::Stopped(_)) {
+            return self.handle_stopped(message, now_ms);
+        }
+        // If the replica crashes on its last message, its data must be deleted all the same.
+        let last = match &message {
+            Inbound::Stop { delete } => Some(Inbound::Stop { delete: *delete }),
+            Inbound::Retire(listener) => Some(Inbound::Retire(listener.clone())),
+            _ => None,
+        };
+        match (self.run(now_ms, |replica| replica.handle(message, now_ms)), last) {
+            (Some(result), _) => result,
+            (None, Some(last)) => self.handle_stopped(last, now_ms),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// See [`QueueReplica::tick`].
+    pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
+    }
+
+    /// See [`QueueReplica::needs_ticks`].
+    pub fn needs_ticks(&self) -> bool {
+        matches!(&self.state, State::Running(replica) if replica.needs_ticks())
+    }
+
+    /// See [`QueueReplica::next_wake`].
+    pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
+        self.run(now_ms, |replica| replica.next_wake(now_ms)).flatten()
+    }
+
+    /// See [`QueueReplica::wake`].
+    pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
+        self.run(now_ms, |replica| replica.wake(is_due, now_ms))
+            .unwrap_or(Ok(()))
+    }
+
+    /// See [`QueueReplica::handle_dead_letter_event`].
+    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
+        let result = self.run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));
+        result.unwrap_or(Ok(()))
+    }
+
+    /// See [`QueueReplica::release_memory`].
+    pub fn release_memory(&mut self, now_ms: u64) {
+        self.run(now_ms, QueueReplica::release_memory);
+    }
+
+    /// The replica, unless it is stopped.
+    pub fn replica(&self) -> Option<&QueueReplica> {
+        match &self.state {
+            State::Running(replica) => Some(replica),
+            State::Stopped(_) => None,
+        }
+    }
+
+    /// Calls `act` with the replica. `None`: it is stopped, or has crashed now.
+    fn run<T>(&mut self, now_ms: u64, act: impl FnOnce(&mut QueueReplica) -> T) -> Option<T> {
+        let State::Running(replica) = &mut self.state else {
+            return None;
+        };
+        match contain(|| act(replica)) {
+            Ok(result) => Some(result),
+            Err(panic) => {
+                self.crashed(&panic, now_ms);
+                None
+            }
+        }
+    }
+
+    /// The latest crashes, the last one at the end.
+    pub fn crashes(&self) -> impl Iterator<Item = &Crash> {
+        self.crashes.iter().map(|(_, crash)| crash)
+    }
+
+    /// The replica has panicked, or a simulation wants it to behave as if it had.
+    pub fn crashed(&mut self, panic: &Panic, now_ms: u64) {
+        let entry = self.replica().and_then(|replica| replica.core().applying());
+        self.crashes.retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);
+        let is_repeated = entry.is_some() && self.crashes.iter().any(|(_, earlier)| earlier.entry == entry);
+        let restarts = !is_repeated && self.crashes.len() < CRASHES_MAX;
+        let reason = panic.to_string();
+        tracing::error!(queue = %self.queue.resource(), entry, %panic, restarts, "the queue's replica on this node has crashed");
+        self.crashes.push((now_ms, Crash { reason, entry }));
+        self.stop(restarts);
+    }
+
+    /// Drops the replica. It starts again once its writes are done, or stays down.
+    fn stop(&mut self, restarts: bool) {
+        self.restarts += u64::from(restarts);
+        let next = State::Stopped(restarts.then_some(self.restarts));
+        if let State::Running(replica) = std::mem::replace(&mut self.state, next)
+            && let Err(panic) = contain(|| replica.abandon())
+        {
+            tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleared away entirely");
+        }
+        let Environment {
+            directory, io, mailbox, ..
+        } = &self.environment;
+        if restarts {
+            io.after_writes(
+                self.queue.group,
+                self.restarts,
+                Arc::new(RestartAfterWrites(mailbox.clone())),
+            );
+        } else {
+            self.is_announced = true;
+            directory.announce_crash(self.queue.group, false, None);
+        }
+    }
+
+    /// Other entries must be skipped than before. Unless its snapshot is of a later state already, the replica applies its
+    /// log again.
+    fn skipped_entries_changed(&mut self) -> Result<(), Error> {
+        let stored = self.environment.io.stored(self.queue.group)?;
+        let snapshot_index = stored.map_or(0, |state| state.snapshot_index);
+        if self
+            .queue
+            .skipped_entries
+            .last()
+            .is_some_and(|entry| *entry > snapshot_index)
+        {
+            self.crashes.clear();
+            self.stop(true);
+        }
+        Ok(())
+    }
+
+    fn handle_stopped(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
+        let Environment { directory, io, .. } = &self.environment;
+        let group = self.queue.group;
+        let stays_down = matches!(self.state, State::Stopped(None));
+        match message {
+            Inbound::Restart(number) => {
+                if matches!(self.state, State::Stopped(Some(expected)) if expected == number) {
+                    return self.begin(now_ms);
+                }
+            }
+            Inbound::Resume if stays_down => {
+                self.crashes.clear();
+                self.stop(true);
+            }
+            Inbound::LeaderQuery(from) | Inbound::Batch { from, .. } if stays_down => {
+                directory.announce_crash(group, false, Some(from));
+            }
+            Inbound::Resync(request) if stays_down => directory.announce_crash(group, false, Some(request.node)),
+            Inbound::Describe { answer, .. } => {
+                let description = Description {
+                    group,
+                    node: io.node,
+                    role: "crashed",
+                    crash: self.crashes.last().map(|(_, crash)| crash.clone()),
+                    ..Description::default()
+                };
+                drop(answer.send(description));
+            }
+            Inbound::Retire(listener) => io.retire_stored(group, listener)?,
+            Inbound::Stop { delete: true } => io.delete_stored(group),
+            // Everything else is for a running replica, or will be found out when it starts.
+            _ => {}
+        }
+        Ok(())
+    }
+}

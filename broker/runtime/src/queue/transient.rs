@@ -1,0 +1,366 @@
+//! A transient queue: the same state machine as for a durable queue, but without a log, in the memory of one node.
+//!
+//! Each mailbox message takes the place of a log entry. It is kept while the queue holds a message from it, in memory or,
+//! if there are many, in a file.
+//!
+//! It uses no actor and no clock: its shell, `transient/actor.rs`, passes in messages and the time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster::machine::Meta;
+use warren_cluster::{GroupId, NodeId};
+use warren_core::message::timestamp;
+use warren_core::metadata::Queue;
+use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
+use warren_proto::node::{SessionCheck, node_message::Kind};
+use warren_proto::record::{self, Command, SessionId, batches, system};
+
+use self::entries::{Entries, payload_at};
+pub use self::paging::PagingFiles;
+use super::browse::browse;
+use super::dead_letters::{DeadLetterPublisher, MessageSource};
+use super::outbox::Outbox;
+use super::readers::StreamLog;
+use super::report::{HeadTimestamp, ReplicaStats, report};
+use super::schedule::Deadline;
+use super::tail::Tail;
+use super::utilisation::Utilisation;
+use crate::contain::Panic;
+use crate::directory::{Description, Details, Directory, Inbound, SessionEvent};
+use crate::mailbox::Post;
+use crate::metadata::client::MetadataClient;
+use crate::statistics::Reporter;
+
+pub mod actor;
+mod entries;
+mod paging;
+
+/// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
+const TERM: u64 = 1;
+
+/// A queue on one node, without a Raft log.
+pub struct TransientQueue {
+    queue: Arc<Queue>,
+    directory: Arc<Directory>,
+    metadata: MetadataClient,
+    machine: QueueMachine,
+    index: u64,
+    time_ms: u64,
+    entries: Entries,
+    effects: Vec<Effect>,
+    freed: Vec<u64>,
+    outbox: Outbox,
+    dead_letters: DeadLetterPublisher,
+    /// The mailbox for events to the session through which the queue sends its dead letters.
+    dead_letter_events: Post<SessionEvent>,
+    utilisation: Utilisation,
+    reporter: Reporter,
+    head_timestamp: HeadTimestamp,
+    tail: Tail,
+}
+
+impl TransientQueue {
+    /// An empty queue. Events for the session through which it sends its dead letters go to `dead_letter_events`.
+    pub fn new(
+        queue: Arc<Queue>,
+        directory: Arc<Directory>,
+        metadata: MetadataClient,
+        files: Arc<PagingFiles>,
+        dead_letter_events: Post<SessionEvent>,
+        now_ms: u64,
+    ) -> Self {
+        let machine = QueueMachine::new(super::declared(&queue));
+        let outbox = Outbox::new(queue.group, directory.clone());
+        let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
+        let reporter = Reporter::new(directory.statistics().clone());
+        reporter.created(&queue);
+        Self {
+            queue,
+            directory,
+            metadata,
+            machine,
+            index: 0,
+            time_ms: 0,
+            entries: Entries::new(files),
+            effects: Vec::new(),
+            freed: Vec::new(),
+            outbox,
+            dead_letters,
+            dead_letter_events,
+            utilisation: Utilisation::begin(now_ms),
+            reporter,
+            head_timestamp: HeadTimestamp::default(),
+            tail: Tail::default(),
+        }
+    }
+
+    /// To be called once, before the first message: applies settings that have changed since the declaration.
+    pub fn begin(&mut self, now_ms: u64) {
+        if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
+            self.apply_settings(queue, now_ms);
+        }
+        self.flush(now_ms);
+    }
+
+    /// Handles a mailbox message. After [`Inbound::Stop`], the queue must be dropped.
+    pub fn handle(&mut self, message: Inbound, now_ms: u64) {
+        match message {
+            Inbound::Batch { from, bytes, .. } => {
+                if batches(&bytes).any(|batch| batch.is_err()) {
+                    tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
+                    return;
+                }
+                // A late batch from an ended process would create a session that nobody ends.
+                if self.directory.has_ended(record::peek(&bytes).0) {
+                    return;
+                }
+                self.tail.sample(&bytes, now_ms);
+                // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
+                // message could keep the whole buffer in memory.
+                let own = from == self.directory.node();
+                self.apply(if own { bytes } else { Bytes::copy_from_slice(&bytes) }, now_ms);
+            }
+            Inbound::Resync(request) => {
+                self.outbox.on_resync(request.session());
+                let mut effects = Vec::new();
+                self.machine.resync(&request, &mut effects);
+                for effect in effects {
+                    let entries = &self.entries;
+                    self.outbox.add_redelivery(effect, TERM, |at| entries.payload(at));
+                }
+            }
+            Inbound::RunEnded { node, incarnation } => {
+                let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
+                if self.machine.sessions().any(knows) {
+                    self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
+                }
+            }
+            Inbound::LinkReset(node) => {
+                self.outbox.on_link_reset(node);
+                self.check_sessions(node);
+            }
+            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
+            Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
+            Inbound::Browse { from, answer } => {
+                let mut memory = Memory(&self.machine, &self.entries);
+                drop(answer.send(browse(&mut memory, from)));
+                self.entries.end_round();
+                return;
+            }
+            Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
+            Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
+            Inbound::Stop { .. } => {
+                self.dead_letters.stop();
+                self.reporter.deleted(&self.queue);
+                return;
+            }
+            // These are only for replicated queues.
+            Inbound::Group(_)
+            | Inbound::Raft { .. }
+            | Inbound::LeaderQuery(_)
+            | Inbound::Placed(_)
+            | Inbound::ReplicaQuery(_)
+            | Inbound::ReplicaIs { .. }
+            | Inbound::Drains(_)
+            | Inbound::Leaves(_)
+            | Inbound::Restart(_)
+            | Inbound::Resume
+            | Inbound::Retire(_) => {}
+        }
+        self.flush(now_ms);
+    }
+
+    /// Handles an event for the session through which the queue sends its dead letters.
+    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) {
+        self.dead_letters.on_event(event, now_ms);
+        self.flush(now_ms);
+    }
+
+    /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next check for other work.
+    pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
+        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
+            deadline_ms,
+            at_ms: deadline_ms,
+        });
+        let resumes = self.outbox.is_pausing().then_some(now_ms);
+        let checks = [
+            resumes,
+            self.dead_letters.next_tick_ms(now_ms),
+            self.reporter.next_check_ms(),
+        ];
+        (due, checks.into_iter().flatten().min())
+    }
+
+    /// The timer has fired. `is_due` says that the state machine's deadline has passed.
+    pub fn wake(&mut self, is_due: bool, now_ms: u64) {
+        self.outbox.end_pause();
+        if is_due {
+            self.apply(system(&Command::Tick), now_ms);
+        }
+        self.dead_letters.tick(now_ms);
+        self.flush(now_ms);
+    }
+
+    /// Requests the queue's deletion after a panic, because there is no log to rebuild it from.
+    pub fn crashed(&self, panic: &Panic) {
+        tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
+        self.metadata.remove_queue(self.queue.group);
+    }
+
+    /// Read access to the state machine.
+    pub fn machine(&self) -> &QueueMachine {
+        &self.machine
+    }
+
+    fn group(&self) -> GroupId {
+        self.queue.group
+    }
+
+    fn apply(&mut self, bytes: Bytes, now_ms: u64) {
+        self.index += 1;
+        self.time_ms = self.time_ms.max(now_ms);
+        let meta = Meta {
+            index: self.index,
+            term: TERM,
+            time_ms: self.time_ms,
+            version: warren_cluster::version::LATEST,
+        };
+        self.machine.apply(&meta, &bytes, &mut self.effects);
+        if self.machine.is_live(self.index) {
+            self.entries.insert(self.index, bytes.clone());
+        }
+        self.send(Some((self.index, bytes)));
+        self.utilisation.note(self.machine.has_waiting_messages(), self.time_ms);
+        self.freed.clear();
+        self.machine.take_freed(&mut self.freed);
+        for index in &self.freed {
+            self.entries.remove(*index);
+        }
+    }
+
+    /// Passes the machine's effects to the outbox. `current` is the entry that was just applied.
+    fn send(&mut self, current: Option<(u64, Bytes)>) {
+        for effect in self.effects.drain(..) {
+            let entries = &self.entries;
+            self.outbox.add(effect, TERM, |at| match &current {
+                Some((index, bytes)) if *index == at.index => Some(payload_at(bytes, at)),
+                _ => entries.payload(at),
+            });
+        }
+    }
+
+    fn flush(&mut self, now_ms: u64) {
+        let mut source = Memory(&self.machine, &self.entries);
+        let delivered = self.dead_letters.work(&mut source, now_ms, &self.dead_letter_events);
+        delivered.into_iter().for_each(|command| self.apply(command, now_ms));
+        if self.outbox.can_send_deferred() {
+            let entries = &self.entries;
+            self.outbox.send_deferred(|at| entries.payload(at));
+        }
+        loop {
+            let gone = self.outbox.flush();
+            if gone.is_empty() {
+                break;
+            }
+            for session in gone {
+                self.apply(system(&Command::SessionDown(session)), now_ms);
+            }
+        }
+        if self.outbox.take_queue_ended() {
+            self.metadata.remove_queue(self.queue.group);
+        }
+        self.reporter.note(&self.queue, now_ms, || {
+            let head = self.machine.approximate_head();
+            let replica = ReplicaStats {
+                stream_deliveries: self.outbox.stream_deliveries(),
+                memory: size_of::<Self>() as u64 + self.entries.memory() as u64,
+                utilisation: self.utilisation.share(now_ms),
+                disk_reads: 0,
+                head_timestamp: self.head_timestamp.refresh(head, |at| self.entries.try_payload(at)),
+                raft: None,
+            };
+            report(&self.machine, replica)
+        });
+        self.entries.end_round();
+    }
+
+    /// Applies the current settings from the metadata.
+    fn apply_settings(&mut self, queue: Arc<Queue>, now_ms: u64) {
+        let version = queue.configured;
+        if version < self.queue.configured {
+            return;
+        }
+        self.queue = queue;
+        self.dead_letters.apply_settings(self.queue.clone());
+        if version > self.machine.config_version() {
+            let configure = super::config(&self.queue).to_proto(version);
+            self.apply(system(&Command::Configure(configure)), now_ms);
+        }
+    }
+
+    fn check_sessions(&mut self, node: NodeId) {
+        let mut asked: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for session in self.machine.sessions().filter(|session| session.node == node) {
+            asked.entry(session.incarnation).or_default().push(session.id);
+        }
+        for (incarnation, ids) in asked {
+            let check = SessionCheck {
+                group: self.group(),
+                incarnation,
+                ids,
+            };
+            self.directory.tell(node, Kind::SessionCheck(check));
+        }
+    }
+
+    fn details(&self) -> Details {
+        let details = self.machine.details(0);
+        let payload = details.head.and_then(|at| self.entries.payload(at));
+        Details {
+            head_timestamp: payload.as_ref().and_then(timestamp),
+            cached: details.cached,
+            memory: details.memory + size_of::<Self>() as u64 + self.entries.memory() as u64,
+        }
+    }
+
+    fn describe(&self, in_detail: bool, now_ms: u64) -> Description {
+        Description {
+            group: self.group(),
+            node: self.directory.node(),
+            role: "leader",
+            leader: Some(self.directory.node()),
+            raft: None,
+            stats: self.machine.stats(),
+            consumers: self.machine.consumers().map(Into::into).collect(),
+            utilisation: self.utilisation.share(now_ms),
+            details: in_detail.then(|| self.details()),
+            ..Description::default()
+        }
+    }
+}
+
+/// Read access to the queue's messages, for its dead letters.
+struct Memory<'a>(&'a QueueMachine, &'a Entries);
+
+impl MessageSource for Memory<'_> {
+    fn machine(&self) -> &QueueMachine {
+        self.0
+    }
+
+    fn read(&mut self, at: LogRef) -> Option<Bytes> {
+        self.1.payload(at)
+    }
+}
+
+impl StreamLog for Memory<'_> {
+    fn machine(&self) -> &QueueMachine {
+        self.0
+    }
+
+    /// Without a time, which is not kept.
+    fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
+        Some((0, self.1.entry(index)?))
+    }
+}

@@ -1,0 +1,106 @@
+//! The actor around a [`TransientQueue`]: its mailbox, timer and clock.
+
+use std::sync::Arc;
+
+use actix::prelude::*;
+use warren_core::metadata::Queue;
+
+use super::{PagingFiles, TransientQueue};
+use crate::clock::now_ms;
+use crate::contain::contain;
+use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::mailbox::start_registered;
+use crate::metadata::client::MetadataClient;
+use crate::queue::timer::{HasTimer, QueueTimer};
+
+/// The capacity of the mailbox, in messages.
+const MAILBOX: usize = 1_024;
+
+/// See the module's text.
+pub struct TransientActor {
+    core: TransientQueue,
+    timer: QueueTimer,
+}
+
+impl TransientActor {
+    /// Starts the actor of an empty queue on `arbiter`. `register` receives its address before it starts.
+    pub fn start(
+        arbiter: &ArbiterHandle,
+        queue: Arc<Queue>,
+        directory: Arc<Directory>,
+        metadata: MetadataClient,
+        files: Arc<PagingFiles>,
+        register: impl FnOnce(Addr<Self>),
+    ) {
+        start_registered(arbiter, MAILBOX, register, move |ctx| {
+            let dead_letter_events = Arc::new(ctx.address().recipient::<SessionEvent>());
+            Self {
+                core: TransientQueue::new(queue, directory, metadata, files, dead_letter_events, now_ms()),
+                timer: QueueTimer::default(),
+            }
+        });
+    }
+
+    /// Calls `act` with the current time. If it panics, this queue ends, and nothing else.
+    fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
+        if let Err(panic) = contain(|| act(self, ctx, now_ms())) {
+            self.core.crashed(&panic);
+            ctx.stop();
+        }
+    }
+
+    fn arm(&mut self, ctx: &mut Context<Self>, now: u64) {
+        let (due, next_check_ms) = self.core.next_wake(now);
+        self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
+            actor.contained(ctx, |actor, ctx, now| {
+                let is_due = actor.timer.needs_entry(now);
+                actor.core.wake(is_due, now);
+                actor.arm(ctx, now);
+            });
+        });
+    }
+}
+
+impl HasTimer for TransientActor {
+    fn queue_timer(&mut self) -> &mut QueueTimer {
+        &mut self.timer
+    }
+}
+
+impl Actor for TransientActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        let now = now_ms();
+        self.core.begin(now);
+        // Even an unused queue can have a deadline: its expiry.
+        self.arm(ctx, now);
+    }
+}
+
+impl Handler<Inbound> for TransientActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
+        self.contained(ctx, |actor, ctx, now| {
+            let ends = matches!(message, Inbound::Stop { .. });
+            actor.core.handle(message, now);
+            if ends {
+                ctx.stop();
+            } else {
+                actor.arm(ctx, now);
+            }
+        });
+    }
+}
+
+impl Handler<SessionEvent> for TransientActor {
+    type Result = ();
+
+    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
+        self.contained(ctx, |actor, ctx, now| {
+            actor.core.handle_dead_letter_event(event, now);
+            actor.arm(ctx, now);
+        });
+    }
+}

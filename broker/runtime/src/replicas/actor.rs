@@ -1,0 +1,323 @@
+//! The actor around this node's replica of the metadata and the owner of its queues' replicas: their mailbox, their
+//! timer, the clock, and the threads that the actors of queues and exchanges run on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::prelude::*;
+use futures_util::future::join_all;
+use rustc_hash::FxHashMap;
+use tokio::sync::watch;
+use warren_cluster::NodeId;
+use warren_cluster::group::Options;
+use warren_cluster::group::shell::Io;
+use warren_cluster::transport::{Membership, Peer};
+use warren_core::metadata::{Bootstrap, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
+
+use super::exchange::ExchangeActor;
+use super::metadata::{ExchangeStep, MetadataReplica, News, Recovery, Round, Setup, Updates};
+use super::owner::{Notice, Owner, Start};
+use crate::clock::now_ms;
+use crate::directory::{Directory, Inbound};
+use crate::fatal;
+use crate::mailbox::Post;
+use crate::metadata::client::{MetadataClient, Submit};
+use crate::metadata::orphans::Orphans;
+use crate::queue::actor::QueueActor;
+use crate::queue::transient::PagingFiles;
+use crate::queue::transient::actor::TransientActor;
+
+const MAILBOX: usize = 4_096;
+const TICK: Duration = Duration::from_millis(100);
+/// A minute: see [`Setup::down_after_ticks`].
+const SILENT_TICKS: u32 = 600;
+/// The interval between sweeps for exclusive queues that outlived their connections.
+const SWEEP: Duration = Duration::from_secs(1);
+
+/// What the actor needs of the node around it.
+pub struct Environment {
+    /// The published catalog.
+    pub view: View,
+    /// Locates actors, sessions and leaders.
+    pub directory: Arc<Directory>,
+    /// The store, the log writer and the links, for all groups.
+    pub io: Io,
+    /// See [`Setup::members`].
+    pub members: Vec<NodeId>,
+    /// See [`Setup::peers`].
+    pub peers: Vec<Peer>,
+    /// See [`Setup::placement_epoch`].
+    pub placement_epoch: u64,
+    /// See [`Setup::recovery_epoch`].
+    pub recovery_epoch: u64,
+    /// See [`Setup::founds_alone_after_ticks`].
+    pub founds_alone_after: Duration,
+    /// See [`Setup::membership`].
+    pub membership: Membership,
+    /// See [`Setup::recovery`].
+    pub recovery: Option<Recovery>,
+    /// Where queues and exchanges run.
+    pub arbiters: Vec<ArbiterHandle>,
+    /// The initial metadata of a new cluster.
+    pub bootstrap: Bootstrap,
+    /// This incarnation, and the node's name and address.
+    pub announce: (NodeIncarnation, String, String),
+    /// Options of the queues' groups.
+    pub queue_options: Options,
+    /// Where transient queues keep what does not fit into memory.
+    pub paging_files: PagingFiles,
+    /// Becomes true once the metadata list this incarnation as alive.
+    pub ready: watch::Sender<bool>,
+    /// Whether this node is draining.
+    pub drains: watch::Sender<bool>,
+}
+
+/// Assigns actors to this node's threads, round-robin.
+#[derive(Clone)]
+struct Threads {
+    arbiters: Vec<ArbiterHandle>,
+    next: usize,
+}
+
+impl Threads {
+    fn next(&mut self) -> ArbiterHandle {
+        self.next += 1;
+        self.arbiters[self.next % self.arbiters.len()].clone()
+    }
+}
+
+/// Starts queues' actors on this node's threads.
+struct Starter {
+    threads: Threads,
+    client: MetadataClient,
+    directory: Arc<Directory>,
+    io: Io,
+    options: Options,
+    paging_files: Arc<PagingFiles>,
+}
+
+impl Start for Starter {
+    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>)) {
+        let arbiter = self.threads.next();
+        let (directory, client) = (self.directory.clone(), self.client.clone());
+        if queue.is_transient() {
+            let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
+            let files = self.paging_files.clone();
+            return TransientActor::start(&arbiter, queue, directory, client, files, register);
+        }
+        let (io, options) = (self.io.clone(), self.options.clone());
+        let register = |actor: Addr<QueueActor>| register(Arc::new(actor.recipient()));
+        QueueActor::start(&arbiter, queue, directory, client, io, options, register);
+    }
+}
+
+/// The actor that runs this node's metadata replica and the owner of its queue replicas.
+pub struct ReplicasActor {
+    metadata: MetadataReplica,
+    queues: Owner<Starter>,
+    exchanges: FxHashMap<u64, Addr<ExchangeActor>>,
+    threads: Threads,
+    orphans: Orphans,
+    client: MetadataClient,
+    directory: Arc<Directory>,
+    ready: watch::Sender<bool>,
+    drains: watch::Sender<bool>,
+}
+
+impl ReplicasActor {
+    /// Opens the replica of the metadata and starts the actor on the caller's arbiter. Returns it with a handle for
+    /// those who change the metadata.
+    pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient) {
+        let mut client = None;
+        let address = Self::create(|ctx| {
+            ctx.set_mailbox_capacity(MAILBOX);
+            let handle = MetadataClient::new(env.view.clone(), env.announce.0, ctx.address().recipient());
+            client = Some(handle.clone());
+            let setup = Setup {
+                client: handle.clone(),
+                directory: env.directory.clone(),
+                io: env.io.clone(),
+                members: env.members,
+                peers: env.peers,
+                placement_epoch: env.placement_epoch,
+                recovery_epoch: env.recovery_epoch,
+                founds_alone_after_ticks: env.founds_alone_after.as_millis().div_ceil(TICK.as_millis()) as u64,
+                membership: env.membership,
+                recovery: env.recovery,
+                bootstrap: env.bootstrap,
+                announce: env.announce.clone(),
+                down_after_ticks: SILENT_TICKS,
+                options: Options {
+                    eager_commit: true,
+                    effects_everywhere: true,
+                    ..Options::default()
+                },
+            };
+            let metadata = match MetadataReplica::open(setup) {
+                Ok(replica) => replica,
+                Err(error) => fatal::stop_group(&error),
+            };
+            let run = env.announce.0;
+            let threads = Threads {
+                arbiters: env.arbiters,
+                next: 0,
+            };
+            let starter = Starter {
+                threads: threads.clone(),
+                client: handle.clone(),
+                directory: env.directory.clone(),
+                io: env.io.clone(),
+                options: env.queue_options,
+                paging_files: Arc::new(env.paging_files),
+            };
+            let notices = Arc::new(ctx.address().recipient());
+            Self {
+                metadata,
+                queues: Owner::new(run, starter, env.directory.clone(), env.view, env.io, notices),
+                exchanges: FxHashMap::default(),
+                threads,
+                orphans: Orphans::new(run),
+                client: handle,
+                directory: env.directory,
+                ready: env.ready,
+                drains: env.drains,
+            }
+        });
+        let client = client.expect("the actor's constructor has run");
+        (address, client)
+    }
+
+    fn drive(&mut self, ctx: &mut Context<Self>) {
+        let round = match self.metadata.drive(now_ms()) {
+            Ok(round) => round,
+            Err(error) => fatal::stop_group(&error),
+        };
+        if self.metadata.has_joined() {
+            self.ready.send_replace(true);
+        }
+        if let Some(round) = round {
+            self.carry_out(round, ctx);
+        }
+    }
+
+    /// Stops the node if it has a membership conflict with the existing cluster.
+    fn check(&self) {
+        if let Some(conflict) = self.metadata.conflict() {
+            fatal::misplaced(conflict);
+        }
+    }
+
+    /// Everything that follows from applied entries happens here, in order; the mailbox waits meanwhile.
+    fn carry_out(&mut self, round: Round, ctx: &mut Context<Self>) {
+        let Round {
+            exchanges,
+            updates,
+            applied,
+        } = round;
+        for step in exchanges {
+            match step {
+                ExchangeStep::Reset => self.exchanges.clear(),
+                ExchangeStep::Begin(exchange) => self.start_exchange(exchange),
+                ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
+            }
+        }
+        let updates = self.send(updates);
+        ctx.wait(join_all(updates).into_actor(self).map(move |_, actor, ctx| {
+            let decisions = actor.metadata.publish(applied);
+            actor.queues.obey(decisions);
+            actor.metadata.conclude();
+            actor.check();
+            if actor.metadata.is_forgotten() {
+                fatal::forgotten("the metadata say that the node was removed from its cluster");
+            }
+            let drains = actor.metadata.drains();
+            actor
+                .drains
+                .send_if_modified(|known| std::mem::replace(known, drains) != drains);
+            actor.drive(ctx);
+        }));
+    }
+
+    fn start_exchange(&mut self, exchange: Arc<Exchange>) {
+        let id = exchange.id;
+        let actor = ExchangeActor::start(&self.threads.next(), exchange);
+        self.exchanges.insert(id, actor);
+    }
+
+    /// Hands each exchange its changes in order; done once readers see them.
+    fn send(&self, updates: Updates) -> Vec<impl Future<Output = ()> + use<>> {
+        let known = updates
+            .into_iter()
+            .filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
+        known
+            .map(|(actor, updates)| async move {
+                for update in updates {
+                    if actor.send(update).await.is_err() {
+                        return;
+                    }
+                }
+            })
+            .collect()
+    }
+}
+
+impl Actor for ReplicasActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
+        ctx.run_interval(TICK, |actor, ctx| {
+            actor.metadata.tick();
+            actor.check();
+            actor.drive(ctx);
+        });
+        ctx.run_interval(SWEEP, |actor, _| {
+            let catalog = actor.client.view().catalog();
+            let lives = |session| actor.directory.has_session(session);
+            let end = |session| actor.client.ask(Change::SessionEnded { session });
+            actor.orphans.sweep(&catalog, lives, end);
+        });
+        let round = self.metadata.begin();
+        self.carry_out(round, ctx);
+    }
+}
+
+impl Handler<Inbound> for ReplicasActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
+        if let Inbound::Stop { .. } = message {
+            ctx.stop();
+            return;
+        }
+        self.metadata.handle(message);
+        self.drive(ctx);
+    }
+}
+
+impl Handler<Submit> for ReplicasActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Submit, ctx: &mut Self::Context) {
+        self.metadata.submit(message);
+        self.drive(ctx);
+    }
+}
+
+impl Handler<News> for ReplicasActor {
+    type Result = ();
+
+    fn handle(&mut self, message: News, ctx: &mut Self::Context) {
+        self.metadata.news(message);
+        self.check();
+        self.drive(ctx);
+    }
+}
+
+impl Handler<Notice> for ReplicasActor {
+    type Result = ();
+
+    fn handle(&mut self, notice: Notice, _: &mut Self::Context) {
+        self.queues.notice(notice);
+    }
+}

@@ -1,0 +1,866 @@
+//! This node's replica of the metadata: applies what the group agreed on, publishes it for readers, and says which
+//! exchanges and queues this node should have.
+//!
+//! ```text
+//! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Round: exchanges, then the view, then queues
+//!                                                                      ─▶ the other nodes' barriers ─▶ answer
+//! ```
+//!
+//! A change is answered only when every reachable node has applied it, so what a client was told holds on all of them.
+//! A request is repeated until its answer comes out of the log, so it may be logged twice; the machine skips
+//! duplicates.
+//!
+//! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
+//! rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use actix::Message;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_cluster::group::shell::{GroupShell, Io, Output};
+use warren_cluster::group::{self, Error, Event, GroupCore, Options, Role};
+use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port};
+use warren_cluster::{GroupId, NodeId};
+use warren_core::amqp::ReplyCode;
+use warren_core::metadata::{
+    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
+};
+use warren_proto::node::{Barrier, BarrierPassed, node_message::Kind};
+
+use super::exchange::Update;
+use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
+use crate::metadata::client::{MetadataClient, Submit};
+
+mod membership;
+mod nodes;
+
+pub use membership::Conflict;
+
+/// Ticks after which an unanswered request is sent again.
+const REPEAT_TICKS: u32 = 5;
+/// Ticks after which a request without an answer fails.
+const WAIT_TICKS: u32 = 100;
+/// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
+const BARRIER_TICKS: u32 = 50;
+/// Ticks between two proposals that a node's incarnation has ended, while the metadata still count it as alive.
+const REPEAT_END_TICKS: u32 = 50;
+/// Ticks between two reminders to queues that have not confirmed the end of a session.
+const ENDS_TICKS: u32 = 10;
+/// Ticks after which [`Inbound::Leaves`] expires.
+const LEAVING_TICKS: u32 = 50;
+/// Every third such reminder the leader also checks whether the version of entries can be raised.
+const RAISE_ROUNDS: u32 = 3;
+/// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
+const FOUNDS_AFTER_TICKS: u64 = 10;
+/// The limit for this node's unanswered requests.
+const WAITING_MAX: usize = 65_536;
+
+/// What the replica needs of the node around it.
+pub struct Setup {
+    /// The handle on this very replica.
+    pub client: MetadataClient,
+    /// Locates actors, sessions and leaders.
+    pub directory: Arc<Directory>,
+    /// The store, the log writer and the links.
+    pub io: Io,
+    /// The first voters of the metadata group; none if this node joined the cluster later.
+    pub members: Vec<NodeId>,
+    /// Other nodes that this one knows from its configuration or from joining, not from the metadata.
+    pub peers: Vec<Peer>,
+    /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first nodes.
+    pub placement_epoch: u64,
+    /// See [`Options::recovery_epoch`].
+    pub recovery_epoch: u64,
+    /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the pause between two
+    /// attempts of other nodes to reach this one, so that an existing cluster finds it first.
+    pub founds_alone_after_ticks: u64,
+    /// What the links tell other nodes about this one's cluster.
+    pub membership: Membership,
+    /// The latest forced recovery that an operator ordered on this node, if there was one.
+    pub recovery: Option<Recovery>,
+    /// What the first leader puts into the metadata of a new cluster.
+    pub bootstrap: Bootstrap,
+    /// This incarnation, and the node's name and address.
+    pub announce: (NodeIncarnation, String, String),
+    /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
+    pub down_after_ticks: u32,
+    /// Bounds of the group.
+    pub options: Options,
+}
+
+/// A forced recovery: the cluster goes on with the data of the survivors, and without all other nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovery {
+    pub survivors: Vec<NodeId>,
+    /// See [`Change::ForceRecovery`].
+    pub until: u64,
+    /// The cluster id after the recovery. Once the metadata have it, the recovery is done.
+    pub cluster_id: String,
+}
+
+/// What the metadata decided about a queue, as far as it concerns this node's replicas.
+#[derive(Clone, Debug)]
+pub enum Decision {
+    /// The queue is new, or its replicas or its preferred leader have changed.
+    Placed(Arc<Queue>),
+    /// Its settings have changed.
+    Configured(Arc<Queue>),
+    /// It was deleted.
+    Deleted(GroupId),
+    /// This incarnation has joined its cluster and applied all earlier metadata changes.
+    Joined,
+}
+
+/// Events from other nodes, apart from Raft messages.
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub enum News {
+    /// The links report a peer's state.
+    Peer {
+        /// The peer.
+        node: NodeId,
+        /// Its state now.
+        state: PeerState,
+    },
+    /// What another node says about its cluster.
+    Introduced(Introduction),
+    /// A node answers a client only after this one has applied an entry.
+    BarrierAsked(NodeId, Barrier),
+    /// A node has applied the entry that this one waited for.
+    BarrierPassed(NodeId, BarrierPassed),
+}
+
+/// What to do with an exchange's actor.
+#[derive(Clone, Debug)]
+pub enum ExchangeStep {
+    /// End all of them: a snapshot replaced the whole state.
+    Reset,
+    /// Start one, without bindings.
+    Begin(Arc<Exchange>),
+    /// End the one with this id.
+    End(u64),
+}
+
+/// The work that results from applied entries. The shell first starts and stops exchanges, then sends each its updates,
+/// both in order. Once readers see the updates, it calls [`MetadataReplica::publish`].
+#[must_use]
+pub struct Round {
+    /// Exchanges that begin and end.
+    pub exchanges: Vec<ExchangeStep>,
+    /// Changes of bindings by exchange.
+    pub updates: Updates,
+    /// For [`MetadataReplica::publish`].
+    pub applied: Unpublished,
+}
+
+/// The catalog and the answers of a [`Round`], which stay invisible until [`MetadataReplica::publish`].
+#[must_use]
+pub struct Unpublished {
+    catalog: Catalog,
+    index: u64,
+    answers: Answers,
+}
+
+/// Outcomes of changes, and who waits for them.
+type Answers = Vec<(oneshot::Sender<Outcome>, Outcome)>;
+
+/// Changes of bindings by exchange.
+pub type Updates = BTreeMap<u64, Vec<Update>>;
+
+/// A request of this node.
+struct Waiter {
+    command: Bytes,
+    answer: Option<oneshot::Sender<Outcome>>,
+    age: u32,
+}
+
+/// Answers that wait until these nodes have applied the entry.
+struct Waiting {
+    nodes: BTreeSet<NodeId>,
+    answers: Answers,
+    age: u32,
+}
+
+/// This node's replica of the metadata group.
+pub struct MetadataReplica {
+    setup: Setup,
+    shell: GroupShell<MetadataMachine>,
+    outputs: Vec<Output<Effect>>,
+    pending: Vec<Bytes>,
+    role: Role,
+    requests: BTreeMap<u64, Waiter>,
+    barriers: BTreeMap<u64, Waiting>,
+    next_barrier: u64,
+    /// Other nodes' barriers that this replica has not reached.
+    foreign_barriers: Vec<(NodeId, Barrier)>,
+    /// The log position of the published view.
+    published: u64,
+    /// The applied entries' decisions about queues. They are handed out once the view shows them.
+    decisions: Vec<Decision>,
+    /// Queues that have had a forced recovery according to the applied entries.
+    recovered_queues: Vec<GroupId>,
+    /// Replies to requesters, and the log index that every reachable node must apply before they are sent.
+    answers: Option<(u64, Answers)>,
+    /// Nodes that have begun or stopped to drain according to the applied entries.
+    drains: Vec<NodeId>,
+    /// The list of nodes has changed, and the links were not told yet.
+    nodes_changed: bool,
+    peers: BTreeMap<NodeId, PeerState>,
+    /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
+    unreachable_ticks: BTreeMap<NodeId, u32>,
+    /// Whether the metadata list this incarnation as alive.
+    joined: bool,
+    /// See [`Change::NodeUp`].
+    sessions_from: u64,
+    /// The last thing that each other node said about its cluster.
+    introductions: BTreeMap<NodeId, Introduction>,
+    /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
+    unlisted_ticks: u32,
+    /// See [`MetadataReplica::conflict`].
+    conflict: Option<Conflict>,
+    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::Leaves`].
+    leaving: BTreeMap<NodeId, u32>,
+    ticks: u32,
+    /// How often [`ENDS_TICKS`] have passed.
+    rounds: u32,
+}
+
+impl MetadataReplica {
+    /// Opens the replica. [`MetadataReplica::begin`] must follow.
+    pub fn open(setup: Setup) -> Result<Self, Error> {
+        let machine = MetadataMachine::new();
+        let options = Options {
+            // Only the other members can tell whether the cluster existed before.
+            may_have_lost_log: true,
+            bootstrap_after_ticks: match setup.members == [setup.io.node] {
+                true => setup.founds_alone_after_ticks,
+                false => FOUNDS_AFTER_TICKS,
+            },
+            placement_epoch: setup.placement_epoch,
+            recovery_epoch: setup.recovery_epoch,
+            ..setup.options.clone()
+        };
+        let shell = GroupShell::open(setup.io.clone(), GROUP, &setup.members, machine, options)?;
+        check_agreed(&setup, shell.core())?;
+        Ok(Self {
+            setup,
+            shell,
+            outputs: Vec::new(),
+            pending: Vec::new(),
+            role: Role::Follower,
+            requests: BTreeMap::new(),
+            barriers: BTreeMap::new(),
+            next_barrier: 1,
+            foreign_barriers: Vec::new(),
+            published: 0,
+            decisions: Vec::new(),
+            recovered_queues: Vec::new(),
+            answers: None,
+            drains: Vec::new(),
+            nodes_changed: true,
+            peers: BTreeMap::new(),
+            unreachable_ticks: BTreeMap::new(),
+            joined: false,
+            sessions_from: 0,
+            introductions: BTreeMap::new(),
+            unlisted_ticks: 0,
+            conflict: None,
+            leaving: BTreeMap::new(),
+            ticks: 0,
+            rounds: 0,
+        })
+    }
+
+    /// Announces this incarnation to the cluster, and returns the stored state as the first round.
+    pub fn begin(&mut self) -> Round {
+        self.shell.detect_unreachable_members();
+        if self.shell.core().members() == [self.setup.directory.node()] {
+            self.shell.handle(Event::Campaign);
+        }
+        self.announce();
+        let mut round = self.round();
+        self.restored(&mut round);
+        self.finish(round)
+    }
+
+    /// The group inside, for reads.
+    pub fn core(&self) -> &GroupCore<MetadataMachine> {
+        self.shell.core()
+    }
+
+    /// Whether the metadata list this incarnation as alive, which proves that it has reached a majority.
+    pub fn has_joined(&self) -> bool {
+        self.joined
+    }
+
+    /// Proposes, applies and answers what is due. The round that it returns must be carried out before anything else is
+    /// handed to the replica.
+    pub fn drive(&mut self, now_ms: u64) -> Result<Option<Round>, Error> {
+        if self.role == Role::Leader && !self.pending.is_empty() {
+            match self.shell.propose(&self.pending, now_ms) {
+                Ok(()) => self.pending.clear(),
+                // Requests are repeated by those who made them.
+                Err(error) => {
+                    tracing::debug!(%error, "metadata changes not proposed");
+                    self.pending.clear();
+                }
+            }
+        }
+        self.shell.poll(&mut self.outputs)?;
+        if self.outputs.is_empty() {
+            return Ok(None);
+        }
+        let outputs = std::mem::take(&mut self.outputs);
+        check_agreed(&self.setup, self.shell.core())?;
+        Ok(self.perform(outputs))
+    }
+
+    fn round(&self) -> Round {
+        Round {
+            exchanges: Vec::new(),
+            updates: Updates::new(),
+            applied: Unpublished {
+                catalog: Catalog::default(),
+                index: 0,
+                answers: Vec::new(),
+            },
+        }
+    }
+
+    /// The round as it stands after the last applied entry.
+    fn finish(&self, mut round: Round) -> Round {
+        round.applied.index = self.shell.core().status().applied;
+        round.applied.catalog = self.shell.core().machine().catalog().clone();
+        round
+    }
+
+    fn perform(&mut self, outputs: Vec<Output<Effect>>) -> Option<Round> {
+        let mut round = self.round();
+        let mut applied = false;
+        for output in outputs {
+            match output {
+                Output::Role { role, .. } => self.entered(role),
+                Output::Members => {}
+                Output::Restored => {
+                    applied = true;
+                    self.restored(&mut round);
+                    self.find_own_run();
+                }
+                Output::Machine(effect) => {
+                    applied = true;
+                    self.effect(effect, &mut round);
+                }
+            }
+        }
+        if applied {
+            return Some(self.finish(round));
+        }
+        // Entries without effects also advance the index that barriers wait for.
+        self.published = self.published.max(self.shell.core().status().applied);
+        self.answer_barriers();
+        None
+    }
+
+    /// Publishes what a round applied. Returns what was decided about queues, which the owner of this node's replicas
+    /// must apply before [`MetadataReplica::conclude`].
+    pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
+        let Unpublished {
+            catalog,
+            index,
+            answers,
+        } = applied;
+        self.use_version(catalog.version());
+        self.setup.client.view().publish(catalog);
+        self.publish_membership();
+        self.published = index;
+        self.answer_barriers();
+        if std::mem::take(&mut self.nodes_changed) {
+            self.update_peers();
+        }
+        for group in std::mem::take(&mut self.recovered_queues) {
+            // Answers that the queue gave before may be lost, so nobody may rely on them.
+            let text = "a queue has gone on without the majority of its replicas";
+            self.setup.directory.end_users(group, text);
+        }
+        self.answers = Some((index, answers));
+        std::mem::take(&mut self.decisions)
+    }
+
+    /// Ends a round after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
+    pub fn conclude(&mut self) {
+        // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
+        if self.joined {
+            self.setup.directory.caught_up();
+        }
+        for drained in std::mem::take(&mut self.drains) {
+            for mailbox in self.setup.directory.mailboxes() {
+                // One message for each group and change.
+                mailbox.always(Inbound::Drains(drained));
+            }
+        }
+        if let Some((index, answers)) = self.answers.take() {
+            self.wait_for_peers(index, answers);
+        }
+    }
+
+    /// Stops retrying a request and returns its waiter, if this incarnation made the request.
+    fn take_waiter(&mut self, request: Request) -> Option<Waiter> {
+        let directory = &self.setup.directory;
+        if (request.node, request.incarnation) != (directory.node(), directory.incarnation()) {
+            return None;
+        }
+        self.requests.remove(&request.id)
+    }
+
+    fn effect(&mut self, effect: Effect, round: &mut Round) {
+        match effect {
+            Effect::Answer { request, outcome } => {
+                if let Some(waiter) = self.take_waiter(request)
+                    && let Some(answer) = waiter.answer
+                {
+                    round.applied.answers.push((answer, outcome));
+                }
+            }
+            // Dropping the waiter tells the requester that the change may or may not have taken effect.
+            Effect::OutcomeUnknown(request) => drop(self.take_waiter(request)),
+            Effect::ExchangeDeclared(exchange) => round.exchanges.push(ExchangeStep::Begin(exchange)),
+            Effect::ExchangeDeleted(exchange) => round.exchanges.push(ExchangeStep::End(exchange.id)),
+            Effect::Bound { exchange, binding } => {
+                let updates = round.updates.entry(exchange.id).or_default();
+                updates.push(Update::Bound(binding));
+            }
+            Effect::Unbound { exchange, binding } => {
+                let updates = round.updates.entry(exchange.id).or_default();
+                updates.push(Update::Unbound(binding));
+            }
+            Effect::QueueDeclared(queue) | Effect::QueuePlaced(queue) => {
+                let known = self.setup.client.view().queue_by_group(queue.group);
+                if known.is_some_and(|known| known.recovery_epoch() < queue.recovery_epoch()) {
+                    self.recovered_queues.push(queue.group);
+                }
+                self.decisions.push(Decision::Placed(queue));
+            }
+            Effect::QueueConfigured(queue) => self.decisions.push(Decision::Configured(queue)),
+            Effect::QueueDeleted(queue) => self.decisions.push(Decision::Deleted(queue.group)),
+            Effect::NodeDrains(node) => self.drains.push(node),
+            Effect::NodesChanged => self.nodes_changed = true,
+            Effect::NodeUp(run) => {
+                if run == self.setup.announce.0 {
+                    self.mark_joined();
+                }
+                let known = self.shell.core().machine().catalog();
+                let known = known.nodes().find(|(_, node)| node.run == run);
+                let from = known.map_or(0, |(_, node)| node.sessions_from);
+                self.setup.directory.marked_alive(run.node, run.incarnation, from);
+                self.run_ended(NodeIncarnation {
+                    node: run.node,
+                    incarnation: run.incarnation.saturating_sub(1),
+                });
+                // This may be the last node that had to be upgraded.
+                self.raise_version();
+            }
+            Effect::NodeDown(run) => {
+                self.run_ended(run);
+                if run.node == self.setup.announce.0.node && run.incarnation >= self.setup.announce.0.incarnation {
+                    self.rejoin();
+                }
+            }
+            Effect::VhostDeleted(name) => self.close_connections(&Deleted::Vhost(name)),
+            Effect::UserDeleted(name) => self.close_connections(&Deleted::User(name)),
+        }
+    }
+
+    /// Tells every connection of this node; those that it concerns close.
+    fn close_connections(&self, deleted: &Deleted) {
+        for session in self.setup.directory.session_mailboxes().0 {
+            // Bounded: only operators delete users and vhosts, and most connections ignore the event.
+            session.always(SessionEvent::Deleted(deleted.clone()));
+        }
+    }
+
+    /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their connections and
+    /// announces the node again.
+    fn rejoin(&mut self) {
+        tracing::warn!("the cluster counted this node as down; its clients' sessions have ended");
+        let (sessions, next) = self.setup.directory.session_mailboxes();
+        // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
+        self.sessions_from = next;
+        for session in sessions {
+            // One message for each connection, which ends with it.
+            let text = "the node was cut off from its cluster".into();
+            session.always(SessionEvent::Close {
+                code: ReplyCode::ConnectionForced,
+                text,
+            });
+        }
+        self.announce();
+    }
+
+    fn announce(&self) {
+        let (run, name, address) = self.setup.announce.clone();
+        self.setup.client.submit_later(Change::NodeUp {
+            run,
+            name,
+            address,
+            directory: self.setup.io.data_dir_id,
+            version: self.setup.io.versions.supported(),
+            sessions_from: self.sessions_from,
+        });
+    }
+
+    /// Called when the metadata list this incarnation as alive, so that all earlier changes have been applied here.
+    fn mark_joined(&mut self) {
+        if std::mem::replace(&mut self.joined, true) {
+            return;
+        }
+        // Wakes the local queue leaders, which have not acted on their placements until now.
+        self.drains.push(self.setup.directory.node());
+        self.decisions.push(Decision::Joined);
+    }
+
+    /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
+    /// it.
+    fn find_own_run(&mut self) {
+        let own = self.setup.announce.0;
+        let catalog = self.shell.core().machine().catalog();
+        let known = catalog.nodes().find(|(id, _)| *id == own.node);
+        let known = known.map(|(_, node)| (node.run.incarnation, node.live));
+        match known {
+            Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
+            Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
+            // Its announcement is repeated until it is answered.
+            Some(_) | None => {}
+        }
+    }
+
+    fn run_ended(&self, run: NodeIncarnation) {
+        self.setup.directory.marked_down(run.node, run.incarnation);
+        for mailbox in self.setup.directory.mailboxes() {
+            mailbox.always(Inbound::RunEnded {
+                node: run.node,
+                incarnation: run.incarnation,
+            });
+        }
+    }
+
+    /// Handles the differences between the published view and a restored state as if they had come from entries.
+    fn restored(&mut self, round: &mut Round) {
+        let catalog = self.shell.core().machine().catalog().clone();
+        let mut effects = Vec::new();
+        catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
+        // The differences include the changes by earlier entries of this round.
+        round.exchanges = vec![ExchangeStep::Reset];
+        round.updates.clear();
+        self.decisions.retain(|decision| matches!(decision, Decision::Joined));
+        for effect in effects {
+            if !matches!(effect, Effect::ExchangeDeleted(_)) {
+                self.effect(effect, round);
+            }
+        }
+        for (id, node) in catalog.nodes() {
+            let (directory, incarnation) = (&self.setup.directory, node.run.incarnation);
+            if node.live {
+                directory.marked_alive(id, incarnation, node.sessions_from);
+            } else {
+                directory.marked_down(id, incarnation);
+            }
+        }
+    }
+
+    fn entered(&mut self, role: Role) {
+        let was = std::mem::replace(&mut self.role, role);
+        if role != Role::Leader || was == Role::Leader {
+            return;
+        }
+        tracing::info!("leads the cluster's metadata");
+        if !self.shell.core().machine().catalog().is_bootstrapped() {
+            self.setup
+                .client
+                .submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
+        }
+        if let Some(recovery) = self.pending_recovery(self.shell.core().machine().catalog()) {
+            let Recovery {
+                survivors,
+                until,
+                cluster_id,
+            } = recovery.clone();
+            tracing::warn!(?survivors, "forced recovery: removing the lost nodes");
+            self.setup.client.submit_later(Change::ForceRecovery {
+                survivors,
+                until,
+                cluster_id,
+            });
+        }
+        // Restarts the timers, so that ticks find the node failures that happened before this replica became the
+        // leader.
+        self.unreachable_ticks.clear();
+    }
+
+    /// Answers once every reachable peer has applied `index`.
+    fn wait_for_peers(&mut self, index: u64, answers: Answers) {
+        if answers.is_empty() {
+            return;
+        }
+        let core = self.shell.core();
+        let catalog = core.machine().catalog();
+        // A node that is still joining serves no clients yet.
+        let serves = |node: NodeId| core.members().contains(&node) || catalog.node(node).is_some_and(|node| node.live);
+        let nodes: BTreeSet<NodeId> = self
+            .peers
+            .iter()
+            .filter(|(node, state)| state.is_up() && serves(**node))
+            .map(|(node, _)| *node)
+            .collect();
+        if nodes.is_empty() {
+            respond(answers);
+            return;
+        }
+        let request = self.next_barrier;
+        self.next_barrier += 1;
+        for node in &nodes {
+            self.setup
+                .directory
+                .tell(*node, Kind::Barrier(Barrier { index, request }));
+        }
+        self.barriers.insert(request, Waiting { nodes, answers, age: 0 });
+    }
+
+    fn passed(&mut self, node: NodeId, request: u64) {
+        let Some(waiting) = self.barriers.get_mut(&request) else {
+            return;
+        };
+        waiting.nodes.remove(&node);
+        if waiting.nodes.is_empty()
+            && let Some(waiting) = self.barriers.remove(&request)
+        {
+            respond(waiting.answers);
+        }
+    }
+
+    fn answer_barriers(&mut self) {
+        let published = self.published;
+        let directory = &self.setup.directory;
+        self.foreign_barriers.retain(|(node, barrier)| {
+            let reached = barrier.index <= published;
+            if reached {
+                directory.tell(
+                    *node,
+                    Kind::BarrierPassed(BarrierPassed {
+                        request: barrier.request,
+                    }),
+                );
+            }
+            !reached
+        });
+    }
+
+    fn forward(&mut self, command: Bytes) {
+        match self.shell.core().leader() {
+            Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
+            Some(leader) => {
+                // If the link refuses the command, a later tick sends it again.
+                let _ = self.setup.directory.post(leader, Port::METADATA, GROUP, command);
+            }
+            None => {}
+        }
+    }
+
+    /// 100 ms have passed. [`MetadataReplica::drive`] must follow.
+    pub fn tick(&mut self) {
+        self.ticks += 1;
+        if self.ticks >= ENDS_TICKS {
+            self.ticks = 0;
+            self.setup.directory.repeat_ends();
+            self.transfer_leadership();
+            self.rounds += 1;
+            if self.rounds.is_multiple_of(RAISE_ROUNDS) {
+                self.raise_version();
+            }
+        }
+        let mut again = Vec::new();
+        self.requests.retain(|_, waiter| {
+            waiter.age += 1;
+            if waiter.age % REPEAT_TICKS == 0 {
+                again.push(waiter.command.clone());
+            }
+            waiter.answer.is_none() || waiter.age < WAIT_TICKS
+        });
+        for command in again {
+            self.forward(command);
+        }
+        let mut late = Vec::new();
+        for (request, waiting) in &mut self.barriers {
+            waiting.age += 1;
+            if waiting.age >= BARRIER_TICKS {
+                late.push(*request);
+            }
+        }
+        for request in late {
+            if let Some(waiting) = self.barriers.remove(&request) {
+                tracing::warn!(nodes = ?waiting.nodes, "nodes are slow to apply a metadata change");
+                respond(waiting.answers);
+            }
+        }
+        self.watch_nodes();
+        self.detect_removal();
+        self.shell.handle(Event::Tick);
+        self.leaving.retain(|_, ticks| {
+            *ticks += 1;
+            *ticks < LEAVING_TICKS
+        });
+        self.reconfigure();
+    }
+
+    /// Proposes to mark live nodes as down if their incarnation has certainly ended, or if they have been unreachable
+    /// for long. That includes nodes that this one never reached.
+    fn watch_nodes(&mut self) {
+        let catalog = self.setup.client.view().catalog();
+        let own = self.setup.directory.node();
+        let mut absent = std::mem::take(&mut self.unreachable_ticks);
+        absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
+        for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
+            let run = known.run;
+            let ended = match self.peers.get(&id) {
+                Some(PeerState::Up { .. }) => {
+                    absent.remove(&id);
+                    continue;
+                }
+                Some(PeerState::Dead { incarnation }) => *incarnation >= run.incarnation,
+                Some(PeerState::Unreachable { .. }) | None => false,
+            };
+            let ticks = absent.entry(id).or_default();
+            *ticks = ticks.saturating_add(1);
+            let since = if ended {
+                ticks.saturating_sub(1)
+            } else if *ticks >= self.setup.down_after_ticks {
+                *ticks - self.setup.down_after_ticks
+            } else {
+                continue;
+            };
+            if since % REPEAT_END_TICKS == 0 {
+                self.end_run(run);
+            }
+        }
+        self.unreachable_ticks = absent;
+    }
+
+    /// Takes in one message. [`MetadataReplica::drive`] must follow.
+    pub fn handle(&mut self, message: Inbound) {
+        match message {
+            Inbound::Group(event) => self.shell.handle(event),
+            Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
+            Inbound::Leaves(node) => drop(self.leaving.insert(node, 0)),
+            Inbound::Batch { bytes, .. } => {
+                if self.role == Role::Leader {
+                    self.pending.push(bytes);
+                }
+            }
+            Inbound::Describe { answer, .. } => {
+                let status = self.shell.status();
+                let description = crate::directory::Description {
+                    group: GROUP,
+                    node: self.setup.directory.node(),
+                    role: if self.role == Role::Leader {
+                        "leader"
+                    } else {
+                        "follower"
+                    },
+                    leader: status.leader,
+                    raft: Some(status),
+                    voters: self.shell.core().members().to_vec(),
+                    learners: self.shell.core().learners().to_vec(),
+                    may_have_lost_log: self.shell.core().may_have_lost_log(),
+                    is_pair: self.shell.core().is_pair(),
+                    recovery_epoch: self.shell.core().recovery_epoch(),
+                    ..crate::directory::Description::default()
+                };
+                let _ = answer.send(description);
+            }
+            Inbound::Stop { .. }
+            | Inbound::Browse { .. }
+            | Inbound::Tail { .. }
+            | Inbound::Resync(_)
+            | Inbound::RunEnded { .. }
+            | Inbound::LinkReset(_)
+            | Inbound::LinkWritable(_)
+            | Inbound::LeaderQuery(_)
+            | Inbound::Configured(_)
+            | Inbound::Placed(_)
+            | Inbound::ReplicaQuery(_)
+            | Inbound::ReplicaIs { .. }
+            | Inbound::Drains(_)
+            | Inbound::Restart(_)
+            | Inbound::Resume
+            | Inbound::Retire(_) => {}
+        }
+    }
+
+    /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
+    pub fn submit(&mut self, message: Submit) {
+        let Submit {
+            request: Request { id, .. },
+            command,
+            answer,
+        } = message;
+        if self.requests.len() >= WAITING_MAX {
+            // Dropping the answer tells the waiter.
+            return;
+        }
+        self.requests.insert(
+            id,
+            Waiter {
+                command: command.clone(),
+                answer,
+                age: 0,
+            },
+        );
+        self.forward(command);
+    }
+
+    /// Handles an event from another node. [`MetadataReplica::drive`] must follow.
+    pub fn news(&mut self, news: News) {
+        match news {
+            News::Peer { node, state } => self.peer_changed(node, state),
+            News::Introduced(other) => self.introduced(other),
+            News::BarrierAsked(node, barrier) => {
+                self.foreign_barriers.push((node, barrier));
+                self.answer_barriers();
+            }
+            News::BarrierPassed(node, passed) => self.passed(node, passed.request),
+        }
+    }
+
+    fn peer_changed(&mut self, node: NodeId, state: PeerState) {
+        self.peers.insert(node, state);
+        if !matches!(state, PeerState::Up { .. }) {
+            let waiting: Vec<u64> = self.barriers.keys().copied().collect();
+            for request in waiting {
+                self.passed(node, request);
+            }
+        }
+        if let PeerState::Dead { incarnation } = state {
+            self.end_run(NodeIncarnation { node, incarnation });
+        }
+    }
+
+    fn end_run(&self, run: NodeIncarnation) {
+        if self.role == Role::Leader {
+            self.setup.client.submit_later(Change::NodeDown { run });
+        }
+    }
+}
+
+fn respond(answers: Answers) {
+    for (answer, outcome) in answers {
+        // The requester may have stopped waiting.
+        let _ = answer.send(outcome);
+    }
+}
+
+/// Checks that this build supports the agreed entry version, which any leader may use from now on.
+fn check_agreed(setup: &Setup, core: &GroupCore<MetadataMachine>) -> Result<(), Error> {
+    let agreed = core.machine().catalog().version();
+    group::check_version(GROUP, core.status().applied, agreed, &setup.io.versions)
+}

@@ -1,0 +1,313 @@
+//! Compares what this node knows about its cluster with what other nodes say when they connect.
+//!
+//! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the nodes from its
+//! configuration if they have no data either. So nodes introduce themselves on every new link ([`Introduction`]), and
+//! this module decides what follows:
+//!
+//! ```text
+//! this node has ...           the other node lists it           the other node does not list it
+//! no data                     waits for the leader to send it   stops, unless another node lists it
+//!                             the data
+//! data, but no cluster id     waits for its leader; stops if    stops if it missed a forced recovery
+//!                             it missed a forced recovery
+//! another cluster's id        stops if its own cluster was      nothing: the link is refused
+//!                             never used
+//! the same cluster's id       stops if it missed a forced recovery
+//! ```
+
+use std::fmt;
+
+use warren_cluster::NodeId;
+use warren_cluster::transport::{Introduction, MembershipView, Peer, PeerState, Relation};
+use warren_core::metadata::{Catalog, Vhost, predeclared, recovery_epoch_of};
+
+use super::MetadataReplica;
+
+/// Ticks after which a node without data stops if no node lists it. Until then it may have been told so by a node that
+/// has not yet applied the command that added it.
+const UNLISTED_TICKS: u32 = 100;
+/// Maximum number of nodes whose introductions are kept.
+const INTRODUCTIONS_MAX: usize = 256;
+
+/// Why this node cannot be a member of the cluster that exists. Only an operator can solve it. Each variant has the
+/// name of the node that reported the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// This node has no data, and the cluster does not list it.
+    NotAMember(String),
+    /// The cluster lists this node, which has bootstrapped a second cluster. Nobody has used that one.
+    SecondCluster(String),
+    /// There was a forced recovery of the cluster, and this node did not take part in it.
+    MissedRecovery(String),
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotAMember(by) => write!(
+                f,
+                "node '{by}' is a member of a cluster of this name already. This node has no data, and is not a member: \
+                 let it join with an empty data directory and cluster.join = true, or with warrenctl join_cluster"
+            ),
+            Self::SecondCluster(by) => write!(
+                f,
+                "node '{by}' is a member of a cluster of this name, which lists this node as a member as well. But this \
+                 node has created a second cluster, which is empty: start it again with an empty data directory, and it \
+                 gets its data from the other nodes"
+            ),
+            Self::MissedRecovery(by) => write!(
+                f,
+                "node '{by}' has gone on without the majority of the nodes after a forced recovery, in which this node \
+                 did not take part. If it was given up, let it join again with an empty data directory. If it is one of \
+                 the survivors, run recover_lost_majority on it as well, unless it had lost its disk"
+            ),
+        }
+    }
+}
+
+/// A node that does not know of any cluster.
+struct Clusterless {
+    /// It has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
+    may_bootstrap: bool,
+    /// See [`GroupCore::may_have_lost_log`](warren_cluster::group::GroupCore::may_have_lost_log).
+    may_have_lost_log: bool,
+    /// The recovery epoch of its metadata replica.
+    recovery_epoch: u64,
+}
+
+impl Clusterless {
+    /// The conflict, if any, when a member of a cluster does not list this node.
+    fn unlisted_by(&self, other: &Introduction) -> Option<Conflict> {
+        if self.may_bootstrap {
+            return Some(Conflict::NotAMember(other.name.clone()));
+        }
+        // It bootstrapped the cluster with the others, and was given up before it had applied the cluster's id. The
+        // survivors ignore its messages, so it would wait forever.
+        missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
+            .then(|| Conflict::MissedRecovery(other.name.clone()))
+    }
+}
+
+/// Whether the other node knows of a later forced recovery than this node's metadata replica. A replica that may have
+/// lost its log has missed nothing: it learns the epoch when the leader sends it the data.
+fn missed_recovery(other: &Introduction, may_have_lost_log: bool, recovery_epoch: u64) -> bool {
+    !may_have_lost_log && other.recovery_epoch > Some(recovery_epoch)
+}
+
+impl MetadataReplica {
+    /// Why the node must stop, if it must.
+    pub fn conflict(&self) -> Option<&Conflict> {
+        self.conflict.as_ref()
+    }
+
+    /// Updates the membership that the links announce to peers. If it has changed, compares it again with what each
+    /// peer has announced.
+    pub(super) fn publish_membership(&mut self) {
+        let catalog = self.setup.client.view().catalog();
+        // A replica that started without data may not know the recovery epoch yet. The cluster id contains it.
+        let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
+        self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
+        let core = self.shell.core();
+        // The group's members too: one of the first nodes may not have announced itself yet.
+        let members = core.members().iter().chain(core.learners()).copied();
+        let nodes = catalog.nodes().map(|(node, _)| node).chain(members);
+        let recovery = self.pending_recovery(&catalog);
+        let survives = |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
+        let view = MembershipView {
+            cluster_id: catalog.cluster_id().to_owned(),
+            recovery_epoch: core.recovery_epoch(),
+            nodes: nodes.filter(|node| survives(node) && !catalog.is_gone(*node)).collect(),
+            is_up_to_date: self.joined,
+        };
+        if self.setup.membership.set(view) {
+            let introductions: Vec<Introduction> = self.introductions.values().cloned().collect();
+            for other in &introductions {
+                self.compare(other);
+            }
+        }
+    }
+
+    /// Another node has introduced itself.
+    pub(super) fn introduced(&mut self, other: Introduction) {
+        if other.node == 0 || other.node == self.setup.directory.node() {
+            return;
+        }
+        if self.introductions.len() < INTRODUCTIONS_MAX || self.introductions.contains_key(&other.node) {
+            self.introductions.insert(other.node, other.clone());
+        }
+        self.compare(&other);
+    }
+
+    /// Compares what this node knows with what the other one says.
+    fn compare(&mut self, other: &Introduction) {
+        if other.cluster_id.is_empty() {
+            // It may know of a forced recovery already, and not have applied the new cluster id yet.
+            let core = self.shell.core();
+            if missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
+                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
+            }
+            return;
+        }
+        let own = self.setup.membership.view();
+        if own.cluster_id.is_empty() {
+            return self.compare_without_cluster(other);
+        }
+        let lists_us = other.lists_us == Some(true);
+        let catalog = self.setup.client.view().catalog();
+        let is_known = catalog.node(other.node).is_some();
+        match own.relation_to(other) {
+            Relation::OtherCluster if lists_us && !is_known && is_unused(&catalog) => {
+                self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
+            }
+            Relation::NewerEpoch => self.conflict = Some(Conflict::MissedRecovery(other.name.clone())),
+            // It joined while this node was down. It may be the leader now, and this node can only catch up if it is
+            // connected to the leader.
+            Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
+                self.learn_peer(other);
+            }
+            // The transport refuses links between nodes of different clusters or epochs, and logs it.
+            Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
+        }
+    }
+
+    /// The other node knows a cluster, and this one does not.
+    fn compare_without_cluster(&mut self, other: &Introduction) {
+        match other.lists_us {
+            Some(true) => {
+                let recovery_epoch = other.recovery_epoch.unwrap_or(0);
+                let awaits_data = self.shell.core_mut().await_existing_group(recovery_epoch);
+                let core = self.shell.core();
+                // A replica with data waits for its leader, whose messages it ignores if their epochs differ.
+                if !awaits_data && missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
+                    self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
+                }
+                self.learn_peer(other);
+            }
+            Some(false) => {
+                let is_listed = self.introductions.values().any(|other| other.lists_us == Some(true));
+                let core = self.shell.core();
+                let own = Clusterless {
+                    may_bootstrap: self.would_bootstrap() && !is_listed,
+                    may_have_lost_log: core.may_have_lost_log(),
+                    recovery_epoch: core.recovery_epoch(),
+                };
+                if let Some(conflict) = own.unlisted_by(other) {
+                    self.conflict = Some(conflict);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Whether the replica holds no entry, and has not been sent the group's data yet.
+    fn has_no_data(&self) -> bool {
+        let core = self.shell.core();
+        core.may_have_lost_log() && core.status().last_index == 0
+    }
+
+    /// A tick. Stops a node without data that joined a cluster, and was removed from it before it got the data.
+    pub(super) fn detect_removal(&mut self) {
+        let unlisted_by = self.introductions.values().find(|other| other.lists_us == Some(false));
+        // Nodes that are down do not count: they may have missed the removal.
+        let is_up = |other: &Introduction| matches!(self.peers.get(&other.node), Some(PeerState::Up { .. }));
+        let is_listed = self
+            .introductions
+            .values()
+            .any(|other| other.lists_us == Some(true) && is_up(other));
+        match unlisted_by {
+            Some(by) if self.has_no_data() && !is_listed => {
+                self.unlisted_ticks += 1;
+                if self.unlisted_ticks >= UNLISTED_TICKS {
+                    self.conflict = Some(Conflict::NotAMember(by.name.clone()));
+                }
+            }
+            _ => self.unlisted_ticks = 0,
+        }
+    }
+
+    /// Whether this node would bootstrap a cluster with the nodes of its configuration.
+    fn would_bootstrap(&self) -> bool {
+        self.has_no_data() && !self.setup.members.is_empty()
+    }
+
+    /// Connects to a member of this node's cluster that the metadata here do not list yet.
+    fn learn_peer(&mut self, other: &Introduction) {
+        let peer = Peer {
+            node: other.node,
+            name: other.name.clone(),
+            address: other.address.clone(),
+        };
+        let known = self.setup.peers.iter().position(|known| known.node == other.node);
+        match known {
+            _ if peer.address.is_empty() => return,
+            Some(at) if has_rejoined(&self.setup.client.view().catalog(), other) => self.setup.peers[at] = peer,
+            // An address from this node's configuration takes precedence: the other node may be reached by a different
+            // one from here.
+            Some(_) => {}
+            None => self.setup.peers.push(peer),
+        }
+        // Also if the peer was known: the transport does not connect to removed nodes until it has rejoined.
+        self.update_peers();
+    }
+}
+
+/// Whether a node that was removed from the cluster has joined it again with a new data directory, and this node's
+/// metadata do not show that yet.
+pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
+    other.lists_us == Some(true) && catalog.is_gone(other.node) && !catalog.is_forgotten(other.node, other.data_dir_id)
+}
+
+/// Whether the cluster has nothing but what it was bootstrapped with.
+fn is_unused(catalog: &Catalog) -> bool {
+    let mut vhosts = catalog.vhosts();
+    let is_added = |exchange: &str| predeclared(exchange).is_none() && !exchange.is_empty();
+    let is_empty = |vhost: &Vhost| {
+        let mut exchanges = catalog.exchanges(&vhost.name);
+        let policies = [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());
+        !exchanges.any(|exchange| is_added(&exchange.name)) && policies == [0, 0]
+    };
+    let has_first_vhost_only = vhosts.next().is_none_or(|vhost| is_empty(vhost)) && vhosts.next().is_none();
+    has_first_vhost_only
+        && catalog.all_queues().next().is_none()
+        && catalog.users().count() <= 1
+        && catalog.parameters().next().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_was_given_up_before_it_knew_the_cluster_id_stops() {
+        let other = |recovery_epoch| Introduction {
+            name: "other".to_owned(),
+            lists_us: Some(false),
+            recovery_epoch,
+            ..Introduction::default()
+        };
+        let missed = Some(Conflict::MissedRecovery("other".to_owned()));
+        let not_a_member = Some(Conflict::NotAMember("other".to_owned()));
+        for (may_bootstrap, may_have_lost_log, recovery_epoch, theirs, conflict) in [
+            (false, false, 0, Some(1 << 56), &missed),
+            (false, false, 1 << 56, Some(2 << 56), &missed),
+            // Both know the same recovery: the leader sends the rest of the log.
+            (false, false, 1 << 56, Some(1 << 56), &None),
+            (false, false, 0, None, &None),
+            // It has no data that could be outdated, and may still be added.
+            (false, true, 0, Some(1 << 56), &None),
+            (true, true, 0, Some(1 << 56), &not_a_member),
+            (true, true, 0, None, &not_a_member),
+        ] {
+            let own = Clusterless {
+                may_bootstrap,
+                may_have_lost_log,
+                recovery_epoch,
+            };
+            assert_eq!(
+                own.unlisted_by(&other(theirs)),
+                *conflict,
+                "{may_bootstrap} {may_have_lost_log} {recovery_epoch} {theirs:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! What this replica does about the cluster's nodes: it tells the transport who they are and where, gives each of them
+//! a replica of the metadata, and raises the entry version once all of them support the next one.
+
+use warren_cluster::NodeId;
+use warren_cluster::group::{Event, Role, TargetMembers};
+use warren_cluster::transport::Peer;
+use warren_core::metadata::{Catalog, Change};
+
+use super::membership::has_rejoined;
+use super::{MetadataReplica, Recovery};
+
+impl MetadataReplica {
+    /// From now on this node's leaders write entries of that version.
+    pub(super) fn use_version(&self, version: u16) {
+        let versions = &self.setup.io.versions;
+        if version > versions.agreed() {
+            tracing::info!(
+                version,
+                supported = versions.supported(),
+                "the cluster's entries are of a new version"
+            );
+            versions.agree(version);
+        }
+    }
+
+    /// Proposes the newest entry version that every node of the cluster supports, if this replica leads.
+    pub(super) fn raise_version(&mut self) {
+        let core = self.shell.core();
+        let catalog = core.machine().catalog();
+        let members: Vec<NodeId> = core.members().iter().chain(core.learners()).copied().collect();
+        // After a rollback, the catalog lists this node's previous build until its announcement is applied.
+        let version = catalog.supported(&members).min(self.setup.io.versions.supported());
+        if self.role == Role::Leader && version > catalog.version() {
+            let nodes = catalog.nodes().map(|(_, node)| node.run).collect();
+            self.setup.client.submit_later(Change::RaiseVersion { version, nodes });
+        }
+    }
+
+    /// Whether the cluster has removed this node for good.
+    pub fn is_forgotten(&self) -> bool {
+        let catalog = self.setup.client.view().catalog();
+        catalog.is_forgotten(self.setup.directory.node(), self.setup.io.data_dir_id)
+    }
+
+    /// The forced recovery that an operator ordered, as long as the metadata do not show it.
+    pub(super) fn pending_recovery(&self, catalog: &Catalog) -> Option<&Recovery> {
+        let recovery = self.setup.recovery.as_ref();
+        recovery.filter(|recovery| recovery.cluster_id != catalog.cluster_id())
+    }
+
+    /// Tells the transport which nodes to connect to: those of the metadata, and those that this node knew before.
+    pub(super) fn update_peers(&self) {
+        let catalog = self.setup.client.view().catalog();
+        let own = self.setup.directory.node();
+        let has_joined = |node| catalog.node(node).is_some_and(|known| known.joined > 0);
+        let mut peers = self.setup.peers.clone();
+        peers.retain(|peer| {
+            // The first nodes of a cluster reach each other at the addresses of their configuration. The address of a
+            // node that joined later is in the metadata, and such a node learned the addresses of the others only once.
+            let has_newer_address = catalog.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
+            let is_back = |introduction| has_rejoined(&catalog, introduction);
+            let is_removed = catalog.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);
+            !is_removed && !has_newer_address
+        });
+        for (node, known) in catalog.nodes() {
+            if !peers.iter().any(|peer| peer.node == node) {
+                peers.push(Peer {
+                    node,
+                    name: known.name.clone(),
+                    address: known.address.clone(),
+                });
+            }
+        }
+        let recovery = self.pending_recovery(&catalog);
+        let survives = |node| recovery.is_none_or(|recovery| recovery.survivors.contains(&node));
+        peers.retain(|peer| peer.node != own && survives(peer.node));
+        let forgotten = catalog.forgotten().map(|(node, forgotten)| (node, forgotten.until));
+        let transport = &self.setup.io.transport;
+        transport.set_forgotten(forgotten.collect());
+        transport.set_peers(peers);
+    }
+
+    /// Extends the metadata's group to all nodes of the cluster, if this replica leads it. Nodes that are down are not
+    /// added yet: the group would wait for them, and others could not leave meanwhile.
+    pub(super) fn reconfigure(&mut self) {
+        if self.role != Role::Leader {
+            return;
+        }
+        let core = self.shell.core();
+        let catalog = core.machine().catalog();
+        let is_up = |node: &NodeId| self.peers.get(node).is_some_and(|state| state.is_up());
+        let nodes = catalog.nodes().map(|(node, _)| node).filter(is_up);
+        let mut voters: Vec<NodeId> = core.members().iter().copied().chain(nodes).collect();
+        voters.retain(|node| !catalog.is_gone(*node) && !self.leaving.contains_key(node));
+        voters.sort_unstable();
+        voters.dedup();
+        let target = TargetMembers {
+            voters: &voters,
+            preferred_leader: 0,
+            placement_epoch: catalog.membership_epoch(),
+        };
+        self.shell.reconfigure(&target, &voters);
+    }
+
+    /// Whether this node is in maintenance mode.
+    pub fn drains(&self) -> bool {
+        let own = self.setup.directory.node();
+        let catalog = self.setup.client.view().catalog();
+        catalog.nodes().any(|(node, known)| node == own && known.draining)
+    }
+
+    /// Transfers the leadership of the metadata's group away from a node in maintenance mode, if another node can lead.
+    pub(super) fn transfer_leadership(&mut self) {
+        if self.role != Role::Leader || !self.drains() {
+            return;
+        }
+        let catalog = self.setup.client.view().catalog();
+        let own = self.setup.directory.node();
+        let core = self.shell.core();
+        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
+        let can_lead = |node: &NodeId| *node != own && !drains(*node) && core.has_caught_up(*node);
+        if let Some(successor) = core.members().iter().copied().find(can_lead) {
+            self.shell.handle(Event::TransferLeader(successor));
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The shell of [`Replicas`]: looks up what is stored, starts actors, tells them what concerns them, and deletes what
+//! removed replicas leave.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use actix::Message;
+use warren_cluster::GroupId;
+use warren_cluster::group::shell::Io;
+use warren_cluster::log::writer::Persisted;
+use warren_core::metadata::{NodeIncarnation, Queue, View};
+use warren_proto::node::{ReplicaIs, node_message::Kind};
+
+use super::metadata::Decision;
+use super::{Effect, Event, Replicas, Stored};
+use crate::directory::{Directory, Inbound};
+use crate::mailbox::Post;
+
+/// Starts the actors of queues: on this node's threads, or in a simulation.
+pub trait Start {
+    /// Starts the actor. `register` is given its mailbox first: the log writer may answer the actor's first write
+    /// before this returns, and a group with a single replica waits for that answer for ever.
+    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>));
+}
+
+/// What other threads report about replicas.
+#[derive(Clone, Debug, Message)]
+#[rtype(result = "()")]
+pub enum Notice {
+    /// The data of a removed replica is deleted.
+    Retired(GroupId),
+}
+
+/// Tells the owner when the log writer has deleted a removed replica's data.
+struct Retired(Post<Notice>);
+
+impl Persisted for Retired {
+    fn persisted(&self, group: GroupId, _: u64) {
+        // One for each replica that was removed.
+        self.0.always(Notice::Retired(group));
+    }
+}
+
+/// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed replicas.
+pub struct Owner<S> {
+    replicas: Replicas,
+    starts: S,
+    directory: Arc<Directory>,
+    view: View,
+    io: Io,
+    retired: Arc<dyn Persisted>,
+}
+
+impl<S: Start> Owner<S> {
+    /// Creates the owner for the incarnation `run`. The caller must pass messages from `notices` to [`Owner::notice`].
+    pub fn new(
+        run: NodeIncarnation,
+        starts: S,
+        directory: Arc<Directory>,
+        view: View,
+        io: Io,
+        notices: Post<Notice>,
+    ) -> Self {
+        Self {
+            replicas: Replicas::new(run),
+            starts,
+            directory,
+            view,
+            io,
+            retired: Arc::new(Retired(notices)),
+        }
+    }
+
+    /// The pure part, for reads.
+    pub fn replicas(&self) -> &Replicas {
+        &self.replicas
+    }
+
+    /// Does what the metadata have decided. The published view must show it already.
+    pub fn obey(&mut self, decisions: Vec<Decision>) {
+        let deleted = decisions.iter().filter_map(|decision| match decision {
+            Decision::Deleted(group) => Some(*group),
+            Decision::Placed(_) | Decision::Configured(_) | Decision::Joined => None,
+        });
+        let deleted: BTreeSet<GroupId> = deleted.collect();
+        for decision in decisions {
+            let event = match decision {
+                // A queue that is declared and deleted in the same round never starts.
+                Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
+                Decision::Placed(queue) => Event::Placed {
+                    stored: self.stored(&queue),
+                    queue,
+                },
+                Decision::Configured(queue) => Event::Configured(queue),
+                Decision::Deleted(group) => Event::Deleted(group),
+                Decision::Joined => Event::Joined { stored: self.groups() },
+            };
+            self.handle(event);
+        }
+    }
+
+    /// Takes in what another thread reports.
+    pub fn notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Retired(group) => self.handle(Event::Retired(group)),
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        let mut effects = Vec::new();
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            self.replicas.handle(event, &mut effects);
+            for effect in effects.drain(..) {
+                events.extend(self.perform(effect));
+            }
+        }
+    }
+
+    /// Performs an effect. Returns an event if one results immediately.
+    fn perform(&mut self, effect: Effect) -> Option<Event> {
+        // One message for each decision: bounded by what operators and nodes do, not by what clients send.
+        match effect {
+            Effect::Start(queue) => {
+                let group = queue.group;
+                let directory = &self.directory;
+                self.starts.start(queue, |mailbox| directory.register(group, mailbox));
+            }
+            Effect::Place(queue) => self.directory.deliver_always(queue.group, Inbound::Placed(queue)),
+            Effect::Configure(queue) => self.directory.deliver_always(queue.group, Inbound::Configured(queue)),
+            Effect::Retire(group) => {
+                if let Some(mailbox) = self.directory.replica_removed(group) {
+                    mailbox.always(Inbound::Retire(self.retired.clone()));
+                }
+            }
+            Effect::RetireStored(group) => {
+                if let Err(error) = self.io.retire_stored(group, self.retired.clone()) {
+                    tracing::warn!(group, %error, "the remaining state of a removed replica cannot be read");
+                    return Some(Event::Retired(group));
+                }
+            }
+            Effect::Delete(group) => {
+                if let Some(mailbox) = self.directory.queue_gone(group) {
+                    mailbox.always(Inbound::Stop { delete: true });
+                }
+            }
+            Effect::DeleteStored(group) => {
+                // Most groups were never here.
+                if self.io.is_stored(group).unwrap_or(true) {
+                    self.io.delete_stored(group);
+                }
+            }
+            Effect::TellGivenUp(queue) => {
+                let others = queue.replicas().iter().filter(|other| **other != self.io.node);
+                for other in others {
+                    let group = queue.group;
+                    self.directory.tell(
+                        *other,
+                        Kind::ReplicaIs(ReplicaIs {
+                            group,
+                            placement_epoch: 0,
+                        }),
+                    );
+                }
+            }
+        }
+        None
+    }
+
+    fn stored(&self, queue: &Queue) -> Option<Stored> {
+        if queue.is_transient() {
+            return None;
+        }
+        // A read error is ignored here. It is reported when the replica is opened.
+        let state = self.io.stored(queue.group).ok().flatten()?;
+        Some(Stored {
+            placement_epoch: state.placement_epoch,
+            recovery_epoch: state.recovery_epoch,
+        })
+    }
+
+    fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {
+        let groups = self.io.stored_groups().unwrap_or_default();
+        let queues = groups
+            .into_iter()
+            .filter(|group| *group != warren_core::metadata::GROUP);
+        queues.map(|group| (group, self.view.queue_by_group(group))).collect()
+    }
+}

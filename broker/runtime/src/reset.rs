@@ -1,0 +1,139 @@
+//! `reset`: a node leaves its cluster and deletes its data.
+//!
+//! ```text
+//! a cluster of one:  write DATA_DIR/reset ─▶ delete the log and the other files ─▶ delete DATA_DIR/reset
+//! with other nodes:  the node starts again as a member, without clients (Stage::Leaves)
+//!                    ─▶ another node moves its replicas away and removes it from the cluster
+//!                    ─▶ write DATA_DIR/reset, and so on
+//! ```
+//!
+//! If the process ends in between, the next start finds DATA_DIR/reset and deletes the rest.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use anyhow::Context as _;
+
+use crate::data_dir::{DIRECTORY, JOINED, LOG, RECOVERED, store_number};
+use crate::stage::Stage;
+
+/// The name of the marker file for a pending reset.
+const MARK: &str = "reset";
+/// This file exists from a reset until the node is a member of a cluster again.
+pub const BLANK: &str = "blank";
+
+/// Deletes a node's data. The incarnation stays, because the next one must be greater.
+pub fn empty(data_dir: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
+    mark(data_dir)?;
+    finish(data_dir)
+}
+
+/// Makes the next start delete the node's data.
+pub fn mark(data_dir: &Path) -> anyhow::Result<()> {
+    // Two threads may learn at the same time that the node has left its cluster.
+    static MARKING: Mutex<()> = Mutex::new(());
+    let _alone = MARKING.lock().unwrap_or_else(PoisonError::into_inner);
+    let path = data_dir.join(MARK);
+    if path.exists() {
+        return Ok(());
+    }
+    store_number(&path, 1)
+}
+
+/// Completes a reset that this process or an earlier one has begun. To be called before the directory is used.
+pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
+    if !data_dir.join(MARK).exists() {
+        return Ok(());
+    }
+    store_number(&data_dir.join(BLANK), 1)?;
+    for name in [LOG, JOINED, RECOVERED, DIRECTORY, MARK] {
+        let path = data_dir.join(name);
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
+        };
+        match removed {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("{} cannot be removed", path.display()));
+            }
+            Ok(()) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Whether the node was reset and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a cluster,
+/// it joins that one, like a RabbitMQ node with peer discovery.
+pub fn is_blank(data_dir: &Path) -> bool {
+    data_dir.join(BLANK).exists()
+}
+
+/// The node is a member of a cluster.
+pub fn belongs(data_dir: &Path) {
+    // Usually there is no such file. If it stays, it has no effect, because the node has data.
+    let _ = std::fs::remove_file(data_dir.join(BLANK));
+}
+
+/// A node that was reset has found a cluster that did not answer when it started: restarts the node, which then joins.
+/// Returns only if that fails.
+pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
+    match mark(data_dir) {
+        Ok(()) => Stage::Serves.enter().into(),
+        Err(error) => error,
+    }
+}
+
+/// The cluster has removed this node: restarts the process as that of a stopped node without data. Returns only if that
+/// fails.
+pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
+    // The files are still open here, so the restarted process deletes them.
+    match mark(data_dir) {
+        Ok(()) => Stage::Stopped { failed: None }.enter().into(),
+        Err(error) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data_dir::INCARNATION;
+
+    #[test]
+    fn a_reset_goes_on_where_it_was_interrupted() {
+        let path = std::env::temp_dir().join(format!("warren-reset.{}", std::process::id()));
+        // What an earlier run may have left.
+        let _ = std::fs::remove_dir_all(&path);
+        let fill = || {
+            std::fs::create_dir_all(path.join(LOG).join("deep")).expect("a temporary directory can be made");
+            for name in [INCARNATION, DIRECTORY, JOINED, RECOVERED, "foreign"] {
+                std::fs::write(path.join(name), "7").expect("it can be written");
+            }
+        };
+        let left = || {
+            let names = std::fs::read_dir(&path).expect("it is there");
+            let mut names: Vec<String> = names
+                .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+                .collect();
+            names.sort();
+            names
+        };
+        fill();
+        finish(&path).expect("there is nothing to do");
+        assert!(path.join(LOG).exists());
+        mark(&path).expect("it can be written");
+        // As if the process had ended in between.
+        std::fs::remove_file(path.join(JOINED)).expect("it is there");
+        finish(&path).expect("it goes on");
+        assert_eq!(left(), [BLANK, "foreign", INCARNATION]);
+        assert!(is_blank(&path));
+        belongs(&path);
+        assert!(!is_blank(&path));
+        fill();
+        empty(&path).expect("it can be removed");
+        assert_eq!(left(), [BLANK, "foreign", INCARNATION]);
+        std::fs::remove_dir_all(path).expect("it is there");
+    }
+}

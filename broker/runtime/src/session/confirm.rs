@@ -1,0 +1,181 @@
+//! Publisher confirms of one channel: collects the answers of queues and packs them into as few acks and
+//! nacks as possible.
+//!
+//! Each publish gets the next sequence number and waits for every queue that it was routed to. It is acked once all
+//! queues have confirmed it, and nacked as soon as one has refused it. Queues that end before they answer do not count,
+//! unless there was no other: then nobody has the message, and it is nacked. An ack with `multiple` covers all numbers up to
+//! one below the lowest that still waits. Refused numbers in that range were nacked before.
+
+use std::collections::VecDeque;
+
+/// A confirm to send to the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Confirm {
+    /// Its queues have the message, or it was unroutable.
+    Ack {
+        /// The publish's sequence number.
+        tag: u64,
+        /// Whether it acknowledges all lower numbers too.
+        multiple: bool,
+    },
+    /// The message may be missing in one of its queues.
+    Nack {
+        /// The publish's sequence number.
+        tag: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Slot {
+    /// This number of queues have not answered.
+    Waiting {
+        queues: u32,
+        /// Whether a queue has confirmed it.
+        is_held: bool,
+    },
+    /// All queues have confirmed it, and the client was not told yet.
+    Acked,
+    /// The client was told, or a confirm for this number alone is about to be sent.
+    Done,
+}
+
+/// The publishes of a channel in confirm mode that the client was not told about.
+#[derive(Debug)]
+pub(super) struct Confirms {
+    /// The sequence number of `slots[0]`.
+    lowest: u64,
+    slots: VecDeque<Slot>,
+    /// Numbers refused since the last [`Confirms::drain`], in no particular order.
+    refused: Vec<u64>,
+    /// Numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    acked: Vec<u64>,
+}
+
+impl Default for Confirms {
+    fn default() -> Self {
+        Self {
+            lowest: 1,
+            slots: VecDeque::new(),
+            refused: Vec::new(),
+            acked: Vec::new(),
+        }
+    }
+}
+
+impl Confirms {
+    /// Adds a publish that was routed to this number of queues, and returns its sequence number. Without any queue it
+    /// is acknowledged at once.
+    pub(super) fn publish(&mut self, queues: u32) -> u64 {
+        let tag = self.lowest + self.slots.len() as u64;
+        if queues == 0 {
+            self.slots.push_back(Slot::Acked);
+            self.acked.push(tag);
+        } else {
+            self.slots.push_back(Slot::Waiting { queues, is_held: false });
+        }
+        tag
+    }
+
+    /// Number of publishes that the client was not told about.
+    pub(super) fn unfinished_len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// One queue has confirmed the publish.
+    pub(super) fn confirmed(&mut self, tag: u64) {
+        self.answered(tag, true);
+    }
+
+    /// One queue has ended, and may not have had the publish.
+    pub(super) fn lost(&mut self, tag: u64) {
+        self.answered(tag, false);
+    }
+
+    fn answered(&mut self, tag: u64, holds: bool) {
+        if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
+            && let Slot::Waiting { queues, is_held } = slot
+        {
+            *queues -= 1;
+            *is_held |= holds;
+            match (*queues, *is_held) {
+                (0, true) => {
+                    *slot = Slot::Acked;
+                    self.acked.push(tag);
+                }
+                (0, false) => {
+                    *slot = Slot::Done;
+                    self.refused.push(tag);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// One queue has refused the publish. The answers of the others no longer matter.
+    pub(super) fn refused(&mut self, tag: u64) {
+        if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
+            && matches!(slot, Slot::Waiting { .. })
+        {
+            *slot = Slot::Done;
+            self.refused.push(tag);
+        }
+    }
+
+    /// Numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    pub(super) fn acked(&self) -> &[u64] {
+        &self.acked
+    }
+
+    /// The lowest number that the client was not told about.
+    pub(super) fn lowest(&self) -> u64 {
+        self.lowest
+    }
+
+    /// Whether [`Confirms::drain`] would return confirms.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.acked.is_empty() || !self.refused.is_empty()
+    }
+
+    /// Adds the confirms for everything answered since the last call to `out`. Nacks come first, so that an ack with
+    /// `multiple` can cover their numbers.
+    pub(super) fn drain(&mut self, out: &mut Vec<Confirm>) {
+        self.refused.sort_unstable();
+        out.extend(self.refused.drain(..).map(|tag| Confirm::Nack { tag }));
+        let mut covered = None;
+        let mut count = 0;
+        while let Some(slot) = self.slots.front()
+            && !matches!(slot, Slot::Waiting { .. })
+        {
+            if *slot == Slot::Acked {
+                covered = Some(self.lowest);
+                count += 1;
+            }
+            self.slots.pop_front();
+            self.lowest += 1;
+        }
+        if let Some(tag) = covered {
+            out.push(Confirm::Ack {
+                tag,
+                multiple: count > 1,
+            });
+        }
+        let mut acked = std::mem::take(&mut self.acked);
+        acked.retain(|&tag| tag >= self.lowest);
+        acked.sort_unstable();
+        for tag in acked.drain(..) {
+            if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag) {
+                *slot = Slot::Done;
+                out.push(Confirm::Ack { tag, multiple: false });
+            }
+        }
+        self.acked = acked;
+    }
+
+    fn slot(slots: &mut VecDeque<Slot>, lowest: u64, tag: u64) -> Option<&mut Slot> {
+        let at = usize::try_from(tag.checked_sub(lowest)?).ok()?;
+        slots.get_mut(at)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,240 @@
+//! Starts and ends consumers, and gets single messages. Requests are checked here before the queue is asked.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use warren_core::metadata::{Access, Kind, Queue};
+use warren_core::model::Table;
+use warren_core::queue::client::{Asked, ChannelId};
+use warren_proto::queue;
+use warren_proto::record::Command;
+
+use super::limits::CONSUMER_BYTES;
+use super::stream::StreamOptions;
+use super::topology::check_arguments;
+use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
+
+/// A client's request for a new consumer.
+pub struct Consume {
+    pub no_ack: bool,
+    /// Refused if the queue has other consumers; keeps others out afterwards.
+    pub exclusive: bool,
+    /// Maximum number of unacknowledged messages; 0: no limit.
+    pub prefetch: u16,
+    pub arguments: Table,
+}
+
+/// A consumer that passed the checks, for [`Session::attach`].
+pub struct NewConsumer {
+    /// Consumer id, which the session assigns.
+    pub(crate) id: u32,
+    pub(crate) queue: Arc<Queue>,
+    consume: Consume,
+    stream: StreamOptions,
+    priority: i64,
+    timeout_ms: u64,
+}
+
+impl NewConsumer {
+    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to it.
+    pub(crate) fn is_limited(&self) -> bool {
+        !self.consume.no_ack && self.queue.kind != Kind::Stream
+    }
+}
+
+impl Session {
+    /// Checks the user's permission and the consumer's arguments, and assigns its id.
+    pub fn check_consumer(&mut self, queue: &str, consume: Consume) -> Result<NewConsumer, Refusal> {
+        self.allow(Access::Read, "queue", queue)?;
+        let queue = self.readable(queue)?;
+        check_arguments(&consume.arguments)?;
+        let stream = StreamOptions::of(&queue, &consume)?;
+        let priority = match consume.arguments.get("x-priority") {
+            None => 0,
+            Some(value) => value.as_i64().ok_or_else(|| {
+                let text = format!(
+                    "invalid arg 'x-priority' for {}: \"expected integer, got {}\"",
+                    queue.resource(),
+                    value.type_name()
+                );
+                Refusal::new(Reason::PreconditionFailed, text)
+            })?,
+        };
+        let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
+        let id = self.next_consumer;
+        self.next_consumer = self.next_consumer.wrapping_add(1).max(1);
+        Ok(NewConsumer {
+            id,
+            queue,
+            consume,
+            stream,
+            priority,
+            timeout_ms,
+        })
+    }
+
+    /// Asks the queue to start the consumer. `prefetch` is the consumer's own limit, `allowance` its share of the
+    /// channel-wide limit, if there is one.
+    pub fn attach(
+        &mut self,
+        channel: ChannelId,
+        tag: &str,
+        consumer: NewConsumer,
+        prefetch: u16,
+        allowance: Option<u32>,
+    ) -> Operation {
+        let NewConsumer {
+            id,
+            queue,
+            consume,
+            stream,
+            priority,
+            timeout_ms,
+        } = consumer;
+        let attach = queue::Attach {
+            consumer: id,
+            channel: u32::from(channel.number),
+            tag: tag.to_owned(),
+            no_ack: consume.no_ack,
+            // The consumers of a stream do not compete for messages, and RabbitMQ ignores the flag too.
+            exclusive: consume.exclusive && queue.kind != Kind::Stream,
+            prefetch: u32::from(prefetch),
+            priority,
+            arguments: consume.arguments.to_bytes(),
+            timeout_ms,
+            from: stream.from,
+            filter: stream.filter,
+            match_unfiltered: stream.match_unfiltered,
+            allowance,
+            ..queue::Attach::default()
+        };
+        // Every replica has the arguments in its state machine and in its log.
+        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
+        let own = (consume.no_ack, prefetch, timeout_ms);
+        let may_read_ahead = !consume.no_ack && queue.kind != Kind::Stream && allowance.is_none();
+        self.consumers
+            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
+        self.ask(queue.group, channel, Asked::Attach(id), &Command::Attach(attach));
+        if may_read_ahead {
+            let client = self.queues.client(queue.group);
+            client.permit_read_ahead(id, u32::from(prefetch));
+        }
+        Operation::Attach { consumer: id, queue }
+    }
+
+    /// Ends a consumer. It gets no more messages, and the client may still settle those that it has.
+    pub(crate) fn cancel(&mut self, channel: ChannelId, group: u64, consumer: u32) -> Progress {
+        self.ask_to_cancel(channel, group, consumer, false);
+        Progress::Pending(Operation::Cancel { consumer })
+    }
+
+    /// Tells a queue that a consumer has ended. With `requeue`, messages that the session has not received yet return
+    /// to the queue.
+    pub(crate) fn ask_to_cancel(&mut self, channel: ChannelId, group: u64, consumer: u32, requeue: bool) {
+        let cancel = Command::Cancel(queue::Cancel {
+            consumer,
+            requeue,
+            // The client of the queue adds this if it has read ahead.
+            take_back_after: None,
+        });
+        self.ask(group, channel, Asked::Cancel(consumer), &cancel);
+    }
+
+    /// Keeps a consumer from getting more messages until [`Session::ask_to_cancel`] ends it. In between, the client's
+    /// messages can return to the queue, and the next consumer gets them in order.
+    pub(crate) fn ask_to_stop(&mut self, channel: ChannelId, group: u64, consumer: u32) {
+        let allow = Command::Allow(queue::Allow {
+            consumer,
+            allowance: Some(0),
+        });
+        self.ask(group, channel, Asked::Allow(consumer), &allow);
+    }
+
+    /// Gets one message, if there is one.
+    pub fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Result<Progress, Refusal> {
+        self.allow(Access::Read, "queue", queue)?;
+        let queue = self.readable(queue)?;
+        refuse_stream("basic.get", &queue)?;
+        if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
+            let text = format!(
+                "cannot obtain access to locked {}. basic.get operations are not supported by <<\"quorum\">> queues with \
+                 single active consumer",
+                queue.resource()
+            );
+            return Err(Refusal::new(Reason::Locked, text));
+        }
+        let publish_count = Some(self.queues.publish_counts.count(queue.group));
+        Ok(Progress::Pending(self.ask_for_one(
+            channel,
+            queue,
+            no_ack,
+            publish_count,
+        )))
+    }
+
+    pub(super) fn ask_for_one(
+        &mut self,
+        channel: ChannelId,
+        queue: Arc<Queue>,
+        no_ack: bool,
+        publish_count: Option<u64>,
+    ) -> Operation {
+        let get = Command::Get(queue::Get {
+            no_ack,
+            peek_position: 0,
+        });
+        self.ask(queue.group, channel, Asked::Get, &get);
+        Operation::Get {
+            queue,
+            no_ack,
+            publish_count,
+        }
+    }
+
+    /// The queue, unless it does not exist or is exclusive to another session.
+    fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, name)?;
+        queue.check_access(self.id)?;
+        Ok(Arc::clone(queue))
+    }
+
+    /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in classic queues.
+    fn consumer_timeout_ms(&self, queue: &Queue, consume: &Consume) -> Result<u64, Refusal> {
+        const KEY: &str = "x-consumer-timeout";
+        let refuse = |text: String| Err(Refusal::new(Reason::PreconditionFailed, text));
+        let own = consume.arguments.get(KEY);
+        if queue.kind != Kind::Quorum {
+            return match own {
+                None => Ok(0),
+                Some(_) => refuse(format!(
+                    "invalid arg '{KEY}' for {} of queue type {}",
+                    queue.resource(),
+                    queue.kind.module()
+                )),
+            };
+        }
+        if consume.no_ack {
+            return Ok(0);
+        }
+        let Some(own) = own else {
+            let of_queue = queue.settings.consumer_timeout_ms;
+            return Ok(of_queue.unwrap_or_else(|| self.limits.consumer_timeout_ms.load(Ordering::Relaxed)));
+        };
+        let invalid = |term: String| refuse(format!("invalid arg '{KEY}' for {}: {term}", queue.resource()));
+        match own.as_i64().map(u64::try_from) {
+            None => invalid(format!("\"expected integer, got {}\"", own.type_name())),
+            Some(Err(_)) => invalid(format!("{{value_negative,{}}}", own.as_i64().unwrap_or_default())),
+            Some(Ok(timeout_ms)) => Ok(timeout_ms),
+        }
+    }
+}
+
+/// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.
+pub(super) fn refuse_stream(request: &str, queue: &Queue) -> Result<(), Refusal> {
+    if queue.kind != Kind::Stream {
+        return Ok(());
+    }
+    let text = format!("{request} not supported by stream queues {}", queue.resource());
+    Err(Refusal::new(Reason::NotSupported, text))
+}

@@ -1,0 +1,146 @@
+//! Sends a large message that was routed to many queues to a few of them at a time.
+//!
+//! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
+//! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
+//! are held.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_core::queue::client::ChannelId;
+use warren_proto::record::Publish;
+
+use super::Session;
+use super::queues::{BatchSender, Unwritten};
+
+/// The TTL of a message in the hidden queues among its targets: the queue that delays messages for an exchange keeps it
+/// until it is due, the queue that keeps an exchange's history without a time limit.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HiddenQueueTtls(Option<Arc<[HiddenQueueTtl]>>);
+
+#[derive(Clone, Copy, Debug)]
+struct HiddenQueueTtl {
+    group: u64,
+    ttl_ms: Option<u64>,
+}
+
+impl HiddenQueueTtls {
+    pub(crate) fn new(groups: impl Iterator<Item = (u64, Option<u64>)>) -> Self {
+        let groups: Arc<[_]> = groups.map(|(group, ttl_ms)| HiddenQueueTtl { group, ttl_ms }).collect();
+        Self((!groups.is_empty()).then_some(groups))
+    }
+
+    /// The TTL of the message in that queue. `own_ms` is the message's own TTL, which applies in all queues that are
+    /// not hidden.
+    pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
+        let mut hidden_ttls = self.0.iter().flat_map(|groups| groups.iter());
+        hidden_ttls
+            .find(|hidden| hidden.group == group)
+            .map_or(own_ms, |hidden| hidden.ttl_ms)
+    }
+}
+
+/// A message that was not yet sent to all its queues.
+#[derive(Debug)]
+pub(crate) struct Fanout {
+    pub(crate) channel: ChannelId,
+    /// Its sequence number for publisher confirms.
+    pub(crate) confirm: Option<u64>,
+    pub(crate) groups: Arc<[u64]>,
+    pub(crate) hidden_ttls: HiddenQueueTtls,
+    /// Number of queues that it was sent to.
+    pub(crate) done: usize,
+    pub(crate) message: OwnedPublish,
+}
+
+/// Like [`Publish`], but owns its data.
+#[derive(Debug)]
+pub(crate) struct OwnedPublish {
+    pub(crate) persistent: bool,
+    pub(crate) priority: Option<u8>,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) bcc: Vec<u8>,
+    pub(crate) exchange: Bytes,
+    pub(crate) routing_key: Bytes,
+    pub(crate) properties: Bytes,
+    pub(crate) body: Vec<Bytes>,
+}
+
+impl OwnedPublish {
+    pub(super) fn of(publish: &Publish<'_>) -> Self {
+        Self {
+            persistent: publish.persistent,
+            priority: publish.priority,
+            ttl_ms: publish.ttl_ms,
+            bcc: publish.bcc.to_vec(),
+            exchange: Bytes::copy_from_slice(publish.exchange),
+            routing_key: Bytes::copy_from_slice(publish.routing_key),
+            properties: Bytes::copy_from_slice(publish.properties),
+            body: publish.body.to_vec(),
+        }
+    }
+
+    fn as_publish(&self) -> Publish<'_> {
+        Publish {
+            persistent: self.persistent,
+            priority: self.priority,
+            ttl_ms: self.ttl_ms,
+            origin: None,
+            bcc: &self.bcc,
+            exchange: &self.exchange,
+            routing_key: &self.routing_key,
+            properties: &self.properties,
+            body: &self.body,
+        }
+    }
+}
+
+/// A session's messages that were not yet sent to all their queues, oldest first. One channel can have several of them,
+/// from a transaction.
+pub(crate) type Fanouts = VecDeque<Fanout>;
+
+impl Session {
+    /// Whether a message of the channel was not yet sent to all its queues.
+    pub(super) fn is_fanning_out(&self, channel: ChannelId) -> bool {
+        self.fanouts.iter().any(|fanout| fanout.channel == channel)
+    }
+
+    /// Whether every message was sent to all its queues.
+    pub(crate) fn has_fanned_out(&self) -> bool {
+        self.fanouts.is_empty()
+    }
+
+    /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
+    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
+    pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
+        let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
+        self.queues.flush(unwritten, now_ms, sender);
+        self.copied_bytes = 0;
+        let mut done = Vec::new();
+        while let Some(fanout) = self.fanouts.front_mut()
+            && self.queues.unapplied_bytes() < max
+        {
+            let mut publish = fanout.message.as_publish();
+            // At least one copy, or a message above the limit would never be sent.
+            let room = max - self.queues.unapplied_bytes();
+            let count = (room / publish.payload_len()).max(1);
+            let end = fanout.groups.len().min(fanout.done + count);
+            let confirm = fanout.confirm.map(|number| (fanout.channel, number));
+            for group in &fanout.groups[fanout.done..end] {
+                publish.ttl_ms = fanout.hidden_ttls.ttl_ms(*group, fanout.message.ttl_ms);
+                self.queues.client(*group).publish(&publish, confirm, now_ms);
+            }
+            fanout.done = end;
+            if end == fanout.groups.len()
+                && let Some(Fanout { channel, .. }) = self.fanouts.pop_front()
+                && !self.is_fanning_out(channel)
+            {
+                done.push(channel);
+            }
+            // `unapplied_bytes` grows only with a flush.
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        done
+    }
+}

@@ -1,0 +1,177 @@
+//! Limits and settings for client connections: the bounds on what a client can make a node hold.
+//!
+//! `session/memory.rs` adds up all connections of the node, and `files.rs` divides its file descriptors.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use warren_cluster::NodeId;
+use warren_core::auth::{CertName, Credentials};
+use warren_core::metadata::Kind;
+use warren_core::metadata::arguments::LeaderLocator;
+
+use super::memory::NodeMemory;
+use super::trace::Traces;
+use crate::passwords::Passwords;
+
+/// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
+pub const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// A message with a larger body needs room in [`Limits::in_flight`] before the body is read.
+pub const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
+/// How often such a message checks for room.
+pub const ADMISSION_POLL_MS: u64 = 20;
+/// After this time it is read without room, so that a crowd of publishers with small messages cannot starve it.
+pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
+/// Its room stays reserved as long as [`RESERVATION_BYTES_MIN`] of its body arrive within this time.
+pub(crate) const RESERVATION_MS: u64 = 250;
+pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
+/// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
+pub(crate) const STALLED_MS: u64 = 3_000;
+/// With more bytes of direct replies in transit, the replier's socket is not read.
+pub(crate) const REPLY_BYTES_MAX: usize = 128 << 10;
+/// How often such a replier checks whether they have left.
+pub(crate) const REPLY_POLL_MS: u64 = 1;
+/// After this time they no longer count, so that an unreachable node does not stop the replies to others.
+pub(crate) const REPLY_STALLED_MS: u64 = 250;
+/// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
+/// can take 40 times as much memory as it has bytes in a frame.
+pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
+/// Requests of one connection that are in flight, see `connection/requests.rs`.
+pub(crate) const REQUESTS_MAX: usize = 16;
+/// The size of one connection's cache of routes.
+pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
+/// The estimated memory of a channel, with its statistics.
+pub const CHANNEL_BYTES: usize = 3 << 10;
+/// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
+pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
+/// A connection may have channels and consumers of this size as long as [`Limits::declared`] is not used up.
+pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
+/// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
+pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
+/// Beyond this many declarations, a connection's further ones are refused at 3/4 of [`Limits::topology_bytes_max`].
+pub(crate) const FEW_DECLARATIONS: usize = 100;
+
+/// How many of a node's connections may be without a login at a time.
+pub fn unauthenticated_max(connections_max: usize) -> usize {
+    connections_max.div_ceil(4).min(1_024)
+}
+
+/// Limits and settings for client connections, from the node's configuration. "Not read" means that the broker stops
+/// reading the client's socket, so that TCP back-pressure slows the client down.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// Maximum number of channels on one connection.
+    pub channel_max: u16,
+    /// Maximum number of channels on this node, over all connections; 0: no limit.
+    pub channels_max: u64,
+    /// Maximum number of consumers on one channel; 0: no limit.
+    pub consumers_max: usize,
+    /// Type of a new durable queue when neither its arguments nor its virtual host name one. Exclusive queues are
+    /// always classic.
+    pub default_queue_type: Kind,
+    /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
+    pub queues_max: u64,
+    /// The same for exchanges. The predeclared ones of each virtual host count.
+    pub exchanges_max: u64,
+    /// Maximum size of a frame, including its header and end octet.
+    pub frame_max: u32,
+    /// Heartbeat interval that connection.tune proposes, in seconds.
+    pub heartbeat_s: u16,
+    /// Maximum size of a message body.
+    pub message_size_max: u64,
+    /// Maximum time from accepting the socket to connection.open-ok.
+    pub handshake_timeout_ms: u64,
+    /// After this time a publish that no majority has stored is nacked, and a request that no leader has answered
+    /// fails.
+    pub publish_timeout_ms: u64,
+    /// How long a message may stay unacknowledged at a consumer of a quorum queue, unless the queue or the consumer
+    /// sets a timeout; 0: no limit. Operators can change it while the node runs.
+    pub consumer_timeout_ms: Arc<AtomicU64>,
+    /// Maximum number of bytes sent to queues that have not applied them yet. Above it the socket is not read.
+    pub unapplied_bytes_max: usize,
+    /// The same for the number of commands.
+    pub unapplied_commands_max: u64,
+    /// Maximum number of bytes that wait to be written to the client. Above it the socket is not read.
+    pub output_bytes_max: usize,
+    /// With this many bytes that wait to be written to the client, further deliveries wait in their queues' logs.
+    pub unread_bytes_max: usize,
+    /// Maximum number of bytes in frames that are held because their channel waits for an answer. Above it the socket
+    /// is not read.
+    pub held_bytes_max: usize,
+    /// Maximum number of bytes in the open transactions of a connection.
+    pub transaction_bytes_max: usize,
+    /// Maximum number of bytes in partly received messages, over all channels. Above it the connection is closed: to
+    /// stop reading would not help, since only more input can complete them.
+    pub unfinished_bytes_max: usize,
+    /// The input that all connections of the node hold, with what they have read ahead, and their limit.
+    pub buffers: NodeMemory,
+    /// The same for publishes on their way to queues, see `session/back_pressure.rs`.
+    pub in_flight: NodeMemory,
+    /// The same for output that clients have not read.
+    pub unread: NodeMemory,
+    /// The same for channels, consumers, client properties and cached routes.
+    pub declared: NodeMemory,
+    /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
+    pub topology_bytes_max: usize,
+    /// Number of replicas of a new durable queue whose arguments do not set it.
+    pub group_size: usize,
+    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    pub leader_locator: LeaderLocator,
+    /// The cluster's nodes according to the configuration, including those that have not joined yet.
+    pub members: Vec<NodeId>,
+    /// Users who may only connect through the loopback interface.
+    pub loopback_users: Vec<String>,
+    /// The user as which the SASL mechanism ANONYMOUS logs in; `None`: it is not offered.
+    pub anonymous: Option<Credentials>,
+    /// Checks the passwords of all clients of the node.
+    pub passwords: Arc<Passwords>,
+    /// Which part of a client's certificate is the user name.
+    pub cert_name: CertName,
+    /// Sent to clients in connection.start's server-properties.
+    pub cluster_name: String,
+    /// This node's name in listings and trace messages.
+    pub node_name: String,
+    /// The virtual hosts for which the firehose is on.
+    pub traces: Traces,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            channel_max: 2_047,
+            channels_max: 0,
+            consumers_max: 0,
+            default_queue_type: Kind::Classic,
+            queues_max: 0,
+            exchanges_max: 0,
+            frame_max: 131_072,
+            heartbeat_s: 60,
+            message_size_max: 16 << 20,
+            handshake_timeout_ms: 10_000,
+            publish_timeout_ms: 30_000,
+            consumer_timeout_ms: Arc::new(AtomicU64::new(1_800_000)),
+            unapplied_bytes_max: 8 << 20,
+            unapplied_commands_max: 16_384,
+            output_bytes_max: 4 << 20,
+            unread_bytes_max: 32 << 20,
+            held_bytes_max: 4 << 20,
+            transaction_bytes_max: 64 << 20,
+            unfinished_bytes_max: 64 << 20,
+            buffers: NodeMemory::new(BUFFER_BYTES_MAX),
+            in_flight: NodeMemory::new(BUFFER_BYTES_MAX),
+            unread: NodeMemory::new(1 << 30),
+            declared: NodeMemory::new(1 << 30),
+            topology_bytes_max: 1 << 30,
+            group_size: 3,
+            leader_locator: LeaderLocator::ClientLocal,
+            members: Vec::new(),
+            loopback_users: vec!["guest".to_owned()],
+            anonymous: None,
+            passwords: Arc::default(),
+            cert_name: CertName::default(),
+            cluster_name: "warren".to_owned(),
+            node_name: "warren".to_owned(),
+            traces: Traces::default(),
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The memory that a node holds for its clients, and its limit.
+//!
+//! Each connection has limits of its own, but many connections together could still fill the node. Above the node's limit,
+//! those that hold more than an equal part of it are slowed down or closed; the others notice nothing.
+//!
+//! What cannot be taken back, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Connections that hold fewer bytes than this are not counted when the node's limit is divided into shares.
+const COUNTED_MIN: usize = 64 << 10;
+
+/// What all connections of a node hold together. Clones share the same count.
+#[derive(Clone, Debug)]
+pub struct NodeMemory(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    /// The limit, in bytes.
+    max: usize,
+    held: AtomicUsize,
+    /// The number of connections that hold at least [`COUNTED_MIN`].
+    holders: AtomicUsize,
+}
+
+impl NodeMemory {
+    /// Nothing is held yet.
+    pub fn new(max: usize) -> Self {
+        Self(Arc::new(Inner {
+            max,
+            held: AtomicUsize::new(0),
+            holders: AtomicUsize::new(0),
+        }))
+    }
+}
+
+/// One connection's part of [`NodeMemory`]. Dropping it gives everything back.
+#[derive(Debug)]
+pub struct HeldMemory {
+    node: NodeMemory,
+    bytes: usize,
+}
+
+impl HeldMemory {
+    pub fn new(node: NodeMemory) -> Self {
+        Self { node, bytes: 0 }
+    }
+
+    /// The connection holds this much now.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes == self.bytes {
+            return;
+        }
+        let NodeMemory(node) = &self.node;
+        if bytes > self.bytes {
+            node.held.fetch_add(bytes - self.bytes, Ordering::Relaxed);
+        } else {
+            node.held.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
+        }
+        match (self.bytes >= COUNTED_MIN, bytes >= COUNTED_MIN) {
+            (false, true) => drop(node.holders.fetch_add(1, Ordering::Relaxed)),
+            (true, false) => drop(node.holders.fetch_sub(1, Ordering::Relaxed)),
+            _ => {}
+        }
+        self.bytes = bytes;
+    }
+
+    /// What the connection holds, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// How much a connection may come to hold; `None` as long as less than half of the node's limit is used.
+    ///
+    /// Connections keep what they got while there were fewer of them. So only an eighth of the limit is divided: then the
+    /// shares of hundreds of connections that come one after the other still fit into the second half.
+    pub fn share(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node;
+        let share = || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
+        (node.held.load(Ordering::Relaxed) > node.max / 2).then(share)
+    }
+
+    /// Whether all connections together hold more than `times` the node's limit.
+    pub(crate) fn is_node_above(&self, times: usize) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held.load(Ordering::Relaxed) > node.max.saturating_mul(times)
+    }
+
+    /// Whether all connections together hold more than a quarter of the node's limit.
+    pub(crate) fn is_node_above_quarter(&self) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held.load(Ordering::Relaxed) > node.max / 4
+    }
+
+    /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
+    pub fn exceeded_limit(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node;
+        let part = node.max / node.holders.load(Ordering::Relaxed).max(1);
+        (node.held.load(Ordering::Relaxed) > node.max && self.bytes > part.max(COUNTED_MIN)).then_some(node.max)
+    }
+}
+
+impl Drop for HeldMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn above_the_limit_only_those_with_the_most_are_concerned() {
+        let node = NodeMemory::new(10 << 20);
+        let mut all: Vec<HeldMemory> = (0..4).map(|_| HeldMemory::new(node.clone())).collect();
+        let exceeded =
+            |all: &[HeldMemory]| -> Vec<bool> { all.iter().map(|one| one.exceeded_limit().is_some()).collect() };
+        for (one, bytes) in all.iter_mut().zip([1 << 10, 2 << 20, 4 << 20, 3 << 20]) {
+            one.set(bytes);
+        }
+        assert_eq!(
+            exceeded(&all),
+            [false; 4],
+            "10 MiB are allowed, and 1 KiB does not count"
+        );
+        all[3].set(5 << 20);
+        assert_eq!(exceeded(&all), [false, false, true, true]);
+        drop(all.pop());
+        assert_eq!(exceeded(&all), [false; 3]);
+        all.clear();
+        assert_eq!(node.0.held.load(Ordering::Relaxed), 0);
+        assert_eq!(node.0.holders.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,255 @@
+//! Publishing: finds a message's queues and sends it to them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_core::exchange::{Arrival, Work};
+use warren_core::message::Facts;
+use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
+use warren_core::model::{Glance, Table};
+use warren_core::queue::client::ChannelId;
+use warren_proto::record::Publish;
+
+use super::fanout::{Fanout, HiddenQueueTtls, OwnedPublish};
+use super::{Reason, Refusal, Session};
+use crate::direct_reply::Token;
+
+/// A message that a client publishes.
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    pub exchange: &'a str,
+    pub routing_key: &'a str,
+    /// Encoded, see [`warren_core::model::properties`].
+    pub properties: &'a Bytes,
+    /// The properties that the broker interprets.
+    pub facts: &'a Facts,
+    pub body: &'a [Bytes],
+}
+
+impl Message<'_> {
+    /// The properties to store: without the BCC header, which consumers must not see.
+    fn stored_properties(&self) -> &Bytes {
+        match &self.facts.copies {
+            Some(copies) => &copies.properties,
+            None => self.properties,
+        }
+    }
+}
+
+/// The destinations of a message.
+#[derive(Debug, Default)]
+pub struct Targets {
+    /// Group ids of its queues.
+    pub(crate) groups: Arc<[u64]>,
+    /// Whether a queue other than an exchange's history gets it, at once or after a delay.
+    is_routed: bool,
+    hidden_ttls: HiddenQueueTtls,
+    /// The requesters, if it is a direct reply.
+    pub(crate) requesters: Vec<Token>,
+}
+
+impl Targets {
+    /// Number of queues that have to confirm the message.
+    pub(crate) fn queue_count(&self) -> u32 {
+        u32::try_from(self.groups.len()).unwrap_or(u32::MAX)
+    }
+}
+
+/// The result of sending a message.
+#[derive(Clone, Copy, Debug)]
+pub struct Sent {
+    /// Whether a queue or requester gets it. If not, a mandatory message is returned to its publisher.
+    pub is_routed: bool,
+    /// It is too large to be sent to all its queues at once. The channel must not send further messages until
+    /// [`Session::flush`] returns its id.
+    pub(crate) is_waiting: bool,
+}
+
+impl Session {
+    /// Refuses a body of `size` bytes if that is more than the configuration allows.
+    #[inline]
+    pub fn check_body_size(&self, size: u64) -> Result<(), Refusal> {
+        let max = self.limits.message_size_max;
+        if size <= max {
+            return Ok(());
+        }
+        let text = format!("message size {size} is larger than configured max size {max}");
+        Err(Refusal::new(Reason::PreconditionFailed, text))
+    }
+
+    /// Checks the user's permissions and finds the message's queues.
+    pub fn route(&mut self, message: &Message<'_>, glance: &Glance) -> Result<Targets, Refusal> {
+        let exchange = message.exchange;
+        self.allow(Access::Write, "exchange", exchange)?;
+        if let Some(user_id) = &glance.user_id {
+            self.allow_user_id(user_id)?;
+        }
+        self.allow_topic(Access::Write, exchange, message.routing_key)?;
+        let headers = glance.headers.as_ref();
+        let Some(copies) = &message.facts.copies else {
+            let requesters = super::replies::requesters(exchange, message.routing_key, &[]);
+            if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
+                return Ok(Targets {
+                    requesters,
+                    ..Targets::default()
+                });
+            }
+            return self.route_by_key(message, headers);
+        };
+        // Each key of CC and BCC costs a permission check and a lookup.
+        self.work += copies.routing_keys.len() as u32;
+        for key in &copies.routing_keys {
+            self.allow_topic(Access::Write, exchange, key)?;
+        }
+        let keys = copies.all_keys(message.routing_key);
+        let targets = self.route_by(message, &keys, headers)?;
+        let requesters = super::replies::requesters(exchange, message.routing_key, &copies.routing_keys);
+        let len = message.stored_properties().len() + message.body.iter().map(Bytes::len).sum::<usize>();
+        self.check_reply_copies(len, requesters.len())?;
+        Ok(Targets { requesters, ..targets })
+    }
+
+    /// Routes a message with one routing key, from the cache if possible.
+    fn route_by_key(&mut self, message: &Message<'_>, headers: Option<&Bytes>) -> Result<Targets, Refusal> {
+        let (exchange, routing_key) = (message.exchange, message.routing_key);
+        if let Some(groups) = self.routes.get(exchange, routing_key) {
+            return Ok(Targets {
+                is_routed: !groups.is_empty(),
+                groups,
+                ..Targets::default()
+            });
+        }
+        let catalog = self.catalog();
+        let is_cacheable = !self.routes.depends_on_more_than_key(&catalog, &self.vhost, exchange);
+        let headers = if is_cacheable { None } else { headers };
+        let targets = self.route_by(message, &[routing_key], headers)?;
+        if is_cacheable {
+            self.routes.insert(exchange, routing_key, Arc::clone(&targets.groups));
+        }
+        Ok(targets)
+    }
+
+    fn route_by(
+        &mut self,
+        message: &Message<'_>,
+        routing_keys: &[&str],
+        headers: Option<&Bytes>,
+    ) -> Result<Targets, Refusal> {
+        let catalog = self.catalog();
+        let exchange = message.exchange;
+        if catalog
+            .exchange(&self.vhost, exchange)
+            .is_some_and(|exchange| exchange.internal)
+        {
+            let resource = Resource::exchange(&self.vhost, exchange);
+            let text = format!("cannot publish to internal {resource}");
+            return Err(Refusal::new(Reason::AccessRefused, text));
+        }
+        // Malformed headers were refused when the properties were read.
+        let headers = headers.and_then(|headers| Table::decode(headers).ok());
+        let arrival = Arrival {
+            routing_keys,
+            headers: headers.as_ref(),
+            properties: message.properties,
+            draw: self.random_number(),
+            work: Work::default(),
+            node: self.id.node,
+        };
+        let routed = catalog.route(&self.vhost, exchange, &arrival);
+        self.work += arrival.work.steps();
+        match routed {
+            Ok(queues) => {
+                let hidden = queues.iter().filter(|queue| queue.is_hidden());
+                let ttl_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());
+                Ok(Targets {
+                    groups: queues.iter().map(|queue| queue.group).collect(),
+                    is_routed: queues.iter().any(|queue| !queue.is_history()),
+                    hidden_ttls: HiddenQueueTtls::new(hidden.map(|queue| (queue.group, ttl_ms(queue)))),
+                    requesters: Vec::new(),
+                })
+            }
+            Err(Unroutable::NoExchange) => {
+                Err(metadata::Refusal::NoExchange(Resource::exchange(&self.vhost, exchange)).into())
+            }
+            Err(error @ Unroutable::TooMuchWork) => {
+                let text = format!("message cannot be routed: {error}");
+                Err(Refusal::new(Reason::PreconditionFailed, text))
+            }
+        }
+    }
+
+    /// Sends a message to its queues and requesters. Each queue confirms it with the sequence number `confirm`.
+    pub(super) fn send(
+        &mut self,
+        channel: ChannelId,
+        message: &Message<'_>,
+        targets: &Targets,
+        confirm: Option<u64>,
+    ) -> Sent {
+        if self.is_traced {
+            self.trace_message(channel, message, targets);
+        }
+        let is_replied = self.send_replies(message.stored_properties(), message.body, &targets.requesters);
+        let mut sent = Sent {
+            is_routed: targets.is_routed || is_replied,
+            is_waiting: false,
+        };
+        let groups = &targets.groups;
+        if groups.is_empty() {
+            return sent;
+        }
+        let facts = message.facts;
+        let mut publish = Publish {
+            persistent: facts.persistent,
+            priority: facts.priority,
+            ttl_ms: facts.ttl_ms,
+            origin: None,
+            bcc: facts.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            exchange: message.exchange.as_bytes(),
+            routing_key: message.routing_key.as_bytes(),
+            properties: message.stored_properties(),
+            body: message.body,
+        };
+        // The size of a read bounds what a turn sends to one queue, but not the copies for many.
+        let is_large = groups.len() > 1 && {
+            self.copied_bytes += publish.payload_len() * groups.len();
+            self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max
+        };
+        // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
+        if is_large || self.is_fanning_out(channel) {
+            self.fanouts.push_back(Fanout {
+                channel,
+                confirm,
+                groups: Arc::clone(groups),
+                done: 0,
+                hidden_ttls: targets.hidden_ttls.clone(),
+                message: OwnedPublish::of(&publish),
+            });
+            sent.is_waiting = true;
+            return sent;
+        }
+        let confirm = confirm.map(|number| (channel, number));
+        let now_ms = self.now_ms;
+        self.work += u32::try_from(groups.len()).unwrap_or(u32::MAX);
+        for group in groups.iter() {
+            publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, facts.ttl_ms);
+            self.queues.client(*group).publish(&publish, confirm, now_ms);
+        }
+        sent
+    }
+
+    #[cold]
+    fn trace_message(&mut self, channel: ChannelId, message: &Message<'_>, targets: &Targets) {
+        let copies = message.facts.copies.as_ref();
+        let mut keys = vec![message.routing_key];
+        keys.extend(
+            copies
+                .iter()
+                .flat_map(|copies| &copies.routing_keys)
+                .map(String::as_str),
+        );
+        let to = (message.exchange, keys.as_slice());
+        let properties = message.stored_properties();
+        self.trace_publish(channel.number, to, properties, message.body, &targets.groups);
+    }
+}

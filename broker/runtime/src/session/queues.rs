@@ -1,0 +1,369 @@
+//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, and totals over
+//! all.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use warren_core::queue::client::{Notice, QueueClient, Share};
+use warren_proto::queue::Resync;
+use warren_proto::record::{self, Delivery, Events, SessionId};
+
+use super::Limits;
+use super::catch_up::PublishCounts;
+use super::memory::HeldMemory;
+use crate::directory::NotSent;
+
+/// Sends a session's batches to the queues' leaders.
+pub trait BatchSender {
+    /// A batch that could not be sent is offered again: shortly after [`NotSent::Full`], otherwise when the queue has a
+    /// leader or with the next tick.
+    fn send(&mut self, group: u64, batch: bytes::Bytes) -> Result<(), NotSent>;
+
+    /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
+    /// caller repeats it.
+    fn resync(&mut self, group: u64, request: Resync);
+}
+
+/// The output that waits for the client's socket.
+#[derive(Clone, Copy, Debug)]
+pub struct Unwritten {
+    pub bytes: usize,
+    /// From this size on, deliveries are skipped: see `queue/client/resync.rs`.
+    pub(crate) max: usize,
+    /// The node's limit for all connections is used up, so that even a single message must not exceed `max`.
+    pub(crate) is_node_full: bool,
+}
+
+impl Unwritten {
+    /// For a session without a socket.
+    pub(crate) const NONE: Self = Self {
+        bytes: 0,
+        max: usize::MAX,
+        is_node_full: false,
+    };
+
+    /// For an output of `bytes`. `unread` is the client's part of [`Limits::unread`].
+    pub fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
+        let max = limits.unread_bytes_max;
+        Self {
+            bytes,
+            max: unread.share().map_or(max, |share| share.min(max)),
+            is_node_full: unread.is_node_above(1),
+        }
+    }
+
+    fn is_half_full(self) -> bool {
+        self.bytes > self.max / 2
+    }
+}
+
+struct Entry {
+    client: QueueClient,
+    /// The client may have something to send, and its group id is in [`Queues::dirty`].
+    dirty: bool,
+    /// This client's part of the totals in [`Queues`].
+    counted: Counted,
+    /// Whether the queue was sent anything.
+    was_sent: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counted {
+    unapplied_bytes: usize,
+    unapplied_commands: u64,
+    needs_tick: bool,
+    stream_consumers: usize,
+    held_bytes: usize,
+    is_holding: bool,
+    is_behind: bool,
+}
+
+/// The queues that a session uses, with a [`QueueClient`] for each.
+pub struct Queues {
+    session: SessionId,
+    pub publish_counts: Arc<PublishCounts>,
+    /// By group id.
+    entries: FxHashMap<u64, Entry>,
+    dirty: Vec<u64>,
+    /// A batch could not be sent because its link or mailbox was full.
+    has_unsent: bool,
+    /// Streams whose consumers get no credit until the client has read more of its output.
+    held_back: Vec<u64>,
+    /// Queues with skipped deliveries. They are asked for them in turn.
+    behind: VecDeque<u64>,
+    /// The queue that was asked last.
+    fetching: Option<u64>,
+    /// A message was skipped because of [`Unwritten::is_node_full`], which is still the case.
+    awaits_node: bool,
+    unapplied_bytes: usize,
+    unapplied_commands: u64,
+    /// Number of clients that wait for something that can time out.
+    needing_tick: usize,
+    /// Number of consumers of streams.
+    stream_consumers: usize,
+    /// Size of the messages that are held for consumers, see [`QueueClient::next_held`].
+    held_bytes: usize,
+    /// Number of clients that may hold such messages.
+    holding: usize,
+}
+
+impl Queues {
+    pub(crate) fn new(session: SessionId) -> Self {
+        Self {
+            session,
+            publish_counts: Arc::default(),
+            entries: FxHashMap::default(),
+            dirty: Vec::new(),
+            has_unsent: false,
+            held_back: Vec::new(),
+            behind: VecDeque::new(),
+            fetching: None,
+            awaits_node: false,
+            unapplied_bytes: 0,
+            unapplied_commands: 0,
+            needing_tick: 0,
+            stream_consumers: 0,
+            held_bytes: 0,
+            holding: 0,
+        }
+    }
+
+    /// The client of a queue, to send something to the queue. Created at first use.
+    pub(crate) fn client(&mut self, group: u64) -> &mut QueueClient {
+        let session = self.session;
+        let entry = self.entries.entry(group).or_insert_with(|| Entry {
+            client: QueueClient::new(session, group),
+            dirty: false,
+            counted: Counted::default(),
+            was_sent: false,
+        });
+        if !entry.dirty {
+            entry.dirty = true;
+            self.dirty.push(group);
+        }
+        &mut entry.client
+    }
+
+    /// The client of a queue that the session has used and that still exists.
+    pub(crate) fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
+        if self.entries.contains_key(&group) {
+            Some(self.client(group))
+        } else {
+            None
+        }
+    }
+
+    /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
+    pub fn remove(&mut self, group: u64, out: &mut Vec<Notice>) {
+        if let Some(entry) = self.entries.remove(&group) {
+            self.count(entry.counted, Counted::default());
+            entry.client.end(false, out);
+        }
+    }
+
+    /// A queue has crashed. If it was never sent anything, everything that waits for it fails, and `out` gets the outcome.
+    /// Otherwise the session's numbering of commands has to go on, with commands that may be the reason for the crash.
+    /// Returns whether the session must therefore end.
+    pub fn crashed(&mut self, group: u64, out: &mut Vec<Notice>) -> bool {
+        match self.entries.get(&group) {
+            Some(entry) if entry.was_sent => entry.client.is_in_use(),
+            Some(_) => {
+                if let Some(entry) = self.entries.remove(&group) {
+                    self.count(entry.counted, Counted::default());
+                    entry.client.end(true, out);
+                }
+                false
+            }
+            None => false,
+        }
+    }
+
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
+        self.entries.keys().copied()
+    }
+
+    /// Number of bytes sent to queues that have not applied them yet.
+    pub fn unapplied_bytes(&self) -> usize {
+        self.unapplied_bytes
+    }
+
+    /// Number of commands sent to queues that have not applied them yet.
+    pub(crate) fn unapplied_commands(&self) -> u64 {
+        self.unapplied_commands
+    }
+
+    /// Whether a batch could not be sent in the last flush because its link or mailbox was full.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.has_unsent
+    }
+
+    /// Whether [`Queues::tick`] has to be called.
+    pub(crate) fn needs_tick(&self) -> bool {
+        self.needing_tick > 0 || self.awaits_node
+    }
+
+    /// Size of the messages that are held for consumers.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// Whether messages may be held for consumers, so that [`Queues::tick`] has to be called soon.
+    pub(crate) fn is_holding(&self) -> bool {
+        self.holding > 0
+    }
+
+    /// Returns a held message that its client may have now, of a queue that was used in this turn. `position` must be 0
+    /// in the first call and then stay as it is.
+    pub(crate) fn next_held(&mut self, position: &mut usize) -> Option<Delivery> {
+        while let Some(group) = self.dirty.get(*position) {
+            let entry = self.entries.get_mut(group);
+            if let Some(delivery) = entry.and_then(|entry| entry.client.next_held()) {
+                return Some(delivery);
+            }
+            *position += 1;
+        }
+        None
+    }
+
+    /// Must be called when the session ends: see [`QueueClient::end_session`].
+    pub fn end_session(&mut self, now_ms: u64) {
+        let mut groups: Vec<u64> = self.entries.keys().copied().collect();
+        groups.sort_unstable();
+        for group in groups {
+            self.client(group).end_session(now_ms);
+        }
+    }
+
+    /// Whether a queue has applied everything that the session sent to it.
+    pub(crate) fn has_applied_all(&self, group: u64) -> bool {
+        let entry = self.entries.get(&group);
+        entry.is_none_or(|entry| entry.client.is_all_applied())
+    }
+
+    pub(crate) fn is_all_applied(&self) -> bool {
+        self.unapplied_commands == 0 && self.dirty.is_empty()
+    }
+
+    /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are sent again.
+    pub(crate) fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<Notice>) {
+        for (&group, entry) in &mut self.entries {
+            if entry.client.needs_tick() {
+                entry.client.tick(now_ms, timeout_ms, out);
+                if !entry.dirty {
+                    entry.dirty = true;
+                    self.dirty.push(group);
+                }
+            }
+        }
+    }
+
+    /// The memory of the queue clients themselves.
+    pub fn own_bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<Entry>()
+    }
+
+    /// Skips a delivery if the output has no room for it, and returns whether it did.
+    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: Unwritten) -> bool {
+        let group = events.group;
+        let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
+        self.awaits_node |= is_too_large;
+        // Other queues must not keep the output so full that those which are behind never get their turn.
+        let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
+        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
+            && self.known(group).is_some_and(|client| client.skip(events, delivery))
+    }
+
+    /// Completes the open batches, sends what the queues' windows allow, and asks for skipped deliveries if the output has
+    /// room.
+    pub(crate) fn flush(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
+        self.has_unsent = false;
+        self.flush_dirty(unwritten, now_ms, sender);
+        let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
+        self.fetching
+            .take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
+        self.awaits_node &= unwritten.is_node_full;
+        while self.fetching.is_none()
+            && !self.awaits_node
+            && !unwritten.is_half_full()
+            && let Some(group) = self.behind.pop_front()
+        {
+            let (share, bytes_max) = (Share::of(self.stream_consumers), unwritten.max as u64 / 2);
+            let client = self.known(group);
+            if let Some(request) = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms)) {
+                sender.resync(group, request);
+                self.fetching = Some(group);
+            }
+            self.flush_dirty(unwritten, now_ms, sender);
+        }
+    }
+
+    fn flush_dirty(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
+        let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
+        let mut dirty = std::mem::take(&mut self.dirty);
+        if !is_over {
+            for group in self.held_back.drain(..) {
+                if let Some(entry) = self.entries.get_mut(&group)
+                    && !entry.dirty
+                {
+                    entry.dirty = true;
+                    dirty.push(group);
+                }
+            }
+        }
+        let share = Share::of(self.stream_consumers);
+        for group in dirty.drain(..) {
+            let Some(entry) = self.entries.get_mut(&group) else {
+                continue;
+            };
+            entry.dirty = false;
+            let client = &mut entry.client;
+            client.seal(now_ms);
+            while let Some(batch) = client.next_send() {
+                let (_, publishes) = record::peek(&batch);
+                if let Err(error) = sender.send(group, batch) {
+                    client.not_sent();
+                    self.has_unsent |= error == NotSent::Full;
+                    break;
+                }
+                entry.was_sent = true;
+                if publishes > 0 {
+                    self.publish_counts.increment(group);
+                }
+            }
+            if let Some(request) = client.take_resync(share, now_ms) {
+                sender.resync(group, request);
+            } else if is_over && client.readers() > 0 {
+                if !self.held_back.contains(&group) {
+                    self.held_back.push(group);
+                }
+            } else if let Some(request) = client.take_credit(share, now_ms) {
+                sender.resync(group, request);
+            }
+            let now = Counted {
+                unapplied_bytes: client.unapplied_bytes(),
+                unapplied_commands: client.unapplied_commands(),
+                needs_tick: client.needs_tick(),
+                stream_consumers: client.readers(),
+                held_bytes: client.held_bytes(),
+                is_holding: client.is_holding(),
+                is_behind: client.is_behind(),
+            };
+            let before = std::mem::replace(&mut entry.counted, now);
+            if now.is_behind && !before.is_behind {
+                self.behind.push_back(group);
+            }
+            self.count(before, now);
+        }
+        self.dirty = dirty;
+    }
+
+    fn count(&mut self, before: Counted, now: Counted) {
+        self.unapplied_bytes = self.unapplied_bytes + now.unapplied_bytes - before.unapplied_bytes;
+        self.unapplied_commands = self.unapplied_commands + now.unapplied_commands - before.unapplied_commands;
+        self.needing_tick = self.needing_tick + usize::from(now.needs_tick) - usize::from(before.needs_tick);
+        self.stream_consumers = self.stream_consumers + now.stream_consumers - before.stream_consumers;
+        self.held_bytes = self.held_bytes + now.held_bytes - before.held_bytes;
+        self.holding = self.holding + usize::from(now.is_holding) - usize::from(before.is_holding);
+    }
+}

@@ -1,0 +1,143 @@
+//! Direct replies: finds the requester that a message answers and sends the message there. See [`crate::direct_reply`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use warren_core::model::Glance;
+
+use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
+use super::{Effect, Reason, Refusal, Session};
+use crate::direct_reply::{CountGuard, QUEUE, Reply, Token, is_reply_name};
+
+/// Copying this many bytes of a reply counts as one step of [`Session::work`].
+const BYTES_PER_STEP: usize = 64;
+
+/// Back-pressure for a replier.
+#[derive(Debug, Default)]
+pub(crate) struct RepliesInTransit {
+    bytes: Arc<AtomicUsize>,
+    paused_since_ms: Option<u64>,
+}
+
+impl RepliesInTransit {
+    /// Must be called at the end of each turn.
+    pub(super) fn update(&mut self, now_ms: u64) {
+        if self.bytes.load(Ordering::Relaxed) <= REPLY_BYTES_MAX {
+            self.paused_since_ms = None;
+        } else if now_ms >= *self.paused_since_ms.get_or_insert(now_ms) + REPLY_STALLED_MS {
+            *self = Self::default();
+        }
+    }
+
+    /// Whether the replier's socket must not be read.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused_since_ms.is_some()
+    }
+
+    /// When the session needs a turn even if nothing happens.
+    pub(crate) fn next_update_ms(&self, now_ms: u64) -> Option<u64> {
+        self.is_paused().then_some(now_ms + REPLY_POLL_MS)
+    }
+}
+
+/// Whether a requester still consumes replies, as far as this node knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requester {
+    /// It is connected to this node.
+    Here,
+    /// It has ended.
+    Gone,
+    /// It was connected to another node that seems to be alive. Only that node knows whether it still is.
+    Elsewhere,
+}
+
+/// Whether a message asks for a direct reply.
+#[inline]
+pub fn wants_reply(glance: &Glance) -> bool {
+    let reply_to = glance.reply_to.as_ref();
+    reply_to.is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
+}
+
+/// The refusal for such a message on a channel that does not consume direct replies.
+pub fn no_reply_consumer() -> Refusal {
+    Refusal::new(Reason::PreconditionFailed, "fast reply consumer does not exist")
+}
+
+/// Whether a message is a direct reply, which goes to a requester and not to queues.
+pub(super) fn is_reply(exchange: &str, routing_key: &str) -> bool {
+    exchange.is_empty() && is_reply_name(routing_key)
+}
+
+/// The requesters that a message goes to, without duplicates. `further_keys` are those of the headers CC and BCC.
+pub(super) fn requesters(exchange: &str, routing_key: &str, further_keys: &[String]) -> Vec<Token> {
+    if !exchange.is_empty() {
+        return Vec::new();
+    }
+    let mut tokens = Vec::new();
+    for key in std::iter::once(routing_key).chain(further_keys.iter().map(String::as_str)) {
+        if let Some(token) = Token::parse(key)
+            && !tokens.contains(&token)
+        {
+            tokens.push(token);
+        }
+    }
+    tokens
+}
+
+impl Session {
+    pub(crate) fn find_requester(&mut self, token: &Token) -> Requester {
+        let (own, other) = (self.id, token.session);
+        if own.node == other.node {
+            return if self.replies.contains(token, &self.vhost) {
+                Requester::Here
+            } else {
+                Requester::Gone
+            };
+        }
+        let catalog = self.catalog();
+        match catalog.nodes().find(|(id, _)| *id == other.node) {
+            None => Requester::Gone,
+            // The requester's node has restarted and this node does not know that yet: its request was faster than the
+            // metadata.
+            Some((_, node)) if node.run.incarnation < other.incarnation => Requester::Elsewhere,
+            Some((_, node)) if node.run.incarnation == other.incarnation && node.live => Requester::Elsewhere,
+            Some(_) => Requester::Gone,
+        }
+    }
+
+    /// Refuses a reply of `len` bytes whose copies are together larger than a message may be. They are all sent at once,
+    /// and the header CC can name more than a thousand requesters.
+    pub(super) fn check_reply_copies(&self, len: usize, requesters: usize) -> Result<(), Refusal> {
+        let (bytes, max) = (len.saturating_mul(requesters) as u64, self.limits.message_size_max);
+        if requesters > 1 && bytes > max {
+            let text = format!("{requesters} copies of a reply take {bytes} bytes, more than the max size {max}");
+            return Err(Refusal::new(Reason::PreconditionFailed, text));
+        }
+        Ok(())
+    }
+
+    /// Sends a message to the requesters, except those that are known to have ended. Returns whether it was sent to
+    /// any.
+    pub(super) fn send_replies(&mut self, properties: &Bytes, parts: &[Bytes], requesters: &[Token]) -> bool {
+        let mut is_sent = false;
+        for token in requesters {
+            if self.find_requester(token) == Requester::Gone {
+                continue;
+            }
+            is_sent = true;
+            let mut body = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
+            parts.iter().for_each(|part| body.extend_from_slice(part));
+            let len = properties.len() + body.len();
+            self.work += (len / BYTES_PER_STEP) as u32;
+            self.effects.push(Effect::Reply(Box::new(Reply {
+                token: *token,
+                vhost: self.vhost.clone(),
+                properties: Bytes::copy_from_slice(properties),
+                body: body.freeze(),
+                in_transit: Some(CountGuard::new(&self.replies_in_transit.bytes, len)),
+            })));
+        }
+        is_sent
+    }
+}

@@ -1,0 +1,212 @@
+//! RabbitMQ's firehose: every message that this node's clients publish or receive in a traced virtual host is copied to the
+//! exchange `amq.rabbitmq.trace` of that virtual host.
+//!
+//! The copies are not traced themselves. If no virtual host is traced, this costs one flag per message and one atomic
+//! load per socket read.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use bytes::Bytes;
+use warren_core::exchange::Arrival;
+use warren_core::model::{Properties, ShortStr, Table, Value};
+use warren_core::name::VhostName;
+use warren_proto::record::{Publish, Stored, short_strings};
+
+use super::Session;
+
+/// The exchange that the copies are published to.
+const EXCHANGE: &str = "amq.rabbitmq.trace";
+
+/// The virtual hosts for which this node's firehose is on. Clones share the same state. It is not persistent: tracing
+/// is off after a restart.
+#[derive(Clone, Debug, Default)]
+pub struct Traces(Arc<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// `vhosts` is not empty.
+    any: AtomicBool,
+    vhosts: RwLock<BTreeSet<VhostName>>,
+}
+
+impl Traces {
+    /// Turns the firehose on or off for a virtual host. A connection notices at its next socket read.
+    pub fn set(&self, vhost: VhostName, is_traced: bool) {
+        let mut vhosts = self.0.vhosts.write().unwrap_or_else(PoisonError::into_inner);
+        if is_traced {
+            vhosts.insert(vhost);
+        } else {
+            vhosts.remove(&vhost);
+        }
+        self.0.any.store(!vhosts.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Whether the virtual host is traced.
+    #[inline]
+    pub fn contains(&self, vhost: &VhostName) -> bool {
+        self.0.any.load(Ordering::Relaxed) && self.is_listed(vhost)
+    }
+
+    #[cold]
+    fn is_listed(&self, vhost: &VhostName) -> bool {
+        let vhosts = self.0.vhosts.read().unwrap_or_else(PoisonError::into_inner);
+        vhosts.contains(vhost)
+    }
+}
+
+/// A message to copy to the firehose.
+struct Traced<'a> {
+    exchange: &'a str,
+    routing_keys: Vec<Value>,
+    /// Encoded, see [`warren_core::model::properties`].
+    properties: &'a Bytes,
+    body: &'a [Bytes],
+}
+
+impl Session {
+    /// Copies a message that a client has published. `groups` are the group ids of the queues that it was routed to.
+    #[cold]
+    pub(crate) fn trace_publish(
+        &mut self,
+        channel: u16,
+        (exchange, routing_keys): (&str, &[&str]),
+        properties: &Bytes,
+        body: &[Bytes],
+        groups: &[u64],
+    ) {
+        let catalog = self.catalog();
+        let names = groups.iter().filter_map(|group| catalog.queue_by_group(*group));
+        let names = names.map(|queue| text(&queue.name)).collect();
+        let traced = Traced {
+            exchange,
+            routing_keys: routing_keys.iter().map(|key| text(key)).collect(),
+            properties,
+            body,
+        };
+        self.trace(
+            &format!("publish.{exchange}"),
+            channel,
+            &traced,
+            ("routed_queues", Value::Array(names)),
+        );
+    }
+
+    /// Copies a message that a client receives from the queue with group id `group`.
+    #[cold]
+    pub(crate) fn trace_delivery(&mut self, channel: u16, group: u64, payload: &Bytes, redelivered: bool) {
+        let Ok(stored) = Stored::decode(payload) else { return };
+        let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (exchange, routing_key) = (name(stored.exchange), name(stored.routing_key));
+        if exchange == EXCHANGE {
+            return;
+        }
+        let catalog = self.catalog();
+        let Some(queue) = catalog.queue_by_group(group) else {
+            return;
+        };
+        let properties = payload.slice_ref(stored.properties);
+        let mut routing_keys = vec![text(&routing_key)];
+        let headers = Properties::decode(&properties)
+            .ok()
+            .and_then(|properties| properties.headers);
+        let copied = headers.as_ref().and_then(|headers| headers.get("CC")?.as_array());
+        routing_keys.extend(copied.into_iter().flatten().filter_map(Value::as_str).map(text));
+        routing_keys.extend(short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))));
+        let traced = Traced {
+            exchange: &exchange,
+            routing_keys,
+            properties: &properties,
+            body: &[payload.slice_ref(stored.body)],
+        };
+        let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
+        self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
+    }
+
+    fn trace(&mut self, key: &str, channel: u16, traced: &Traced<'_>, (name, value): (&'static str, Value)) {
+        // A key above 255 bytes cannot be published, and no binding could match it.
+        let Ok(routing_key) = ShortStr::new(key) else { return };
+        let mut headers = Table::new();
+        headers.insert("exchange_name", text(traced.exchange));
+        headers.insert("routing_keys", Value::Array(traced.routing_keys.clone()));
+        headers.insert("properties", Value::Table(as_table(traced.properties)));
+        headers.insert("node", text(&self.limits.node_name));
+        headers.insert("vhost", text(&self.vhost));
+        let addresses = self.addresses.map(|(peer, local)| format!("{peer} -> {local}"));
+        headers.insert("connection", text(&addresses.unwrap_or_default()));
+        headers.insert("channel", Value::I32(i32::from(channel)));
+        headers.insert("user", text(&self.user));
+        headers.insert(name, value);
+        let properties = Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        };
+        let properties = properties.to_bytes();
+        let routing_keys = [&*routing_key];
+        let arrival = Arrival {
+            properties: &properties,
+            draw: self.random_number(),
+            node: self.id.node,
+            ..Arrival::by_key(&routing_keys)
+        };
+        let catalog = self.catalog();
+        let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &arrival) else {
+            return;
+        };
+        let publish = Publish {
+            persistent: false,
+            priority: None,
+            ttl_ms: None,
+            origin: None,
+            bcc: &[],
+            exchange: EXCHANGE.as_bytes(),
+            routing_key: routing_key.as_bytes(),
+            properties: &properties,
+            body: traced.body,
+        };
+        let now_ms = self.now_ms;
+        for queue in &queues {
+            self.queues.client(queue.group).publish(&publish, None, now_ms);
+        }
+    }
+}
+
+fn text(text: &str) -> Value {
+    Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
+}
+
+/// A message's properties by name, with the types that RabbitMQ uses in trace messages.
+fn as_table(properties: &Bytes) -> Table {
+    let mut table = Table::new();
+    let Ok(properties) = Properties::decode(properties) else {
+        return table;
+    };
+    let number = |number: u64| i32::try_from(number).map_or(Value::I64(number.cast_signed()), Value::I32);
+    let string = |string: &Option<ShortStr>| string.as_ref().map(|string| text(string));
+    let fields = [
+        ("content_type", string(&properties.content_type)),
+        ("content_encoding", string(&properties.content_encoding)),
+        ("headers", properties.headers.clone().map(Value::Table)),
+        (
+            "delivery_mode",
+            properties.delivery_mode.map(|mode| number(mode.into())),
+        ),
+        ("priority", properties.priority.map(|priority| number(priority.into()))),
+        ("correlation_id", string(&properties.correlation_id)),
+        ("reply_to", string(&properties.reply_to)),
+        ("expiration", string(&properties.expiration)),
+        ("message_id", string(&properties.message_id)),
+        ("timestamp", properties.timestamp.map(number)),
+        ("type", string(&properties.kind)),
+        ("user_id", string(&properties.user_id)),
+        ("app_id", string(&properties.app_id)),
+        ("cluster_id", string(&properties.cluster_id)),
+    ];
+    for (name, value) in fields {
+        if let Some(value) = value {
+            table.insert(name, value);
+        }
+    }
+    table
+}

@@ -1,0 +1,116 @@
+//! The deliveries of one channel that the client has not settled, by delivery tag.
+//!
+//! Delivery tags only grow, so a deque in tag order is enough. A message that is settled out of order leaves a hole.
+//! Holes are removed once there are more of them than messages, so that one message that is never settled does not keep
+//! the memory of all later ones.
+
+use std::collections::VecDeque;
+
+use warren_core::metadata::Kind;
+
+/// Fewer holes than this are not worth removing.
+const HOLES_MIN: usize = 64;
+
+/// A message that was delivered to the client and not settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnackedMessage {
+    /// Group id of its queue.
+    pub(crate) group: u64,
+    /// Its number in the queue.
+    pub(super) seq: u64,
+    /// The consumer's id; 0 for a get.
+    pub(crate) consumer: u32,
+    /// The queue's type.
+    pub(super) kind: Kind,
+}
+
+/// A channel's unsettled deliveries, ordered by delivery tag.
+#[derive(Debug, Default)]
+pub(super) struct Unacked {
+    /// Delivery tags and messages; `None`: a hole.
+    entries: VecDeque<(u64, Option<UnackedMessage>)>,
+    /// Number of holes in `entries`.
+    holes: usize,
+}
+
+impl Unacked {
+    /// Number of unsettled messages.
+    pub(super) fn len(&self) -> usize {
+        self.entries.len() - self.holes
+    }
+
+    /// The consumer id of each unsettled message, without those from a get.
+    pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
+        let message = self.entries.iter().filter_map(|(_, message)| *message);
+        message.map(|message| message.consumer).filter(|consumer| *consumer > 0)
+    }
+
+    /// Adds a delivery. `tag` must be higher than all earlier ones.
+    pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
+        debug_assert!(self.entries.back().is_none_or(|(last, _)| *last < tag));
+        self.entries.push_back((tag, Some(message)));
+    }
+
+    /// Removes the message with this delivery tag.
+    pub(super) fn take(&mut self, tag: u64) -> Option<UnackedMessage> {
+        let at = match self.entries.front() {
+            Some((first, _)) if *first == tag => 0,
+            _ => self.entries.binary_search_by_key(&tag, |(tag, _)| *tag).ok()?,
+        };
+        let message = self.entries[at].1.take()?;
+        self.holes += 1;
+        self.trim();
+        Some(message)
+    }
+
+    /// Removes all messages up to and including `tag`, oldest first. If `tag` itself is not there, returns false and
+    /// removes nothing.
+    pub(super) fn take_through(&mut self, tag: u64, mut each: impl FnMut(u64, UnackedMessage)) -> bool {
+        let Ok(at) = self.entries.binary_search_by_key(&tag, |(tag, _)| *tag) else {
+            return false;
+        };
+        if self.entries[at].1.is_none() {
+            return false;
+        }
+        for (tag, message) in self.entries.drain(..=at) {
+            match message {
+                Some(message) => each(tag, message),
+                None => self.holes -= 1,
+            }
+        }
+        self.trim();
+        true
+    }
+
+    /// Removes all messages, oldest first.
+    pub(super) fn take_all(&mut self, mut each: impl FnMut(u64, UnackedMessage)) {
+        for (tag, message) in self.entries.drain(..) {
+            if let Some(message) = message {
+                each(tag, message);
+            }
+        }
+        self.holes = 0;
+    }
+
+    /// Puts removed messages back, in any order.
+    pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
+        self.entries.retain(|(_, message)| message.is_some());
+        self.holes = 0;
+        self.entries.extend(taken.map(|(tag, message)| (tag, Some(message))));
+        self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+    }
+
+    fn trim(&mut self) {
+        while let Some((_, None)) = self.entries.front() {
+            self.entries.pop_front();
+            self.holes -= 1;
+        }
+        if self.holes > HOLES_MIN && self.holes > self.entries.len() / 2 {
+            self.entries.retain(|(_, message)| message.is_some());
+            self.holes = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,110 @@
+//! Whether a node's process runs the node, waits while the node is stopped, or runs it only to leave the cluster.
+//!
+//! ```text
+//!            stop_app                       reset, if others are in the cluster
+//!   Serves ────────────▶ Stopped ───────────────────────────────▶ Leaves
+//!      ▲    start_app       │ ▲   it has left, or it could not       │
+//!      └────────────────────┘ └──────────────────────────────────────┘
+//! ```
+//!
+//! To change its stage the process executes the same program again, with the same arguments (`exec`). It keeps its
+//! process id, which supervisors and containers watch, and starts with no memory, files or ports of the stage before.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::{Deserialize, Serialize};
+
+/// The environment variable that holds the stage, for the program that is executed next.
+const VARIABLE: &str = "WARREN_STAGE";
+/// The environment variable with the free disk space, in bytes, at which the process last failed.
+const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
+
+/// Whether this process has served clients. Errors after that do not belong to the operator's command that started it.
+static SETTLED: AtomicBool = AtomicBool::new(false);
+
+/// The node serves clients now.
+pub fn settle() {
+    SETTLED.store(true, Ordering::Relaxed);
+}
+
+/// Whether the node is running, stopped, or leaving its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// The node is part of its cluster and serves clients.
+    #[default]
+    Serves,
+    /// The node is stopped; the process only answers the operator's tool.
+    Stopped {
+        /// Why the operator's last command failed, if it did.
+        failed: Option<String>,
+    },
+    /// The node is a member of its cluster, without clients, until it has left it.
+    Leaves,
+}
+
+impl Stage {
+    /// The stage of this process.
+    pub fn of_process() -> Self {
+        let told = std::env::var(VARIABLE).ok();
+        told.and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default()
+    }
+
+    /// Whether an operator's command has led to this stage and may still wait for its result.
+    pub fn is_awaited() -> bool {
+        std::env::var_os(VARIABLE).is_some() && !SETTLED.load(Ordering::Relaxed)
+    }
+
+    /// Restarts this process in that stage. Returns only if that fails.
+    pub fn enter(&self) -> io::Error {
+        match serde_json::to_string(self) {
+            Ok(told) => this_process().env(VARIABLE, told).exec(),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Restarts this process in its own stage because its disk is full: `free` bytes were not enough. Returns only if
+    /// that fails.
+    pub(crate) fn start_again(free: u64) -> io::Error {
+        let mut process = this_process();
+        if Self::of_process() == Self::Serves {
+            // No operator waits for a result.
+            process.env_remove(VARIABLE);
+        }
+        process.env(DISK_FREE, free.to_string()).exec()
+    }
+}
+
+/// The free disk space, in bytes, at which the process failed, if it restarted because of a full disk.
+pub fn failed_with() -> Option<u64> {
+    std::env::var(DISK_FREE).ok()?.parse().ok()
+}
+
+/// The program that this process runs, with the same arguments.
+fn this_process() -> Command {
+    let mut args = std::env::args_os();
+    let called = args.next().unwrap_or_else(|| OsString::from("warren"));
+    let mut command = Command::new(program());
+    command.arg0(called).args(args).env_remove(DISK_FREE);
+    command
+}
+
+/// The program that this process runs, even if its file has been replaced by another build.
+fn program() -> PathBuf {
+    let running = PathBuf::from("/proc/self/exe");
+    let same_file = |path: &PathBuf| {
+        use std::os::unix::fs::MetadataExt as _;
+        let own = std::fs::metadata(&running).ok()?;
+        let other = std::fs::metadata(path).ok()?;
+        Some((own.dev(), own.ino()) == (other.dev(), other.ino()))
+    };
+    // The system takes the process's name from the path.
+    let named = std::env::current_exe().ok();
+    named.filter(|path| same_file(path).unwrap_or(false)).unwrap_or(running)
+}

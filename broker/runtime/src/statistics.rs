@@ -1,0 +1,156 @@
+//! This node's statistics, for the HTTP API and for Prometheus.
+//!
+//! ```text
+//! connection's actor: SessionTally ──SessionReport──┐
+//!                                                   ├──▶ Statistics: sums, rates, history ──▶ HTTP API, metrics
+//! queue's actor: QueueMachine ───────QueueReport────┘
+//! ```
+//!
+//! Each actor counts in its own plain integers. While active, it reports them about once a second, and each report
+//! updates the totals incrementally. So reading totals neither waits for an actor nor iterates over queues, and listing
+//! all queues only reads a table.
+//!
+//! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
+//! their rows, see [`Ask`]; Prometheus does its own aggregation.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use warren_core::metadata::{Catalog, View};
+use warren_proto::record::SessionId;
+
+pub use self::clients::Protocol;
+use self::clients::{Clients, Source};
+pub use self::figures::{
+    ChannelGauges, Churn, DeadLettered, Delivered, Disk, ExchangeMessages, Figures, Host, Lengths, Messages, Published,
+    QueueGauges, Tally, Traffic,
+};
+use self::history::Track;
+pub use self::history::{Clock, Reading, Sample, Span, Spans};
+pub use self::items::Item;
+pub use self::items::ItemsRow;
+pub(crate) use self::items::SessionQuota;
+pub use self::queues::QueueReport;
+use self::queues::Queues;
+pub(crate) use self::queues::Reporter;
+pub use self::rows::{Ask, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, What};
+pub use self::scrape::Totals;
+pub(crate) use self::session::{ChannelReport, ChannelTally, RoutingOutcome, SessionTally};
+pub use self::session::{SIZES, SessionReport};
+use crate::alarms::Alarms;
+
+mod clients;
+mod figures;
+mod history;
+mod items;
+mod queues;
+mod rows;
+mod scrape;
+mod session;
+
+/// This node's client and queue statistics.
+#[derive(Debug, Default)]
+pub struct Statistics {
+    clients: Mutex<Clients>,
+    queues: Mutex<Queues>,
+    host: Mutex<Track<Host>>,
+    /// The tick of the last sample; see [`Clock`].
+    tick: AtomicU64,
+    interval_ms: AtomicU64,
+}
+
+impl Statistics {
+    fn clients(&self) -> MutexGuard<'_, Clients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn host(&self) -> MutexGuard<'_, Track<Host>> {
+        self.host.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn clock(&self) -> Clock {
+        Clock {
+            tick: self.tick.load(Ordering::Relaxed),
+            interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1),
+        }
+    }
+
+    /// A client has connected; `name` is `CLIENT:PORT -> NODE:PORT`.
+    pub fn connection_opened(&self, session: SessionId, name: String) {
+        self.clients().open(session.id, name);
+    }
+
+    /// Applies a connection's report.
+    pub fn report(&self, session: SessionId, report: SessionReport) {
+        self.clients().report(session.id, report);
+    }
+
+    /// Removes a closed connection. Call this after its final report.
+    pub fn connection_closed(&self, session: SessionId) {
+        self.clients().close(session.id);
+    }
+
+    /// Counts a login attempt on the HTTP API.
+    pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
+        let source = Source {
+            protocol: Protocol::Http,
+            address: address.to_string(),
+            user: user.to_owned(),
+        };
+        self.clients().login(source, succeeded);
+    }
+
+    /// Resets the login counters.
+    pub fn reset_login_counts(&self) {
+        self.clients().logins.clear();
+    }
+
+    /// Takes a sample of everything.
+    pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
+        let tick = clock.tick;
+        self.clients().sample(tick, catalog);
+        self.queues().sample(tick, catalog);
+        let mut track = self.host();
+        track.now = host;
+        track.sample(tick);
+        drop(track);
+        self.interval_ms.store(clock.interval_ms, Ordering::Relaxed);
+        self.tick.store(tick, Ordering::Relaxed);
+    }
+}
+
+/// Takes samples on this thread for as long as the node lives.
+pub fn start_sampling(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+    actix::spawn(watch(statistics, alarms, view, interval));
+}
+
+async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+    let interval_ms = interval.as_millis() as u64;
+    loop {
+        let now_ms = crate::clock::wall_ms();
+        // Align to the wall clock, so that all nodes sample at the same time.
+        tokio::time::sleep(Duration::from_millis(interval_ms - now_ms % interval_ms)).await;
+        let clock = Clock::at(crate::clock::wall_ms(), interval_ms);
+        if clock == statistics.clock() {
+            continue;
+        }
+        let (usage, _) = alarms.usage();
+        let host = Host {
+            mem_used: usage.memory.unwrap_or_default(),
+            disk_free: usage.disk_free.unwrap_or_default(),
+            fd_used: crate::alarms::host::descriptors().0,
+            sockets_used: statistics.clients().connections.len() as u64,
+            proc_used: crate::alarms::host::load().threads,
+        };
+        statistics.sample(clock, host, &view.catalog());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,292 @@
+//! Groups of counters and gauges that belong together, with the names of RabbitMQ's HTTP API.
+
+use serde::{Deserialize, Serialize};
+use warren_core::metadata::Kind;
+
+/// Used to omit default values from serialized rows: most values of most queues are zero.
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// A struct of named integer counters or gauges.
+pub trait Figures: Copy + Default + PartialEq {
+    /// The names, in the order of the fields.
+    const NAMES: &'static [&'static str];
+    /// The same names with the suffix `_details`.
+    const DETAILS: &'static [&'static str];
+
+    /// The value at index `place` of [`Figures::NAMES`], or 0 if the index is out of range.
+    fn at(&self, place: usize) -> u64;
+
+    /// Updates a sum when one of its terms changes from `old` to `new`.
+    fn replace(&mut self, old: &Self, new: &Self);
+
+    /// Adds `other`.
+    fn add(&mut self, other: &Self) {
+        self.replace(&Self::default(), other);
+    }
+}
+
+macro_rules! figures {
+    ($($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident,)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct $name {
+            $($(#[$field_doc])* #[serde(skip_serializing_if = "is_default")] pub $field: u64,)*
+        }
+
+        impl Figures for $name {
+            const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
+            const DETAILS: &'static [&'static str] = &[$(concat!(stringify!($field), "_details"),)*];
+
+            fn at(&self, place: usize) -> u64 {
+                [$(self.$field,)*].get(place).copied().unwrap_or_default()
+            }
+
+            fn replace(&mut self, old: &Self, new: &Self) {
+                // Adding first avoids underflow. If the sum did wrap, the next update would correct it.
+                $(self.$field = self.$field.wrapping_add(new.$field).wrapping_sub(old.$field);)*
+            }
+        }
+    )*};
+}
+
+figures! {
+    /// `message_stats` of queues, channels, vhosts and nodes.
+    Messages {
+        /// Messages published.
+        publish,
+        /// Publishes that were confirmed.
+        confirm,
+        /// Unroutable mandatory messages, returned to the publisher.
+        return_unroutable,
+        /// Unroutable messages that were dropped.
+        drop_unroutable,
+        /// Deliveries to consumers with manual acks.
+        deliver,
+        /// Deliveries to consumers with automatic acks.
+        deliver_no_ack,
+        /// Messages fetched with `basic.get` and manual acks.
+        get,
+        get_no_ack,
+        /// `basic.get` on an empty queue.
+        get_empty,
+        /// Deliveries of all four kinds.
+        deliver_get,
+        /// Redeliveries.
+        redeliver,
+        /// Messages that clients acknowledged.
+        ack,
+    }
+
+    /// `message_stats` of exchanges.
+    ExchangeMessages {
+        /// Messages that clients published to it.
+        publish_in,
+        /// Copies routed to queues.
+        publish_out,
+        /// Publishes that were confirmed.
+        confirm,
+        /// Unroutable mandatory messages, returned to the publisher.
+        return_unroutable,
+        /// Unroutable messages that were dropped.
+        drop_unroutable,
+    }
+
+    /// How many messages queues hold.
+    Lengths {
+        /// All messages.
+        messages,
+        /// Messages ready for delivery.
+        messages_ready,
+        /// Messages delivered and not yet acknowledged.
+        messages_unacknowledged,
+    }
+
+    /// The network traffic of connections.
+    Traffic {
+        /// Bytes received.
+        recv_oct,
+        /// Bytes sent.
+        send_oct,
+        /// Frames received.
+        recv_cnt,
+        /// Socket writes.
+        send_cnt,
+    }
+
+    /// Connection, channel and queue churn.
+    Churn {
+        connection_created,
+        connection_closed,
+        channel_created,
+        channel_closed,
+        /// Declarations of queues by clients, those of existing queues included.
+        queue_declared,
+        queue_created,
+        queue_deleted,
+    }
+
+    /// A node's resource usage.
+    Host {
+        /// Resident memory in bytes.
+        mem_used,
+        /// Free bytes on the disk of its data directory.
+        disk_free,
+        /// Open file descriptors.
+        fd_used,
+        /// Client connections.
+        sockets_used,
+        /// Threads.
+        proc_used,
+    }
+
+    /// The publish counters of channels.
+    Published {
+        /// Messages received from publishers.
+        received,
+        /// Messages received on channels in confirm mode.
+        received_confirm,
+        /// Publishes that were confirmed.
+        confirmed,
+        /// Copies routed to queues.
+        routed,
+        /// Unroutable mandatory messages, returned to the publisher.
+        returned,
+        /// Unroutable messages that were dropped.
+        dropped,
+    }
+
+    /// The delivery counters of channels, for one queue type.
+    Delivered {
+        /// Deliveries to consumers with manual acks.
+        consume_ack,
+        /// Deliveries to consumers with automatic acks.
+        consume_no_ack,
+        /// Messages fetched with `basic.get` and manual acks.
+        get_ack,
+        get_no_ack,
+        /// `basic.get` on an empty queue.
+        get_empty,
+        /// Redeliveries.
+        redelivered,
+        /// Messages that clients acknowledged.
+        acknowledged,
+    }
+
+    /// The gauges of one channel, or their sum over several.
+    ChannelGauges {
+        consumers,
+        messages_unacknowledged,
+        messages_unconfirmed,
+        messages_uncommitted,
+        acks_uncommitted,
+        prefetch_count,
+        global_prefetch_count,
+        /// 1 for a channel that has published.
+        publishers,
+    }
+
+    /// The gauges of one queue, or their sum over several.
+    QueueGauges {
+        queues,
+        consumers,
+        /// Payload bytes of ready messages.
+        message_bytes_ready,
+        /// Payload bytes of unacknowledged messages.
+        message_bytes_unacknowledged,
+        /// Messages that are kept in memory only.
+        messages_ram,
+        message_bytes_ram,
+        /// The leader's approximate memory usage, in bytes.
+        memory,
+        /// Messages whose redelivery is delayed.
+        messages_delayed,
+        /// Dead letters not yet confirmed by their target queues.
+        messages_dlx,
+    }
+
+    /// The disk IO of a queue's log.
+    Disk {
+        /// Messages that were read from disk.
+        reads,
+        /// Messages that were written to disk.
+        writes,
+    }
+
+    /// Messages that left queues as dead letters, by reason.
+    DeadLettered {
+        /// The message's TTL expired.
+        expired,
+        /// The queue exceeded its length limit.
+        maxlen,
+        /// A consumer rejected the message.
+        rejected,
+        /// The message exceeded the delivery limit.
+        delivery_limit,
+        /// Dead letters confirmed by all their target queues.
+        confirmed,
+    }
+}
+
+impl Delivered {
+    /// Deliveries of all four kinds.
+    pub fn all(&self) -> u64 {
+        self.consume_ack + self.consume_no_ack + self.get_ack + self.get_no_ack
+    }
+}
+
+/// The message counters of one channel, or their sum over several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Publish counters.
+    pub published: Published,
+    /// Delivery counters by queue type; see [`place`].
+    pub delivered: [Delivered; 3],
+}
+
+/// The index of a queue type in [`Tally::delivered`].
+pub(crate) fn place(kind: Kind) -> usize {
+    match kind {
+        Kind::Classic => 0,
+        Kind::Quorum => 1,
+        Kind::Stream => 2,
+    }
+}
+
+impl Tally {
+    /// Updates a sum when one of its terms changes from `old` to `new`.
+    pub(crate) fn replace(&mut self, old: &Self, new: &Self) {
+        self.published.replace(&old.published, &new.published);
+        for (sum, (old, new)) in self.delivered.iter_mut().zip(old.delivered.iter().zip(&new.delivered)) {
+            sum.replace(old, new);
+        }
+    }
+
+    /// The delivery counters summed over all queue types.
+    pub fn delivered(&self) -> Delivered {
+        let mut all = Delivered::default();
+        self.delivered.iter().for_each(|delivered| all.add(delivered));
+        all
+    }
+
+    /// The counters as the HTTP API's `message_stats`.
+    pub fn messages(&self) -> Messages {
+        let delivered = self.delivered();
+        Messages {
+            publish: self.published.received,
+            confirm: self.published.confirmed,
+            return_unroutable: self.published.returned,
+            drop_unroutable: self.published.dropped,
+            deliver: delivered.consume_ack,
+            deliver_no_ack: delivered.consume_no_ack,
+            get: delivered.get_ack,
+            get_no_ack: delivered.get_no_ack,
+            get_empty: delivered.get_empty,
+            deliver_get: delivered.all(),
+            redeliver: delivered.redelivered,
+            ack: delivered.acknowledged,
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Statistics of the queues that this node leads, per queue and in total.
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use warren_cluster::GroupId;
+use warren_cluster::group::Status;
+use warren_core::metadata::{Catalog, Queue};
+use warren_core::name::VhostName;
+
+use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges, place};
+use super::history::Track;
+use super::session::Pace;
+use super::{Statistics, clients::Clients};
+
+/// The statistics that a queue's leader reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct QueueReport {
+    /// Cumulative since this replica started.
+    pub messages: Messages,
+    pub lengths: Lengths,
+    pub gauges: QueueGauges,
+    /// Cumulative since this replica started.
+    pub dead_lettered: DeadLettered,
+    /// Cumulative since this replica started.
+    pub disk: Disk,
+    /// Consumer utilisation, 0 to 1.
+    pub utilisation: f64,
+    /// The `timestamp` property of the head message, if it has one.
+    pub head_timestamp: Option<u64>,
+    /// None for a transient queue.
+    pub raft: Option<Status>,
+}
+
+/// Statistics of the queues that this node leads.
+#[derive(Debug, Default)]
+pub(super) struct Queues {
+    pub(super) queues: FxHashMap<GroupId, QueueState>,
+    pub(super) vhosts: FxHashMap<VhostName, Track<Lengths>>,
+    pub(super) lengths: Track<Lengths>,
+    pub(super) gauges: QueueGauges,
+    /// Cumulative since the node started, counting each queue only while this node leads it. Never decreases.
+    pub(super) messages: Messages,
+    /// Cumulative, like `messages`.
+    pub(super) disk: Disk,
+    /// Cumulative since the node started, indexed by queue type and dead-letter strategy.
+    pub(super) dead_lettered: [[DeadLettered; 3]; 3],
+}
+
+#[derive(Debug)]
+pub(super) struct QueueState {
+    pub(super) queue: Arc<Queue>,
+    /// When this node became the queue's leader.
+    pub(super) since_ms: u64,
+    pub(super) messages: Track<Messages>,
+    pub(super) lengths: Track<Lengths>,
+    pub(super) last: QueueReport,
+}
+
+/// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
+fn strategy(queue: &Queue) -> usize {
+    use warren_core::metadata::arguments::DeadLetterStrategy;
+    match (
+        &queue.settings.dead_letter_exchange,
+        queue.settings.dead_letter_strategy,
+    ) {
+        (None, _) => 0,
+        (Some(_), DeadLetterStrategy::AtMostOnce) => 1,
+        (Some(_), DeadLetterStrategy::AtLeastOnce) => 2,
+    }
+}
+
+impl Queues {
+    pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
+        let state = self.queues.entry(queue.group).or_insert_with(|| {
+            // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
+            // had no other leader, so its baseline is zero.
+            let before = report.raft.map(|_| report).unwrap_or_default();
+            QueueState {
+                queue: queue.clone(),
+                since_ms: crate::clock::wall_ms(),
+                messages: Track::starting_at(before.messages),
+                lengths: Track::starting_at(before.lengths),
+                last: QueueReport {
+                    messages: before.messages,
+                    dead_lettered: before.dead_lettered,
+                    disk: before.disk,
+                    ..QueueReport::default()
+                },
+            }
+        });
+        self.lengths.now.replace(&state.last.lengths, &report.lengths);
+        self.gauges.replace(&state.last.gauges, &report.gauges);
+        self.messages.replace(&state.last.messages, &report.messages);
+        self.disk.replace(&state.last.disk, &report.disk);
+        let vhost = self.vhosts.entry(queue.vhost.clone()).or_default();
+        vhost.now.replace(&state.last.lengths, &report.lengths);
+        self.dead_lettered[place(queue.kind)][strategy(queue)]
+            .replace(&state.last.dead_lettered, &report.dead_lettered);
+        state.queue = queue.clone();
+        state.messages.now = report.messages;
+        state.lengths.now = report.lengths;
+        state.last = report;
+    }
+
+    /// Removes a queue that this node no longer leads.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        let Some(state) = self.queues.remove(&group) else {
+            return;
+        };
+        self.lengths.now.replace(&state.last.lengths, &Lengths::default());
+        self.gauges.replace(&state.last.gauges, &QueueGauges::default());
+        if let Some(vhost) = self.vhosts.get_mut(&state.queue.vhost) {
+            vhost.now.replace(&state.last.lengths, &Lengths::default());
+        }
+    }
+
+    pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
+        self.lengths.sample(tick);
+        for queue in self.queues.values_mut() {
+            queue.messages.sample(tick);
+            queue.lengths.sample(tick);
+        }
+        self.vhosts.retain(|name, vhost| {
+            vhost.sample(tick);
+            catalog.vhost(name).is_some()
+        });
+    }
+}
+
+/// Reports a queue's statistics while its replica is the leader.
+pub(crate) struct Reporter {
+    statistics: Arc<Statistics>,
+    pace: Pace,
+    last: Option<QueueReport>,
+}
+
+impl Reporter {
+    pub(crate) fn new(statistics: Arc<Statistics>) -> Self {
+        Self {
+            statistics,
+            pace: Pace::default(),
+            last: None,
+        }
+    }
+
+    /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.
+    #[inline]
+    pub(crate) fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
+        if self.pace.is_due(now_ms) && !queue.is_hidden() {
+            let report = report();
+            if self.last.as_ref() != Some(&report) {
+                self.last = Some(report);
+                self.statistics.queues().report(queue, report);
+            }
+        }
+    }
+
+    /// When to call [`Reporter::note`] again if the queue stays idle.
+    pub(crate) fn next_check_ms(&self) -> Option<u64> {
+        self.pace.next_check_ms()
+    }
+
+    /// Removes the queue's statistics when this replica stops being the leader.
+    pub(crate) fn step_down(&mut self, group: GroupId) {
+        self.pace = Pace::default();
+        if self.last.take().is_some() {
+            self.statistics.queues().forget(group);
+        }
+    }
+
+    /// Counts the creation of a queue. Called by its first leader.
+    pub(crate) fn created(&self, queue: &Queue) {
+        self.count(queue, |clients| clients.all.churn.now.queue_created += 1);
+    }
+
+    /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
+    pub(crate) fn deleted(&mut self, queue: &Queue) {
+        if self.last.is_some() {
+            self.count(queue, |clients| clients.all.churn.now.queue_deleted += 1);
+        }
+        self.step_down(queue.group);
+    }
+
+    fn count(&self, queue: &Queue, count: impl FnOnce(&mut Clients)) {
+        if !queue.is_hidden() {
+            count(&mut self.statistics.clients());
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Tests that the totals track the actors' reports.
+
+use std::sync::Arc;
+
+use warren_cluster::group::{Role, Status};
+use warren_core::metadata::{Arguments, EffectivePolicies, Kind, NodeIncarnation, Placement, Purpose, Queue};
+use warren_core::model::table::PackedTable;
+use warren_proto::record::SessionId;
+
+use super::figures::{ChannelGauges, Delivered};
+use super::session::Sizes;
+use super::*;
+
+const SESSION: SessionId = SessionId {
+    node: 1,
+    incarnation: 1,
+    id: 7,
+};
+
+fn tally(received: u64, acknowledged: u64) -> Tally {
+    let mut tally = Tally::default();
+    tally.published.received = received;
+    tally.delivered[1] = Delivered {
+        acknowledged,
+        ..Delivered::default()
+    };
+    tally
+}
+
+fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
+    let channels: Vec<ChannelReport> = channels
+        .iter()
+        .map(|(number, opening, received)| ChannelReport {
+            number: *number,
+            opening: *opening,
+            tally: tally(*received, 1),
+            items: super::items::Items::default(),
+            gauges: ChannelGauges {
+                consumers: 2,
+                ..ChannelGauges::default()
+            },
+        })
+        .collect();
+    let mut all = Tally::default();
+    channels
+        .iter()
+        .for_each(|channel| all.replace(&Tally::default(), &channel.tally));
+    SessionReport {
+        user: "u".into(),
+        vhost: vhost.into(),
+        traffic: Traffic {
+            recv_oct: 100 * all.published.received,
+            ..Traffic::default()
+        },
+        tally: all,
+        ended_routes: super::items::Items::default(),
+        send_pend: 30,
+        channels,
+        sizes: Sizes::default(),
+        exchanges: vec![(
+            "x".into(),
+            ExchangeMessages {
+                publish_in: 1,
+                ..ExchangeMessages::default()
+            },
+        )],
+        channels_opened: 1,
+        channels_closed: 0,
+        queues_declared: 0,
+        logins: (0, 1),
+    }
+}
+
+/// Runs a query through a JSON round trip, as another node would.
+fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: What) -> Vec<T> {
+    let ask = serde_json::to_string(&Ask {
+        what,
+        spans: Spans::default(),
+    });
+    let ask: Ask = serde_json::from_str(&ask.expect("a question")).expect("the same question");
+    let rows = statistics.answer(&ask);
+    rows.iter()
+        .map(|row| serde_json::from_str(row).expect("a row"))
+        .collect()
+}
+
+#[test]
+fn totals_are_those_of_all_connections_and_outlive_them() {
+    let statistics = Statistics::default();
+    statistics.connection_opened(SESSION, "10.0.0.5:4000 -> 10.0.0.1:5672".to_owned());
+    let node = || asked::<NodeRow>(&statistics, What::Node).remove(0);
+    assert_eq!((node().connections, node().channels), (0, 0));
+    statistics.report(SESSION, report("v", &[(1, 1, 3), (2, 2, 4)]));
+    statistics.report(SESSION, report("v", &[(1, 1, 5), (2, 2, 4)]));
+    let now = node();
+    assert_eq!((now.messages.now.publish, now.messages.now.ack), (9, 2));
+    assert_eq!((now.connections, now.channels, now.consumers), (1, 2, 4));
+    let vhosts = asked::<VhostRow>(&statistics, What::Vhosts);
+    assert_eq!((vhosts[0].vhost.as_str(), vhosts[0].traffic.now.recv_oct), ("v", 900));
+    let of = |name: &str| What::Exchanges {
+        vhost: Some("v".to_owned()),
+        name: Some(name.to_owned()),
+    };
+    assert_eq!(asked::<ExchangeRow>(&statistics, of("x"))[0].messages.now.publish_in, 2);
+    assert!(asked::<ExchangeRow>(&statistics, of("y")).is_empty());
+    let connections = asked::<ConnectionRow>(&statistics, What::Connections);
+    assert_eq!(connections[0].channels[0].messages.now.publish, 5);
+    let logins = asked::<LoginRow>(&statistics, What::Logins);
+    assert_eq!((logins[0].address.as_str(), logins[0].succeeded), ("10.0.0.5", 2));
+    assert_eq!(statistics.totals().send_pend, 30);
+    statistics.connection_closed(SESSION);
+    assert_eq!(statistics.totals().send_pend, 0);
+    let now = node();
+    assert_eq!((now.connections, now.channels, now.consumers), (0, 0, 0));
+    assert_eq!(now.messages.now.publish, 9);
+    assert_eq!(
+        (now.churn.now.connection_created, now.churn.now.connection_closed),
+        (1, 1)
+    );
+}
+
+#[test]
+fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
+    let statistics = Statistics::default();
+    statistics.connection_opened(SESSION, String::new());
+    let catalog = View::new().catalog();
+    let sample = |tick| {
+        let clock = Clock {
+            tick,
+            interval_ms: 5_000,
+        };
+        statistics.sample(clock, Host::default(), &catalog);
+        let rates = statistics.node(Spans::default()).messages.rates;
+        rates.first().copied().unwrap_or_default()
+    };
+    assert_eq!(sample(1_000), 0.0);
+    statistics.report(SESSION, report("v", &[(1, 1, 50)]));
+    assert_eq!(sample(1_001), 10.0);
+    assert_eq!(sample(1_002), 0.0);
+    // The vhost does not exist in the metadata, so sampling has dropped it.
+    assert!(statistics.vhosts(Spans::default()).is_empty());
+}
+
+fn queue(group: u64, vhost: &str) -> Arc<Queue> {
+    Arc::new(Queue {
+        group,
+        vhost: vhost.into(),
+        name: "q".into(),
+        kind: Kind::Quorum,
+        durable: true,
+        auto_delete: false,
+        exclusive_owner: None,
+        arguments: PackedTable::default(),
+        policies: EffectivePolicies::default(),
+        settings: Arguments::default(),
+        configured: 0,
+        placement: Placement::Transient {
+            home: NodeIncarnation {
+                node: 1,
+                incarnation: 1,
+            },
+        },
+        purpose: Purpose::default(),
+        skipped_entries: Vec::new(),
+    })
+}
+
+#[test]
+fn a_queue_is_counted_only_by_its_leader() {
+    let view = View::new();
+    let statistics = Arc::new(Statistics::default());
+    let (one, two) = (queue(1, "v"), queue(2, "w"));
+    let of = |ready, publish| QueueReport {
+        messages: Messages {
+            publish,
+            ..Messages::default()
+        },
+        lengths: Lengths {
+            messages: ready,
+            messages_ready: ready,
+            messages_unacknowledged: 0,
+        },
+        gauges: QueueGauges {
+            queues: 1,
+            consumers: 1,
+            ..QueueGauges::default()
+        },
+        raft: Some(Status {
+            role: Role::Leader,
+            leader: Some(1),
+            term: 2,
+            last_index: 1,
+            commit: 1,
+            applied: 1,
+            snapshot_index: 0,
+            commit_latency: Duration::ZERO,
+        }),
+        ..QueueReport::default()
+    };
+    let (mut first, mut second) = (Reporter::new(statistics.clone()), Reporter::new(statistics.clone()));
+    first.note(&one, 1, || of(5, 1_000));
+    second.note(&two, 1, || of(7, 7));
+    // This report is throttled.
+    first.note(&one, 2, || of(6, 1_001));
+    assert_eq!(first.next_check_ms(), Some(1_001));
+    let node = |statistics: &Statistics| {
+        let node = statistics.node(Spans::default());
+        (node.lengths.now.messages, node.queues.queues, node.queues.consumers)
+    };
+    assert_eq!(node(&statistics), (12, 2, 2));
+    first.note(&one, 1_001, || of(6, 1_010));
+    statistics.sample(
+        Clock {
+            tick: 9,
+            interval_ms: 5_000,
+        },
+        Host::default(),
+        &view.catalog(),
+    );
+    let rows = statistics.queue_rows(&[1], Spans::default());
+    assert_eq!(rows[0].messages.now.publish, 1_010);
+    assert_eq!(
+        rows[0].messages.rates[0], 2.0,
+        "what came before it was led from here is no change"
+    );
+    first.step_down(1);
+    assert_eq!(node(&statistics), (7, 1, 1));
+    second.deleted(&two);
+    assert_eq!(node(&statistics), (0, 0, 0));
+    assert_eq!(statistics.node(Spans::default()).churn.now.queue_deleted, 1);
+}
+
+#[test]
+fn a_channel_is_idle_after_a_sample_interval_without_changes() {
+    let statistics = Statistics::default();
+    statistics.connection_opened(SESSION, String::new());
+    let start_ms = crate::clock::wall_ms();
+    statistics.report(SESSION, report("v", &[(1, 1, 50)]));
+    let catalog = View::new().catalog();
+    let idle_since_ms = |now_ms: u64| {
+        let clock = Clock {
+            tick: now_ms / 5_000,
+            interval_ms: 5_000,
+        };
+        statistics.sample(clock, Host::default(), &catalog);
+        statistics.connections(Spans::default())[0].channels[0].idle_since_ms
+    };
+    assert_eq!(idle_since_ms(start_ms), 0);
+    assert!(idle_since_ms(start_ms + 60_000) >= start_ms);
+}

@@ -1,5 +1,6 @@
 // Requests to the node that serves this page, and polling.
 import { signal, useLayoutEffect, useSignal } from "./lib.js";
+import { busyWith } from "./idle.js";
 import { expire, session } from "./session.js";
 
 const PATIENCE_MS = 20_000;
@@ -63,7 +64,7 @@ async function request(method, where, body, signal) {
   throw new Refused(answer.status, failure.reason ?? `The node answered with status ${answer.status}.`);
 }
 
-export const get = (where, signal) => request("GET", where, undefined, signal);
+export const get = (where, signal) => busyWith(request("GET", where, undefined, signal));
 
 /** Requests that do not make the polls refetch. */
 export const consult = (where, body) => request("POST", where, body);

@@ -2,10 +2,11 @@
 import { html, render, signal, useEffect, useId, useLayoutEffect, useSignal } from "./lib.js";
 import { isConnected, isPaused, usePoll } from "./api.js";
 import { setTheme, theme } from "./chart.js";
+import { whenIdle } from "./idle.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, pageKey, RANGES, range, route, to } from "./route.js";
 import { farewell, isAdministrator, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
-import { confirmation, Failure, Notes, whenIdle } from "./ui.js";
+import { confirmation, Failure, Notes } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
 setTheme(theme.value);

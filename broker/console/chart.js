@@ -1,7 +1,7 @@
 // Charts over time. All of them have one range and one cursor.
 import { h, html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
 import { bytes, rate } from "./format.js";
-import { whenIdle } from "./ui.js";
+import { whenIdle } from "./idle.js";
 
 /** The moment under the pointer, in seconds since 1970; null if it is nowhere. */
 export const pointed = signal(null);

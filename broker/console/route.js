@@ -1,5 +1,6 @@
 // Routing. All state is in the URL fragment, so it works behind any proxy and can be bookmarked.
 import { computed, signal } from "./lib.js";
+import { whenIdle } from "./idle.js";
 
 function read(hash = location.hash) {
   const [place, query = ""] = hash.replace(/^#\/?/, "").split("?");
@@ -15,7 +16,10 @@ function read(hash = location.hash) {
 }
 
 export const route = signal(read());
+/** The navigation that is not in the browser's history yet: `{ from, hash, method }`. */
+let unwritten = null;
 addEventListener("hashchange", () => {
+  unwritten = null;
   route.value = read();
 });
 
@@ -40,10 +44,17 @@ export function to(segments, parameters = {}) {
   return `#/${segments.map(encodeURIComponent).join("/")}${query && `?${query}`}`;
 }
 
-/** Renders before it updates the history, so that the page's requests do not wait for the browser's navigation work. */
+function writeHistory() {
+  if (unwritten?.from === location.hash && unwritten.hash !== location.hash) history[unwritten.method](null, "", unwritten.hash);
+  unwritten = null;
+}
+
+/** Updates the history after the result has been painted: that can take the browser as long as the painting. */
 function navigate(hash, method) {
+  if (method === "pushState") writeHistory();
+  unwritten = { from: location.hash, method, ...unwritten, hash };
   route.value = read(hash);
-  queueMicrotask(() => hash !== location.hash && history[method](null, "", hash));
+  whenIdle(writeHistory);
 }
 
 addEventListener("click", (event) => {

@@ -78,7 +78,7 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
           ${columns.map((column) => {
             const isSorted = by.sort === column.name;
             const direction = by.isReversed ? "descending" : "ascending";
-            return html`<th key=${column.name} scope="col" class=${classes(column)} style=${column.widthEm && { width: `${column.widthEm}em` }} aria-sort=${isSorted ? direction : undefined}>
+            return html`<th key=${column.name} scope="col" class=${classes(column)} style=${column.widthEm && { width: `calc(${column.widthEm} * max(1em, 0.85vw))` }} aria-sort=${isSorted ? direction : undefined}>
               ${(onSort ? column.isSortable !== false : column.value)
                 ? html`<button type="button" onClick=${() => choose(column)}>${column.title}<i aria-hidden="true">${
                     isSorted ? (by.isReversed ? "↓" : "↑") : ""}</i></button>`

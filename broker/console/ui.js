@@ -1,9 +1,7 @@
 // Pieces that pages are made of.
 import { h, html, signal, useEffect, useId, useRef, useState } from "./lib.js";
+import { whenIdle } from "./idle.js";
 import { to } from "./route.js";
-
-/** Runs `work` when the browser is idle. Safari has no idle callbacks. */
-export const whenIdle = (work) => (globalThis.requestIdleCallback ? requestIdleCallback(work, { timeout: 300 }) : setTimeout(work));
 
 /** Whether a paint has happened since `isReady` became true. Pages use it to defer secondary content and requests. */
 export function usePainted(isReady) {
@@ -28,7 +26,8 @@ export function Page({ title, above, aside, children }) {
     if (!document.activeElement?.closest("main, dialog[open]")) heading.current?.focus({ preventScroll: true });
   }, []);
   useEffect(() => {
-    document.title = `${title} · Warren`;
+    // After the history entry has been added, or the previous entry would get this title.
+    whenIdle(() => heading.current && (document.title = `${title} · Warren`));
   }, [title]);
   return html`<header class="page-head">
       <div>

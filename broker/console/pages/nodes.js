@@ -154,7 +154,7 @@ function Placement({ nodes, search, state }) {
       <span class="muted">${data?.matched > data?.items.length && `The ${data.items.length} busiest of ${count(data.matched)} queues. `}Lag is counted in log entries.</span>
     </div>
     ${data
-      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${820} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
+      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${880} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;
 }

@@ -28,11 +28,11 @@ const COLUMNS = [
     title: "Name",
     cell: ({ vhost, name }) => Named({ kind: "queues", vhost, name }),
   },
-  { name: "type", title: "Type", widthEm: 6.5, rank: 3, cell: ({ type, exclusive }) => (exclusive ? "exclusive" : type) },
+  { name: "type", title: "Type", widthEm: 6, rank: 3, cell: ({ type, exclusive }) => (exclusive ? "exclusive" : type) },
   {
     name: "attention",
     title: "State",
-    widthEm: 11,
+    widthEm: 10.5,
     isDescendingFirst: true,
     rank: 2,
     cell: ({ attention, messages, rate_in: incoming }) =>
@@ -40,21 +40,21 @@ const COLUMNS = [
         ? html`<${Attention} names=${attention} />`
         : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
   },
-  { name: "messages_ready", title: "Ready", widthEm: 8, isNumber: true, cell: (queue) => count(queue.messages_ready) },
+  { name: "messages_ready", title: "Ready", widthEm: 7, isNumber: true, cell: (queue) => count(queue.messages_ready) },
   {
     name: "messages_unacknowledged",
     title: "Unacked",
-    widthEm: 7.5,
+    widthEm: 6.5,
     isNumber: true,
     rank: 2,
     cell: (queue) => count(queue.messages_unacknowledged),
   },
-  { name: "curve", title: "5 minutes", widthEm: 8, isSortable: false, rank: 3, cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }) },
-  { name: "rate_in", title: "In", widthEm: 6, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
-  { name: "rate_out", title: "Out", widthEm: 6, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
-  { name: "consumers", title: "Consumers", widthEm: 8.5, isNumber: true, rank: 2, cell: ({ consumers }) => count(consumers) },
-  { name: "message_bytes", title: "Size", widthEm: 6.5, isNumber: true, rank: 3, cell: (queue) => bytes(queue.message_bytes) },
-  { name: "leader", title: "Leader", widthEm: 8, rank: 3, cell: ({ leader }) => h("span", { title: leader }, leader || "–") },
+  { name: "curve", title: "5 minutes", widthEm: 7.2, isSortable: false, rank: 3, cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }) },
+  { name: "rate_in", title: "In", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
+  { name: "rate_out", title: "Out", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
+  { name: "consumers", title: "Consumers", widthEm: 7.8, isNumber: true, rank: 2, cell: ({ consumers }) => count(consumers) },
+  { name: "message_bytes", title: "Size", widthEm: 6, isNumber: true, rank: 3, cell: (queue) => bytes(queue.message_bytes) },
+  { name: "leader", title: "Leader", widthEm: 6.5, rank: 3, cell: ({ leader }) => h("span", { title: leader }, leader || "–") },
 ];
 
 function Chip({ name, number }) {

@@ -48,6 +48,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "app.js"
         "chart.js"
         "format.js"
+        "idle.js"
         "index.html"
         "lib.js"
         "pages.css"

@@ -131,6 +131,7 @@ export default {
     await page.getByRole("link", { name }).click();
     await page.getByRole("heading", { name, exact: true }).waitFor();
     await page.getByText("The queue is empty").waitFor();
+    await page.waitForURL(/#\/queues\//);
     await page.reload();
     await page.getByRole("heading", { name, exact: true }).waitFor();
   },

@@ -46,6 +46,7 @@ export default {
     await submit(card(page, "Add a user"), { Name: user, Password: "other" });
     await page.getByText("exists already").waitFor();
     await page.getByRole("link", { name: user }).click();
+    await page.waitForURL(({ hash }) => hash.endsWith(user));
     const tagsWith = async (password) => (await stage.api("GET", "whoami", undefined, { user, password })).tags.sort();
     for (const [values, password] of [[{ "Console role": "monitoring" }, "old"], [{ "New password": "new" }, "new"]]) {
       await submit(card(page, "Change password or role"), values);

@@ -6,6 +6,8 @@ import { limit, timingLimit, until } from "../stage.js";
 const QUEUES = 10_000;
 const CHANNELS = 48;
 const ROUNDS = 5;
+/** The time between a result and the next action. No user is quicker. */
+const REACTION_MS = 100;
 /** The polling rounds over which the cost of open pages is measured. */
 const POLLS = 3;
 
@@ -106,8 +108,7 @@ async function measureInteractions(page) {
   for (let round = 0; round < ROUNDS; round += 1) {
     for (const [at, [, action, selector, text]] of INTERACTIONS.entries()) {
       await page.locator(action.click ?? action.type).first().waitFor();
-      // Lets the previous interaction finish rendering.
-      await page.evaluate(() => new Promise((resolve) => requestAnimationFrame(() => requestIdleCallback(() => resolve()))));
+      await page.evaluate((ms) => new Promise((resolve) => setTimeout(() => requestIdleCallback(() => resolve()), ms)), REACTION_MS);
       times[at].push(await page.evaluate(interact, [action, selector, text]));
     }
   }

@@ -26,7 +26,7 @@ export default {
     await page.getByLabel("Time range of charts").selectOption("1h");
     await until(() => page.url().includes("range=1h"), "the range in the address");
     await page.getByRole("link", { name: "Queues", exact: true }).click();
-    await until(() => page.url().includes("range=1h"), "the range on the next page");
+    await until(() => page.url().includes("queues?range=1h"), "the range on the next page");
   },
 
   async "it leads to what needs attention"(stage) {

@@ -20,8 +20,13 @@ export default {
     await page.getByRole("searchbox").fill("");
     await page.getByRole("button", { name: "Ready" }).click();
     await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the longest first");
+    await page.waitForURL(/sort=messages_ready/);
     await page.reload();
     await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the same order");
+    await page.getByRole("link", { name: "beta" }).click();
+    await page.waitForURL(/beta$/);
+    await page.goBack();
+    await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the list again");
     await page.getByRole("button", { name: /No consumers/ }).click();
     await until(async () => (await names(page)).length === 3, "the queues without consumers");
     await stage.accessible(page, "the list of queues");

@@ -1,0 +1,28 @@
+// Defers secondary work until the data that the user is waiting for has arrived and has been painted.
+
+/** Slow requests and hidden tabs delay work no longer than this. */
+const DELAY_MAX_MS = 300;
+/** Safari has no idle callbacks. */
+const later = globalThis.requestIdleCallback ?? setTimeout;
+
+const waiting = new Set();
+let requests = 0;
+
+const schedule = () => requestAnimationFrame(() => requests === 0 && waiting.forEach((run) => later(run)));
+
+/** Runs `work` once, after the work that was deferred before it. */
+export function whenIdle(work) {
+  const run = () => waiting.delete(run) && work();
+  waiting.add(run);
+  setTimeout(run, DELAY_MAX_MS);
+  schedule();
+}
+
+/** Holds deferred work back until the request has settled. */
+export function busyWith(request) {
+  requests += 1;
+  return request.finally(() => {
+    requests -= 1;
+    if (waiting.size > 0) schedule();
+  });
+}

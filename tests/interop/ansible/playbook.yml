@@ -1,5 +1,5 @@
 # Sets up a broker with the modules of community.rabbitmq that call rabbitmqctl or the HTTP API.
-# `own` is the prefix of all names.
+# `own` is the prefix of all names. The node is drained first, so that all changes go through a node that leads nothing.
 - hosts: localhost
   gather_facts: false
   module_defaults:
@@ -11,6 +11,15 @@
     community.rabbitmq.rabbitmq_feature_flag: { node: "{{ node }}" }
     community.rabbitmq.rabbitmq_upgrade: { node: "{{ node }}" }
   tasks:
+    - name: A feature flag
+      community.rabbitmq.rabbitmq_feature_flag: { name: maintenance_mode_status }
+    - name: Maintenance
+      community.rabbitmq.rabbitmq_upgrade: { action: drain }
+    - name: Another node leads the metadata
+      shell: |
+        own=$(rabbitmqctl eval 'node().' | tr -d "'")
+        [ -n "$own" ] && rabbitmq-diagnostics -s metadata_store_status | grep -w leader | grep -vwF "$own"
+      <<: &awaited { register: result, until: result.rc == 0, retries: 60, delay: 1, changed_when: false }
     - name: Virtual hosts
       community.rabbitmq.rabbitmq_vhost: { name: "{{ item }}", state: present }
       loop: ["{{ own }}.shop", "{{ own }}.limited"]
@@ -61,13 +70,14 @@
         <<: &api { login_host: "{{ http_host }}", login_port: "{{ http_port }}", vhost: "{{ own }}.limited", login_user: "{{ own }}.deploy", login_password: secret }
         name: jobs
         message_ttl: 60000
+    - name: Another node leads the queue
+      shell: |
+        [ "$(rabbitmqctl -s list_queues -p {{ own }}.limited --online name)" = jobs ] &&
+          [ -z "$(rabbitmqctl -s list_queues -p {{ own }}.limited --local name)" ]
+      <<: *awaited
     - name: An exchange
       community.rabbitmq.rabbitmq_exchange: { <<: *api, name: events, exchange_type: topic }
     - name: A binding
       community.rabbitmq.rabbitmq_binding: { <<: *api, name: events, destination: jobs, destination_type: queue, routing_key: job.new }
     - name: A plugin, and no others
       community.rabbitmq.rabbitmq_plugin: { names: rabbitmq_management, state: enabled }
-    - name: A feature flag
-      community.rabbitmq.rabbitmq_feature_flag: { name: maintenance_mode_status }
-    - name: Maintenance
-      community.rabbitmq.rabbitmq_upgrade: { action: drain }

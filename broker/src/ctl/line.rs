@@ -138,6 +138,8 @@ struct Ignored {
     #[arg(long, global = true, hide = true)]
     print_stacktrace: bool,
     #[arg(long, global = true, hide = true)]
+    table_headers: bool,
+    #[arg(long, global = true, hide = true)]
     script_name: Option<String>,
     #[arg(long, global = true, hide = true)]
     rabbitmq_home: Option<String>,
@@ -354,6 +356,9 @@ pub(super) enum Command {
         /// Only if it has no consumers
         #[arg(short = 'u', long = "if-unused")]
         if_unused: bool,
+        /// Accepted for scripts: no queue is protected from deletion
+        #[arg(long)]
+        force: bool,
     },
     /// For scripts: evaluates the few Erlang expressions that they often ask, and fails on all others
     #[command(hide = true)]

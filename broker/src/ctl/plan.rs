@@ -462,6 +462,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             queue,
             if_empty,
             if_unused,
+            ..
         } => {
             let banner = format!("Deleting queue '{queue}' on vhost '{vhost}' ...");
             let request = Request::DeleteQueue {

@@ -28,6 +28,7 @@ mod import;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use document::confine_to_vhost;
 pub use import::First;
 use import::Target;
 
@@ -41,7 +42,7 @@ const CONCURRENT_CHANGES_MAX: usize = 256;
 /// The stages of an import, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// Removes or activates a new cluster's default user, and removes its default vhost if that is unwanted.
+    /// Removes a new cluster's default user and vhost, unless the document wants them.
     First,
     Vhosts,
     Users,
@@ -92,6 +93,10 @@ impl Inner {
             return Err(Failure::new(status::DATA, "the definitions are empty"));
         }
         let row = self.import(vhost, text, None).await?;
+        // The HTTP API's response has no body, so its callers find the notes only in the log.
+        for note in &row.notes {
+            tracing::warn!("definitions import: {note}");
+        }
         Ok(vec![json(&row)])
     }
 
@@ -199,6 +204,13 @@ impl Admin {
                 tracing::warn!(path = %path.display(), "{note}");
             }
             tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
+        }
+        let catalog = self.inner.view.catalog();
+        if catalog.users().all(|user| user.password.is_none()) {
+            tracing::warn!(
+                "no user can log in with a password: with definitions.path there is no default user, so add one to \
+                 the definitions or with `warrenctl add_user`"
+            );
         }
         Ok(())
     }

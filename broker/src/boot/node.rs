@@ -331,25 +331,20 @@ impl Node {
 fn first(config: &Config) -> First {
     First {
         user: config.users.default_user.clone(),
-        password: PasswordHash::new(
-            Algorithm::Sha256,
-            rand::random(),
-            config.users.default_pass.reveal().as_bytes(),
-        ),
         vhost: config.users.default_vhost.clone(),
     }
 }
 
-/// The initial metadata. If definitions will be imported, the default user cannot log in yet, because they may define
-/// the users.
+/// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.
 fn bootstrap(config: &Config, first: &First) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
+    let password = config.users.default_pass.reveal().as_bytes();
     Bootstrap {
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         vhost: first.vhost.as_str().into(),
         user: AddUser {
             name: first.user.as_str().into(),
-            password: is_open.then(|| first.password.clone()),
+            password: is_open.then(|| PasswordHash::new(Algorithm::Sha256, rand::random(), password)),
             tags: is_open.then(|| "administrator".to_owned()).into_iter().collect(),
         },
     }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::request::Call;
+use crate::admin::definitions::confine_to_vhost;
 use crate::admin::protocol::Request;
 
 fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Answer> {
@@ -39,9 +40,12 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
         }
         None => &call.body,
     };
-    let definitions = std::str::from_utf8(body)
-        .map_err(|_| Answer::bad_request("not_json"))?
-        .to_owned();
+    let text = std::str::from_utf8(body).map_err(|_| Answer::bad_request("not_json"))?;
+    let definitions = if vhost.is_some() {
+        confine_to_vhost(text)
+    } else {
+        text.to_owned()
+    };
     api.admin
         .perform(Request::ImportDefinitions { vhost, definitions })
         .await?;

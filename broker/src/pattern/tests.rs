@@ -1,5 +1,7 @@
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use super::*;
 
 #[track_caller]
@@ -13,46 +15,24 @@ fn check(pattern: &str, matching: &[&str], others: &[&str]) {
     }
 }
 
-/// What each expression matches is what RabbitMQ 4.3 answered.
+/// `tests/compatibility/run.py` runs the same rows on a live Warren or RabbitMQ.
 #[test]
 fn patterns_mean_what_they_mean_in_rabbitmq() {
-    for (pattern, matching, others) in [
-        (".*", &["", "a", "\n"][..], &[][..]),
-        ("", &["", "a"], &[]),
-        (r"^(?!amq\.).*", &["orders", "amqp", ""], &["amq.gen-x"]),
-        ("^((?!secret).)*$", &["orders"], &["topsecret", "secret.x"]),
-        (r"^(?!amq\.)(?!.*\.dead$).*", &["oak"], &["oak.dead", "amq.x"]),
-        ("(?=oak).", &["oak"], &["ash"]),
-        ("(?<!x)oak", &["oak"], &["xoak"]),
-        ("(?<=x)oak", &["xoak"], &["oak"]),
-        (r"(a)\1", &["aa"], &["a"]),
-        ("(?>a+)ab", &[], &["aab"]),
-        (r"oak\Z", &["oak", "oak\n"], &["oak.dead"]),
-        (r"^\Hoak", &["xoak"], &[" oak"]),
-        (r"o\Kak", &["oak"], &["ak"]),
-        (r"a\Rb", &["a\r\nb", "a\nb"], &["ab"]),
-        (r"\e", &["\u{1b}"], &["e"]),
-        (r"\Qoak.x\E", &["oak.x"], &["oak-x"]),
-        ("oak(?#why)x", &["oakx"], &["oak"]),
-        (r"(?'n'o)ak\k<n>", &["oako"], &["oak"]),
-        (r"\056", &["a.b"], &["ab"]),
-        ("^a{,3}b$", &["b", "aaab"], &["aaaab"]),
-        ("^{x}$", &["{x}"], &["x"]),
-        ("^oak{1$", &["oak{1"], &["oak"]),
-        ("[[]x[]]", &["[x]"], &["x"]),
-        ("^(?(?=oa)oak|ash)", &["oak", "ash"], &["oat", "elm"]),
-        // Matching is by bytes, so only ASCII characters count as letters.
-        ("^h..hle$", &["höhle"], &["hohle"]),
-        ("^h.hle$", &["hohle"], &["höhle"]),
-        (r"^\w+$", &["hohle"], &["höhle"]),
-        (r"^\d+$", &["123"], &["١٢٣"]),
-        ("(?i)HÖHLE", &["hÖhle"], &["höhle"]),
-        ("(*UTF)^h.hle$", &["höhle"], &[]),
-        // No intersection, and no word boundary.
-        ("^oak[a&&b]", &["oak&ash", "oakb"], &["oak.ash"]),
-        (r"\<oak", &["<oak"], &["oak"]),
-    ] {
-        check(pattern, matching, others);
+    fn names(list: &Value) -> Vec<&str> {
+        list.as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .collect()
+    }
+    let table: Value = toml::from_str(include_str!("../../../tests/compatibility/patterns.toml")).expect("TOML");
+    for row in table["row"].as_array().expect("the table has rows") {
+        let pattern = row["pattern"].as_str().expect("each row has a pattern");
+        if row["refused"].as_bool().unwrap_or(false) {
+            assert!(Pattern::new(pattern).is_err(), "{pattern}");
+        } else {
+            check(pattern, &names(&row["matches"]), &names(&row["others"]));
+        }
     }
 }
 
@@ -61,12 +41,9 @@ fn invalid_patterns_are_refused_with_the_offset() {
     for (pattern, expected) in [
         ("(a", r#"{"missing closing parenthesis", 2}"#),
         ("(*UTF)a{2,1}", r#"{"numbers out of order in {} quantifier", 11}"#),
-        ("a**", ""),
-        (r"\u0061", ""),
-        ("[", ""),
     ] {
         let error = Pattern::new(pattern).expect_err(pattern).to_string();
-        assert!(expected.is_empty() || error == expected, "{pattern}: {error}");
+        assert_eq!(error, expected, "{pattern}");
     }
 }
 

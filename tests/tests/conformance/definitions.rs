@@ -244,8 +244,8 @@ fn a_bad_entry_is_named_and_nothing_is_changed() {
         ),
         (
             "queues",
-            r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-max-age": "1h"}}"#,
-            "invalid arg 'x-max-age' for queue 'q' in vhost 'VHOST' of queue type rabbit_classic_queue",
+            r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-queue-type": "quorum", "x-max-age": "1h"}}"#,
+            "invalid arg 'x-max-age' for queue 'q' in vhost 'VHOST' of queue type rabbit_quorum_queue",
         ),
         (
             "queues",

@@ -181,6 +181,8 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
 fn definitions_are_there_when_clients_are_let_in() {
     let file = std::env::temp_dir().join(format!("warren-definitions.{}.json", std::process::id()));
     let definitions = r#"{"vhosts": [{"name": "/"}],
+        "users": [{"name": "guest", "password": "guest", "tags": ["administrator"]}],
+        "permissions": [{"user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
         "queues": [{"name": "defined", "vhost": "/", "durable": true, "arguments": {"x-queue-type": "quorum"}}],
         "policies": [{"vhost": "/", "name": "short", "pattern": "^defined$", "definition": {"max-length": 2}}]}"#;
     fs::write(&file, definitions).expect("a temporary file can be written");

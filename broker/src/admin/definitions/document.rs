@@ -14,6 +14,22 @@ pub(super) fn read(text: &str) -> serde_json::Result<Value> {
     crate::json::read::<FirstKeyWins>(text).map(|FirstKeyWins(value)| value)
 }
 
+/// Rewrites a document for the HTTP API's import into one vhost, which must change nothing else: removes the
+/// cluster-wide sections and each entry's own vhost. Invalid text is returned unchanged, for the import to refuse.
+pub(crate) fn confine_to_vhost(text: &str) -> String {
+    const SECTIONS: [&str; 5] = ["exchanges", "policies", "parameters", "queues", "bindings"];
+    let mut sections = match read(text) {
+        Ok(Value::Object(sections)) if !text.is_empty() => sections,
+        _ => return text.to_owned(),
+    };
+    sections.retain(|name, _| SECTIONS.contains(&name.as_str()));
+    let entries = sections.values_mut().filter_map(Value::as_array_mut).flatten();
+    for fields in entries.filter_map(Value::as_object_mut) {
+        fields.remove("vhost");
+    }
+    Value::Object(sections).to_string()
+}
+
 /// A JSON value in whose objects the first of duplicate keys wins.
 struct FirstKeyWins(Value);
 

@@ -11,7 +11,7 @@ use warren_cluster::NodeId;
 
 use super::entry::{Checked, Entry};
 use super::{Stage, Staged};
-use crate::auth::{Algorithm, PasswordHash};
+use crate::auth::Algorithm;
 use crate::exchange;
 use crate::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
@@ -34,12 +34,10 @@ pub(in crate::admin) struct Target<'a> {
     pub(super) first: Option<&'a First>,
 }
 
-/// A new cluster's default user and vhost, which definitions can replace. The user has no password until the
-/// definitions are imported.
+/// A new cluster's default user and vhost, which definitions replace. Until then the user has no password and no tags.
 #[derive(Clone, Debug)]
 pub struct First {
     pub user: String,
-    pub password: PasswordHash,
     pub vhost: String,
 }
 

@@ -19,8 +19,8 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) < (3, 6))
 }
 
-/// The changes to a new cluster's default user and vhost. If the document lists users, the default user is deleted, and
-/// so is the default vhost if it has no queues and only others are listed. Otherwise the user gets its password.
+/// The changes to a new cluster's default user and vhost. The user and its permissions are deleted unless the document
+/// lists them. The vhost is deleted if it has no queues and only others are listed.
 pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
     let Some(first) = target.first else { return Vec::new() };
     let is_untouched = |user: &crate::metadata::User| user.password.is_none() && user.tags.is_empty();
@@ -31,27 +31,28 @@ pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, ta
         document
             .get(section)
             .and_then(Value::as_array)
-            .filter(|list| !list.is_empty())
+            .map_or(&[][..], Vec::as_slice)
     };
-    let name = || first.user.as_str().into();
-    let changes = if listed("users").is_none() {
-        let (tags, password) = (vec!["administrator".to_owned()], Some(first.password.clone()));
-        vec![
-            Change::SetTags { name: name(), tags },
-            Change::ChangePassword { name: name(), password },
-        ]
-    } else {
-        let is_first = |vhost: &Value| {
-            let name = vhost.get("name").unwrap_or(vhost);
-            name.as_str() == Some(&first.vhost)
-        };
-        let vhost_goes = listed("vhosts").is_some_and(|vhosts| !vhosts.iter().any(is_first));
-        let vhost_goes = vhost_goes && catalog.queues(&first.vhost).next().is_none();
-        let vhost = vhost_goes.then(|| Change::DeleteVhost {
-            name: first.vhost.as_str().into(),
+    let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
+    // Several nodes import at once, so a listed user is updated in place: deleting it could fail another node's import.
+    // Nested permissions count only for a new user.
+    let keeps_user = |entry: &Value| entry["name"] == user && entry["permissions"].is_null();
+    let keeps_permission = |entry: &Value| entry["user"] == user && entry["vhost"] == vhost;
+    let keeps_vhost = |entry: &Value| entry.get("name").unwrap_or(entry).as_str() == Some(vhost);
+    let mut changes = Vec::new();
+    if !listed("users").iter().any(keeps_user) {
+        changes.push(Change::DeleteUser { name: user.into() });
+    } else if catalog.permission(user, vhost).is_some() && !listed("permissions").iter().any(keeps_permission) {
+        changes.push(Change::ClearPermissions {
+            user: user.into(),
+            vhost: vhost.into(),
         });
-        [Change::DeleteUser { name: name() }].into_iter().chain(vhost).collect()
-    };
+    }
+    let vhosts = listed("vhosts");
+    let is_unused = catalog.vhost(vhost).is_some() && catalog.queues(vhost).next().is_none();
+    if is_unused && !vhosts.is_empty() && !vhosts.iter().any(keeps_vhost) {
+        changes.push(Change::DeleteVhost { name: vhost.into() });
+    }
     let staged = |change| Staged {
         change,
         entry: format!("the first user '{}'", first.user),

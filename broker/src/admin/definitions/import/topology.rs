@@ -2,6 +2,7 @@
 
 use super::{Checked, Entry, Importer, Stage, Target};
 use crate::admin::definitions::entry::NAME_LEN_MAX;
+use crate::amqp::Value;
 use crate::exchange;
 use crate::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
@@ -17,6 +18,13 @@ impl Importer<'_> {
             return Ok(());
         }
         let kind = entry.text("type")?;
+        // A federation link declares such an exchange for itself, and some exports include it.
+        if kind == "x-federation-upstream" {
+            self.note(format!(
+                "exchange '{name}' in vhost '{vhost}' left out: there is no federation here"
+            ));
+            return Ok(());
+        }
         let Ok(parsed) = kind.parse::<exchange::Kind>() else {
             return entry.fault(format_args!("unknown exchange type '{kind}'"));
         };
@@ -69,13 +77,17 @@ impl Importer<'_> {
             arguments: entry.table()?,
             placement: Placement::Transient { home: self.target.home },
         };
+        // RabbitMQ reads `undefined` as no type.
+        if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined") {
+            declare.arguments.remove("x-queue-type");
+        }
         // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides.
         let default = self.vhosts.get(&vhost).map_or("", String::as_str);
         fill_in_type(default, self.target.default_queue_type, &mut declare);
-        match check_new_queue(&declare) {
-            Ok(_) => {}
+        match self.check_queue(&mut declare) {
+            Ok(()) => {}
             // RabbitMQ also skips such a queue and continues.
-            Err(refusal @ Refusal::InvalidProperty { .. }) => {
+            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidSize(_))) => {
                 self.note(format!("queue '{name}' in vhost '{vhost}' left out: {refusal}"));
                 return Ok(());
             }
@@ -94,6 +106,27 @@ impl Importer<'_> {
         self.queues.insert(key, Kind::of(&declare.arguments));
         self.stage(Stage::Queues, entry, Change::DeclareQueue(declare), true);
         Ok(())
+    }
+
+    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues.
+    fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
+        loop {
+            let key = match check_new_queue(declare) {
+                Ok(_) => return Ok(()),
+                Err(Refusal::UnsupportedArgument {
+                    key,
+                    kind: Kind::Classic,
+                    ..
+                }) => key,
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => key,
+                Err(refusal) => return Err(refusal),
+            };
+            declare.arguments.remove(key.as_str());
+            let queue = Resource::queue(&declare.vhost, &declare.name);
+            self.note(format!(
+                "argument {key} of {queue} left out: classic queues do not support it"
+            ));
+        }
     }
 
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {

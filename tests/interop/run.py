@@ -366,6 +366,12 @@ def cases(ctl):
             raise CannotBuild("needs WARREN_TEST_HTTP and WARREN_TEST_AMQP, where the nodes serve the HTTP API and AMQP")
         return with_ctl()
 
+    def table(name):
+        return lambda: [sys.executable, HERE.parent / "compatibility" / "run.py", "--only", name + ":"]
+
+    for name in ("definitions", "patterns"):
+        yield Case("scenario compatibility of %s" % name, table(name), limit=600, environment=http)
+
     def amqpstorm():
         return [python(HERE / "python" / "requirements-amqpstorm.txt"), HERE / "scenarios" / "amqpstorm_management.py"]
 

@@ -1,5 +1,7 @@
 //! Codec tests: round trips, truncated input, garbage, and differential tests against another codec.
 
+use super::{Properties, ShortStr, Table, Value};
+
 mod contents;
 mod differential;
 mod frames;

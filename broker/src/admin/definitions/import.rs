@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use warren_cluster::NodeId;
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::Algorithm;
 use warren_core::exchange;
 use warren_core::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
@@ -34,12 +34,10 @@ pub(in crate::admin) struct Target<'a> {
     pub(super) first: Option<&'a First>,
 }
 
-/// A new cluster's default user and vhost, which definitions can replace. The user has no password until the
-/// definitions are imported.
+/// A new cluster's default user and vhost, which definitions replace. Until then the user has no password and no tags.
 #[derive(Clone, Debug)]
 pub struct First {
     pub user: String,
-    pub password: PasswordHash,
     pub vhost: String,
 }
 

@@ -145,12 +145,18 @@ pub(super) static KEYS: &[Key] = &[
     key("federation-upstream-pattern").policy(ALL, checks::text, "federation upstream name pattern"),
     key("federation-upstream-set").policy(ALL, checks::text, "federation upstream set name"),
     key("filter-field-names").policy(QS, checks::anything, "list of filter fields"),
-    key("ha-mode").policy(C, checks::text, "ha-mode"),
-    key("ha-params").policy(C, checks::anything, "ha-params"),
+    key("ha-mode")
+        .policy(C, checks::text, "ha-mode")
+        .operator(operator_wins),
+    key("ha-params")
+        .policy(C, checks::anything, "ha-params")
+        .operator(operator_wins),
     key("ha-promote-on-failure").policy(C, checks::text, "ha-promote-on-failure"),
     key("ha-promote-on-shutdown").policy(C, checks::text, "ha-promote-on-shutdown"),
     key("ha-sync-batch-size").policy(ALL, checks::natural, "ha-sync-batch-size"),
-    key("ha-sync-mode").policy(C, checks::text, "ha-sync-mode"),
+    key("ha-sync-mode")
+        .policy(C, checks::text, "ha-sync-mode")
+        .operator(operator_wins),
     key("routing-key").policy(ALL, checks::text, "routing key"),
     key("shards-per-node").policy(ALL, checks::positive, "number of shards"),
     key("target-group-size")

@@ -12,11 +12,11 @@ use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use proptest::strategy::Union;
+use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 use warren_core::amqp::frame::{self, Frame, Kind};
 use warren_core::amqp::method::{Source, builders};
-use warren_core::amqp::{Method, Properties, Table, Value, put_method};
+use warren_core::amqp::{Method, Properties, ShortStr, Table, Value, put_method};
 
 use super::harness::{Broker, Received, declare, put_publish, short, start_ok};
 
@@ -291,7 +291,7 @@ fn method() -> BoxedStrategy<Method> {
         },
         Method::TxSelect {},
     ]);
-    let any_method = proptest::sample::select(builders::<RandomArguments>()).prop_perturb(|build, rng| {
+    let any_method = select(builders::<RandomArguments>()).prop_perturb(|build, rng| {
         build(&mut RandomArguments(TestRunner::new_with_rng(
             ProptestConfig::default(),
             rng,

@@ -16,7 +16,7 @@ use warren_core::queue::machine::{Arguments, Config, QueueMachine};
 use warren_proto::queue::Attach;
 use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system};
 // The harness names this crate's modules by `crate::`.
-use warren_runtime::*;
+use warren_runtime::{alarms, connection, direct_reply, directory, queue, session};
 
 #[path = "../src/connection/tests/harness.rs"]
 #[allow(dead_code, reason = "the unit tests use the rest")]

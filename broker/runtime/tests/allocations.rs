@@ -5,7 +5,7 @@
 use allocation_counter::measure;
 use bytes::BytesMut;
 // The harness names this crate's modules by `crate::`.
-use warren_runtime::*;
+use warren_runtime::{alarms, connection, direct_reply, directory, queue, session};
 
 #[path = "../src/connection/tests/harness.rs"]
 #[allow(dead_code, reason = "the unit tests use the rest")]

@@ -73,7 +73,7 @@ impl ConnectionCounts {
     }
 
     /// The number of channels on this node.
-    pub(crate) fn channels(&self) -> u64 {
+    pub fn channels(&self) -> u64 {
         self.counts().users.values().map(|(_, channels)| channels).sum()
     }
 

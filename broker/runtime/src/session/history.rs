@@ -27,7 +27,7 @@ const REQUESTS_MAX: u64 = 64;
 
 /// The progress of copying an exchange's history to a new target.
 #[derive(Debug)]
-pub(crate) struct History {
+pub struct History {
     /// Group id of the hidden queue with the history.
     group: u64,
     target: Destination,

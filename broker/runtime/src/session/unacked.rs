@@ -13,7 +13,7 @@ const HOLES_MIN: usize = 64;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnackedMessage {
+pub(crate) struct UnackedMessage {
     /// Group id of its queue.
     pub(crate) group: u64,
     /// Its number in the queue.

@@ -333,7 +333,7 @@ impl<T: Figures> Reading<T> {
     }
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
-    pub(crate) fn figure(&self, path: &[String]) -> Option<f64> {
+    pub fn figure(&self, path: &[String]) -> Option<f64> {
         let place = |name: &str| T::NAMES.iter().position(|known| *known == name);
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]

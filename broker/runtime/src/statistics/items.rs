@@ -15,7 +15,7 @@ use super::figures::{Figures as _, Messages};
 
 /// The number of entries in all [`Items`] that share the limit `MAX`.
 #[derive(Debug, Default)]
-pub(crate) struct Quota<const MAX: usize>(usize);
+pub struct Quota<const MAX: usize>(usize);
 
 /// Limits the entries of one connection between two reports.
 pub(crate) type SessionQuota = Quota<4_096>;
@@ -55,10 +55,10 @@ impl Item {
 
 /// Counters without history.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Items(FxHashMap<Item, Messages>);
+pub struct Items(FxHashMap<Item, Messages>);
 
 impl Items {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Item, &Messages)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Item, &Messages)> {
         self.0.iter()
     }
 

@@ -292,10 +292,8 @@ fn method() -> BoxedStrategy<Method> {
         Method::TxSelect {},
     ]);
     let any_method = select(builders::<RandomArguments>()).prop_perturb(|build, rng| {
-        build(&mut RandomArguments(TestRunner::new_with_rng(
-            ProptestConfig::default(),
-            rng,
-        )))
+        let runner = TestRunner::new_with_rng(Config::default(), rng);
+        build(&mut RandomArguments(runner))
     });
     prop_oneof![
         2 => declare,

@@ -1,7 +1,5 @@
 //! Imports of files as people bring them from RabbitMQ.
 
-use warren_core::metadata::Access;
-
 use super::*;
 
 /// `tests/compatibility/run.py` checks the facts of the same rows on a live Warren or RabbitMQ.

@@ -54,6 +54,10 @@ pub(crate) fn own_ms() -> u64 {
 pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
+    // Two nodes cannot tell whose clock is right. A correction from before the others were forgotten stays.
+    if others.len() < 2 {
+        return BTreeSet::new();
+    }
     let correction_ms = correction(&others);
     let before_ms = CORRECTION_MS.swap(correction_ms, Ordering::Relaxed);
     if correction_ms.abs_diff(before_ms) >= SKEW_MIN_MS {
@@ -64,6 +68,12 @@ pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeI
         );
     }
     skewed(own, &others)
+}
+
+/// Leaves the nodes that were removed from the cluster out of later comparisons.
+pub(crate) fn forget(is_gone: impl Fn(NodeId) -> bool) {
+    let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
+    others.retain(|node, _| !is_gone(*node));
 }
 
 /// The nodes whose clocks do not agree with a majority. None if no majority agrees, because then any clock may be right.

@@ -127,6 +127,10 @@ impl CountGuard {
             bytes,
         }
     }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
 }
 
 impl Drop for CountGuard {

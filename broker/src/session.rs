@@ -235,6 +235,8 @@ pub struct Session {
     /// The size of all copies of messages with several queues since the last flush.
     copied_bytes: usize,
     routes: Routes,
+    /// Queues that have ended with a consumer of this session. Routing skips them while the metadata still contain them.
+    ended_queues: Vec<u64>,
     view: View,
     catalog: Option<Arc<Catalog>>,
     rng: StdRng,
@@ -274,6 +276,7 @@ impl Session {
             fanouts: Fanouts::new(),
             copied_bytes: 0,
             routes: Routes::default(),
+            ended_queues: Vec::new(),
             view,
             catalog: None,
             rng,
@@ -298,7 +301,7 @@ impl Session {
     pub(crate) fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
-        self.replies_in_transit.update(self.now_ms);
+        self.replies_in_transit.update(&self.effects, self.now_ms);
     }
 
     /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.

@@ -266,8 +266,10 @@ impl Inner {
     async fn led_here(&self) -> usize {
         let here = self.replicas(&[], false).await;
         let own = self.directory.node();
-        let goes =
-            |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(|node| *node != own);
+        let catalog = self.view.catalog();
+        let drains = |node: NodeId| catalog.node(node).is_some_and(|known| known.draining);
+        let may_lead = |node: &NodeId| *node != own && !drains(*node) && !self.directory.is_skewed(*node);
+        let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
         here.iter().filter(goes).count()
     }
 

@@ -365,7 +365,7 @@ impl QueueMachine {
         } else {
             usize::MAX
         };
-        self.advance_time(out);
+        self.advance_time(had_expired_left, out);
         if had_expired_left {
             self.after_change(out);
         }
@@ -482,7 +482,8 @@ impl QueueMachine {
                 self.reply(slot, seq, kind, out);
             }
             Command::Cancel(cancel) => {
-                self.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled {}), out);
+                let queue_ended = self.ended || self.ends_with(slot, cancel.consumer);
+                self.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended }), out);
                 self.cancel(slot, &cancel, out);
             }
             Command::Get(get) if get.peek_position > 0 => {

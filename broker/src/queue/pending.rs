@@ -36,8 +36,8 @@ pub(super) struct PendingBatches {
     bytes: usize,
     /// The batches of an entry that Raft did not accept. They go first.
     rejected: Vec<Bytes>,
-    /// The large batches that were proposed lately, with the indexes of their entries.
-    proposed: Vec<(u64, BatchId)>,
+    /// The large batches that wait here, or were proposed lately: those with the indexes of their entries.
+    large: Vec<(Option<u64>, BatchId)>,
     throttle: PublishThrottle,
 }
 
@@ -56,6 +56,14 @@ impl PendingBatches {
 
     pub(super) fn push(&mut self, batch: Bytes) {
         self.bytes += batch.len();
+        if !self.large.is_empty()
+            && let Some((session, first_seq)) = id_of(&batch)
+        {
+            // This batch may fill a gap. Then the machine ignores the later ones that are ahead of it, and needs their copies.
+            self.large
+                .retain(|(_, (other, seq))| *other != session || *seq <= first_seq);
+        }
+        self.large.extend(id_if_large(&batch).map(|id| (None, id)));
         let (session, publishes) = record::peek(&batch);
         let reads_messages = publishes == 0 && !self.bulk.is_empty() && record::reads_ready_messages(&batch);
         if publishes > 0 || reads_messages || self.has_bulk(session) || self.ends_session_in_bulk(session, &batch) {
@@ -87,6 +95,12 @@ impl PendingBatches {
                 _ => false,
             })
         })
+    }
+
+    /// Whether a waiting command takes, removes or counts ready messages.
+    pub(super) fn reads_ready_messages(&self) -> bool {
+        let mut all = self.urgent.iter().chain(&self.bulk).chain(&self.rejected);
+        all.any(|batch| record::reads_ready_messages(batch))
     }
 
     fn has_bulk(&self, session: SessionId) -> bool {
@@ -140,16 +154,19 @@ impl PendingBatches {
 
     /// Records that the batches were proposed as the entry at `index`.
     pub(super) fn proposed(&mut self, entry: &[Bytes], index: u64) {
-        let large = entry.iter().filter_map(|batch| id_if_large(batch));
-        self.proposed.extend(large.map(|id| (index, id)));
+        for id in entry.iter().filter_map(|batch| id_if_large(batch)) {
+            if let Some((proposed, _)) = self.large.iter_mut().find(|(_, other)| *other == id) {
+                *proposed = Some(index);
+            }
+        }
     }
 
     /// Whether the batch repeats a large one that waits here, or in an entry after `applied`.
     pub(super) fn is_large_duplicate(&mut self, batch: &[u8], applied: u64) -> bool {
         let Some(id) = id_if_large(batch) else { return false };
-        self.proposed.retain(|(index, _)| *index > applied);
-        self.proposed.iter().any(|(_, other)| *other == id)
-            || self.bulk.iter().any(|other| id_if_large(other) == Some(id))
+        self.large
+            .retain(|(index, _)| index.is_none_or(|index| index > applied));
+        self.large.iter().any(|(_, other)| *other == id)
     }
 }
 
@@ -157,6 +174,10 @@ fn id_if_large(bytes: &[u8]) -> Option<BatchId> {
     if bytes.len() <= LARGE_BYTES {
         return None;
     }
+    id_of(bytes)
+}
+
+fn id_of(bytes: &[u8]) -> Option<BatchId> {
     let batch = record::batches(bytes).next()?.ok()?;
     (batch.session != SessionId::SYSTEM).then_some((batch.session, batch.first_seq))
 }

@@ -19,6 +19,8 @@ const REQUESTED_SPREAD_MS: u64 = 300;
 const ASK_INTERVAL_MS: u64 = 200;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
+/// A skewed node keeps a queue that returns to it within this time.
+const HANDED_BACK_MS: u64 = 60_000;
 
 /// A voter of the group, as its leader sees it.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +54,8 @@ pub(super) struct PlacementPlan {
     created_replicas: BTreeMap<NodeId, u64>,
     /// When to ask the other nodes again whether they have created their replicas.
     ask_ms: Option<u64>,
+    /// The term and the time of the last attempt to hand the queue over because of this node's clock.
+    skew_transfer: Option<(u64, u64)>,
 }
 
 impl PlacementPlan {
@@ -70,6 +74,18 @@ impl PlacementPlan {
             TransferReason::Automatic => now_ms + SETTLE_MS + spread % SPREAD_MS,
         };
         self.transfer_check_ms = Some(self.transfer_check_ms.map_or(at_ms, |known| known.min(at_ms)));
+    }
+
+    /// Records an attempt to hand the queue over because of this node's clock.
+    pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
+        self.skew_transfer = Some((term, now_ms));
+    }
+
+    /// Whether this node leads again soon after such an attempt. Each node judges the clocks alone, so the others may not
+    /// see it as skewed, and would hand the queue back every time.
+    pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
+        self.skew_transfer
+            .is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
     }
 
     /// Whether the group's members may have to change.
@@ -151,5 +167,20 @@ impl PlacementPlan {
             .filter(|voter| voter.has_caught_up);
         let preferred = caught_up.clone().find(is_preferred);
         preferred.or_else(|| caught_up.next()).map(|voter| voter.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_was_handed_back_if_it_returns_soon_in_another_term() {
+        let mut plan = PlacementPlan::default();
+        assert!(!plan.was_handed_back(1, 0));
+        plan.record_skew_transfer(1, 0);
+        assert!(!plan.was_handed_back(1, TRANSFER_RETRY_MS));
+        assert!(plan.was_handed_back(3, SETTLE_MS + SPREAD_MS));
+        assert!(!plan.was_handed_back(3, HANDED_BACK_MS));
     }
 }

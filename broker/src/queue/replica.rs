@@ -487,7 +487,8 @@ impl QueueReplica {
     fn propose(&mut self, now_ms: u64) {
         while !self.pending.is_empty() && self.role == Role::Leader && self.may_propose(now_ms) {
             let machine = self.shell.core().machine();
-            if machine.has_expiry_backlog(now_ms) {
+            if machine.has_expiry_backlog(now_ms) && (machine.depends_on_ready() || self.pending.reads_ready_messages())
+            {
                 if self.shell.core().in_flight() == 0 && self.shell.propose(&[system(&Command::Tick)], now_ms).is_ok() {
                     self.proposed_ms = now_ms;
                 }

@@ -3,6 +3,7 @@
 //! [`Events`] from a queue's leader are handled in three steps: [`Session::begin_events`], [`Session::accept`] for each
 //! delivery, and [`Session::finish_events`]. The caller handles the notices of each step before the next.
 
+use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
 
 use super::{Consumer, Effect, Reason, Refusal, Session, Unwritten};
@@ -25,7 +26,20 @@ impl Session {
             return false;
         };
         client.apply(events, self.now_ms, out);
+        for (_, reply) in &events.replies {
+            if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
+                self.stop_routing_to(events.group);
+            }
+        }
         true
+    }
+
+    fn stop_routing_to(&mut self, group: u64) {
+        let catalog = self.catalog();
+        self.ended_queues
+            .retain(|other| *other != group && catalog.queue_by_group(*other).is_some());
+        self.ended_queues.push(group);
+        self.routes.trim(0);
     }
 
     /// Decides what becomes of a delivery. Only [`Accepted::Deliver`] and [`Accepted::Got`] need the caller to act. A

@@ -158,7 +158,8 @@ impl Session {
         let routed = catalog.route(&self.vhost, exchange, &arrival);
         self.work += arrival.work.steps();
         match routed {
-            Ok(queues) => {
+            Ok(mut queues) => {
+                queues.retain(|queue| !self.ended_queues.contains(&queue.group));
                 let hidden = queues.iter().filter(|queue| queue.is_hidden());
                 let ttl_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());
                 Ok(Targets {

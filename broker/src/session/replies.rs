@@ -21,9 +21,15 @@ pub(crate) struct RepliesInTransit {
 }
 
 impl RepliesInTransit {
-    /// Must be called at the end of each turn.
-    pub(super) fn update(&mut self, now_ms: u64) {
-        if self.bytes.load(Ordering::Relaxed) <= REPLY_BYTES_MAX {
+    /// Must be called at the end of each turn. The replies in `effects` have had no chance to leave, and do not count.
+    pub(super) fn update(&mut self, effects: &[Effect], now_ms: u64) {
+        let mut unsent = 0;
+        for effect in effects {
+            if let Effect::Reply(reply) = effect {
+                unsent += reply.in_transit.as_ref().map_or(0, CountGuard::bytes);
+            }
+        }
+        if self.bytes.load(Ordering::Relaxed) <= REPLY_BYTES_MAX + unsent {
             self.paused_since_ms = None;
         } else if now_ms >= *self.paused_since_ms.get_or_insert(now_ms) + REPLY_STALLED_MS {
             *self = Self::default();

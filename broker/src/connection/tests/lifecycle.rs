@@ -504,6 +504,30 @@ fn a_publish_to_a_queue_that_has_just_ended_is_nacked_unless_another_queue_holds
 }
 
 #[test]
+fn a_publish_is_unroutable_after_the_connection_has_ended_its_auto_delete_queue() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    let mut request = declare("q");
+    if let Method::QueueDeclare { auto_delete, .. } = &mut request {
+        *auto_delete = true;
+    }
+    broker.send(at, 1, &request);
+    broker.publish(at, 1, "", "q", b"caches the route");
+    broker.send(at, 1, &consume("q", "t", false));
+    (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
+    let cancel = Method::BasicCancel {
+        consumer_tag: short("t"),
+        no_wait: false,
+    };
+    broker.send(at, 1, &cancel);
+    broker.call(at, 1, &Method::ConfirmSelect { no_wait: false });
+    broker.publish(at, 1, "", "q", b"1");
+    let methods = broker.clients[at].methods();
+    assert!(matches!(methods[..], [Method::BasicAck { .. }]), "{methods:?}");
+    assert!(broker.view.queue("/", "q").is_some());
+}
+
+#[test]
 fn an_auto_delete_queue_is_deleted_with_its_last_consumer() {
     let mut broker = Broker::new();
     let at = broker.channel();

@@ -23,7 +23,7 @@ use crate::session::memory::HeldMemory;
 use crate::session::publish::Message;
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
-    Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Refusal, Session, Tags, Unwritten, Verdict,
+    Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Reason, Refusal, Session, Tags, Unwritten, Verdict,
 };
 use crate::statistics::{ChannelGauges, SessionReport, Traffic};
 
@@ -236,7 +236,9 @@ impl State {
             SessionEvent::QueueGone { group } => {
                 leaders.forget(group);
                 self.session.queues.remove(group, &mut notices);
-                self.session.remove_consumers_of(group);
+                if !self.session.remove_consumers_of(group).is_empty() {
+                    self.fail(Refusal::new(Reason::NotFound, "the queue was deleted"));
+                }
             }
             SessionEvent::QueueCrashed { group } => {
                 let must_end = self.session.queues.crashed(group, &mut notices);

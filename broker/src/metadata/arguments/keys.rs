@@ -4,9 +4,9 @@
 use serde_json::Value as Json;
 
 use super::{Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow};
+use crate::metadata::policy::{Definition, checks};
 use crate::model::short_str::LEN_MAX;
 use crate::model::{Table, Value};
-use crate::metadata::policy::{Definition, checks};
 use crate::name::RoutingKey;
 
 /// The arguments and policy keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older versions. Arguments

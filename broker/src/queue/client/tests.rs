@@ -309,7 +309,7 @@ fn late_deliveries_to_an_ended_consumer_are_returned() {
     );
     let replies = vec![
         (1, reply(Reply::Attached(queue::Attached { offset: None }))),
-        (2, reply(Reply::Cancelled(queue::Cancelled {}))),
+        (2, reply(Reply::Cancelled(queue::Cancelled::default()))),
     ];
     let events = Events {
         replies,

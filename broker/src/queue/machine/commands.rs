@@ -120,6 +120,14 @@ impl QueueMachine {
         ReplyKind::Attached(reply)
     }
 
+    /// Whether this is the last consumer of an auto-delete queue.
+    pub(super) fn ends_with(&self, slot: u32, consumer: u32) -> bool {
+        let known = self.sessions[slot].consumers.get(&consumer);
+        self.config.auto_delete
+            && self.consumers.len() == 1
+            && known.is_some_and(|at| !self.consumers.get(*at).cancelled)
+    }
+
     pub(super) fn cancel(&mut self, slot: u32, cancel: &queue::Cancel, out: &mut Vec<Effect>) {
         let Some(&consumer) = self.sessions[slot].consumers.get(&cancel.consumer) else {
             return;
@@ -346,7 +354,14 @@ impl QueueMachine {
                 };
                 self.reply(slot, seq, kind, out);
             }
-            Command::Cancel(_) => self.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled {}), out),
+            Command::Cancel(_) => self.reply(
+                slot,
+                seq,
+                ReplyKind::Cancelled(queue::Cancelled {
+                    queue_ended: self.ended,
+                }),
+                out,
+            ),
             Command::Get(get) if get.peek_position > 0 => self.peek(slot, seq, get.peek_position, out),
             Command::Get(_) => {
                 let mut messages = self.unacked.iter().filter(|(_, unacked)| {

@@ -8,7 +8,9 @@ use super::dead_letters::DeadLetters;
 use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
-use super::{Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked};
+use super::{
+    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
+};
 use crate::message::deduplication_key;
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
@@ -134,7 +136,9 @@ impl QueueMachine {
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
         // Expired messages must not push others out.
-        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some()) && !self.has_expired_left() {
+        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
+            && !self.has_expired_left()
+        {
             self.drop_over_limits(OVERFLOWED_MAX);
         }
     }
@@ -183,9 +187,16 @@ impl QueueMachine {
             || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
     }
 
-    /// Whether so many messages have expired by `now_ms` that the leader should propose only [`Command::Tick`].
+    /// Whether so many messages have expired by `now_ms` that no entry should remove them all. The node's clock may
+    /// be behind the group's time, so the later one counts.
     pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
-        self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms)
+        self.attribute_index
+            .has_more_due(3 * EXPIRED_MAX, now_ms.max(self.now_ms))
+    }
+
+    /// Whether every entry other than a [`Command::Tick`] removes all expired messages.
+    pub fn depends_on_ready(&self) -> bool {
+        self.config.depends_on_ready()
     }
 
     /// Whether the next entry has to remove more expired messages.
@@ -304,10 +315,13 @@ impl QueueMachine {
 
     /// Does everything that is due at the time of the new entry, before the entry's commands are applied.
     #[inline]
-    pub(super) fn advance_time(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn advance_time(&mut self, had_expired_left: bool, out: &mut Vec<Effect>) {
         let any_requeued = self.requeue_delayed();
         self.expire();
-        if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
+        // The leader may hold commands back until the last step of an expiry. That must not count against their clients.
+        if had_expired_left || self.has_expired_left() {
+            self.record_use();
+        } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
             self.cancel_timed_out(out);
         }
         if any_requeued {
@@ -334,7 +348,7 @@ impl QueueMachine {
         // is a new one after each entry.
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
-        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms);
+        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
         let unused = match self.config.settings.expires_ms {
             Some(_) if self.last_used_ms == 0 => Some(0),
             Some(expires_ms) if self.consumers.len() == 0 => Some(self.last_used_ms.saturating_add(expires_ms)),

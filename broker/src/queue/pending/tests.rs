@@ -288,4 +288,9 @@ fn a_large_batch_is_a_duplicate_until_its_first_copy_is_applied() {
     assert!(pending.is_large_duplicate(&large(1), 6));
     // The answer may have been lost, and only applying the copy repeats it.
     assert!(!pending.is_large_duplicate(&large(1), 7));
+    // Batch 2 was dropped, so the first copy of batch 3 will be a gap.
+    pending.push(large(3));
+    pending.push(large(2));
+    assert!(pending.is_large_duplicate(&large(2), 7));
+    assert!(!pending.is_large_duplicate(&large(3), 7));
 }

@@ -18,8 +18,12 @@ impl QueueReplica {
 
     /// Whether the node should lead only if no other can: it is in maintenance mode, or its clock is far off.
     fn drains(&self, node: NodeId) -> bool {
+        self.is_in_maintenance(node) || self.directory.is_skewed(node)
+    }
+
+    fn is_in_maintenance(&self, node: NodeId) -> bool {
         let catalog = self.metadata.view().catalog();
-        catalog.node(node).is_some_and(|known| known.draining) || self.directory.is_skewed(node)
+        catalog.node(node).is_some_and(|known| known.draining)
     }
 
     /// Changes the group's members step by step, until they are the decided ones.
@@ -87,11 +91,15 @@ impl QueueReplica {
             drains: self.drains(*node),
         };
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
-        let is_draining = self.drains(self.io.node);
+        let is_for_skew = self.directory.is_skewed(self.io.node) && !self.placement.was_handed_back(self.term, now_ms);
+        let is_draining = is_for_skew || self.is_in_maintenance(self.io.node);
         let target = self
             .placement
             .transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
         if let Some(target) = target {
+            if is_for_skew {
+                self.placement.record_skew_transfer(self.term, now_ms);
+            }
             tracing::debug!(queue = %self.queue.name, target, "transfers leadership");
             self.shell.handle(Event::TransferLeader(target));
         }

@@ -478,6 +478,7 @@ fn describe(effect: &Effect) -> String {
             let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
             // The Debug text is `Variant(Message { .. })`, and both have the same name.
             let kind = kind.replace("Attached { offset: None }", "Attached");
+            let kind = kind.replace("Cancelled { queue_ended: false }", "Cancelled");
             let kind = kind
                 .split_once('(')
                 .map_or("", |(_, message)| message.trim_end_matches(')'));

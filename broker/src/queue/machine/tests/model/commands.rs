@@ -40,9 +40,9 @@ impl Model {
         match command {
             Command::Publish { payload, .. } => {
                 if self.ended {
-NumberRange::push(self.refused.entry(session).or_default(), seq);
-} else {
- self.publish(session, seq, payload, log_ref);
+                    NumberRange::push(self.refused.entry(session).or_default(), seq);
+                } else {
+                    self.publish(session, seq, payload, log_ref);
                 }
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}
@@ -74,7 +74,12 @@ NumberRange::push(self.refused.entry(session).or_default(), seq);
                 self.reply(session, seq, kind);
             }
             Command::Cancel(cancel) => {
-                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled {}));
+                let is_last = self
+                    .attached()
+                    .map(|consumer| (consumer.session, consumer.attach.consumer))
+                    .eq([(session, cancel.consumer)]);
+                let queue_ended = self.ended || (self.config.auto_delete && is_last);
+                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended }));
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, cancel.consumer)
                 };
@@ -161,7 +166,9 @@ NumberRange::push(self.refused.entry(session).or_default(), seq);
                 self.reply(session, seq, kind);
             }
             Command::ReadAhead(read_ahead) => {
-                let ignored = self.competes() || self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some();
+                let ignored = self.competes()
+                    || self.config.settings.len_max.is_some()
+                    || self.config.settings.bytes_max.is_some();
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, read_ahead.consumer)
                 };

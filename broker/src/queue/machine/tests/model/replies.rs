@@ -20,7 +20,9 @@ impl Model {
                     ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended })
                 }
             }
-            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled {}),
+            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled {
+                queue_ended: self.ended,
+            }),
             Command::Get(_) => {
                 let mine = |message: &Message| {
                     message

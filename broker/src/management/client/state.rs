@@ -21,7 +21,7 @@ use warren_runtime::session::memory::HeldMemory;
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
 use warren_runtime::session::{
-    Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Refusal, Session, Tags, Unwritten, Verdict,
+    Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Reason, Refusal, Session, Tags, Unwritten, Verdict,
 };
 use warren_runtime::statistics::{ChannelGauges, SessionReport, Traffic};
 
@@ -236,7 +236,9 @@ impl State {
             SessionEvent::QueueGone { group } => {
                 leaders.forget(group);
                 self.session.queues.remove(group, &mut notices);
-                self.session.remove_consumers_of(group);
+                if !self.session.remove_consumers_of(group).is_empty() {
+                    self.fail(Refusal::new(Reason::NotFound, "the queue was deleted"));
+                }
             }
             SessionEvent::QueueCrashed { group } => {
                 let must_end = self.session.queues.crashed(group, &mut notices);

@@ -187,10 +187,17 @@ impl QueueMachine {
             || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
     }
 
-    /// Whether so many messages have expired by `now_ms` that the leader should propose only [`Command::Tick`].
+    /// Whether so many messages have expired by `now_ms` that no entry should remove them all. The node's clock may
+    /// be behind the group's time, so the later one counts.
     #[inline]
     pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
-        self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms)
+        self.attribute_index
+            .has_more_due(3 * EXPIRED_MAX, now_ms.max(self.now_ms))
+    }
+
+    /// Whether every entry other than a [`Command::Tick`] removes all expired messages.
+    pub fn depends_on_ready(&self) -> bool {
+        self.config.depends_on_ready()
     }
 
     /// Whether the next entry has to remove more expired messages.
@@ -311,10 +318,13 @@ impl QueueMachine {
 
     /// Does everything that is due at the time of the new entry, before the entry's commands are applied.
     #[inline]
-    pub(super) fn advance_time(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn advance_time(&mut self, had_expired_left: bool, out: &mut Vec<Effect>) {
         let any_requeued = self.requeue_delayed();
         self.expire();
-        if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
+        // The leader may hold commands back until the last step of an expiry. That must not count against their clients.
+        if had_expired_left || self.has_expired_left() {
+            self.record_use();
+        } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
             self.cancel_timed_out(out);
         }
         if any_requeued {
@@ -341,7 +351,7 @@ impl QueueMachine {
         // is a new one after each entry.
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
-        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms);
+        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
         let unused = match self.config.settings.expires_ms {
             Some(_) if self.last_used_ms == 0 => Some(0),
             Some(expires_ms) if self.consumers.len() == 0 => Some(self.last_used_ms.saturating_add(expires_ms)),

@@ -74,7 +74,12 @@ impl Model {
                 self.reply(session, seq, kind);
             }
             Command::Cancel(cancel) => {
-                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled {}));
+                let is_last = self
+                    .attached()
+                    .map(|consumer| (consumer.session, consumer.attach.consumer))
+                    .eq([(session, cancel.consumer)]);
+                let queue_ended = self.ended || (self.config.auto_delete && is_last);
+                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended }));
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, cancel.consumer)
                 };

@@ -7,8 +7,8 @@ use warren_proto::record::SessionId;
 use super::facts::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
 use super::policy::SetPolicy;
-use crate::model::Table;
 use crate::auth::PasswordHash;
+use crate::model::Table;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.

@@ -284,8 +284,8 @@ fn a_fault_names_its_entry() {
             "policies[0] 'p': Validation failed\n\nno policy provided",
         ),
         (
-            json!({"vhosts": [{"name": "v", "limits": {"max-queues": "many"}}]}),
-            "vhosts[0] 'v': the limit max-queues must be an integer, not \"many\"",
+            json!({"users": [{"name": "u", "limits": {"max-channels": "many"}}]}),
+            "users[0] 'u': the limit max-channels must be an integer, not \"many\"",
         ),
     ] {
         assert_eq!(world.plan(&document, None), Err(expected.to_owned()));

@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::Definition;
-use crate::model::short_str::LEN_MAX;
 use crate::metadata::arguments::age_ms;
 use crate::metadata::arguments::keys::{operator_merge, policy_rule};
+use crate::model::short_str::LEN_MAX;
 
 const RETRY_TYPE: &str = "delayed-retry-type";
 const RETRY_MIN: &str = "delayed-retry-min";

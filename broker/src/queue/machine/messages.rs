@@ -8,7 +8,9 @@ use super::dead_letters::DeadLetters;
 use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
-use super::{Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked};
+use super::{
+    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
+};
 use crate::message::deduplication_key;
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
@@ -134,7 +136,9 @@ impl QueueMachine {
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
         // Expired messages must not push others out.
-        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some()) && !self.has_expired_left() {
+        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
+            && !self.has_expired_left()
+        {
             self.drop_over_limits(OVERFLOWED_MAX);
         }
     }

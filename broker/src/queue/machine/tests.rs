@@ -378,7 +378,10 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
         id: 1,
     };
     let mut machine = QueueMachine::new(Config {
-        settings: Arguments { len_max: Some(COUNT as u64), ..Arguments::default() },
+        settings: Arguments {
+            len_max: Some(COUNT as u64),
+            ..Arguments::default()
+        },
         ..Config::default()
     });
     let publishes = |first: usize, count: usize| {
@@ -463,7 +466,10 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
             kind: Kind::Quorum,
-            settings: Arguments { delayed_retry, ..Arguments::default() },
+            settings: Arguments {
+                delayed_retry,
+                ..Arguments::default()
+            },
             ..Config::default()
         });
         for index in 1..=4 {

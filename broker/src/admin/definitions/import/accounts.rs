@@ -222,8 +222,13 @@ impl Importer<'_> {
         }) {
             self.stage(Stage::Vhosts, entry, Change::SetVhost(describe), false);
         }
-        if let Some(limits) = entry.limits(entry.fields.get("limits"), VHOST_LIMITS)? {
-            self.limits.insert(name.to_owned(), (entry.label(), limits));
+        match entry.limits(entry.fields.get("limits"), VHOST_LIMITS) {
+            Ok(Some(limits)) => {
+                self.limits.insert(name.to_owned(), (entry.label(), limits));
+            }
+            Ok(None) => {}
+            // RabbitMQ does not read this field, so it accepts any value.
+            Err(fault) => self.note(format!("limits left out of {fault}")),
         }
         Ok(())
     }

@@ -108,7 +108,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues.
+    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues,
+    /// and an invalid `x-message-deduplication`, which RabbitMQ ignores without its plugin.
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
         loop {
             let key = match check_new_queue(declare) {
@@ -119,6 +120,13 @@ impl Importer<'_> {
                     ..
                 }) => key,
                 Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => key,
+                Err(Refusal::InvalidArgument { key, resource, .. }) if key == "x-message-deduplication" => {
+                    declare.arguments.remove(key.as_str());
+                    self.note(format!(
+                        "argument {key} of {resource} left out: it must be true or false"
+                    ));
+                    continue;
+                }
                 Err(refusal) => return Err(refusal),
             };
             declare.arguments.remove(key.as_str());
@@ -158,6 +166,13 @@ impl Importer<'_> {
                 Resource::queue(&vhost, destination),
                 Destination::Queue(destination.into()),
             ),
+            "exchange" if destination.is_empty() => {
+                self.note(format!(
+                    "{} left out: the default exchange cannot be bound",
+                    entry.label()
+                ));
+                return Ok(());
+            }
             "exchange" => (
                 exchange(destination).is_some(),
                 Resource::exchange(&vhost, destination),

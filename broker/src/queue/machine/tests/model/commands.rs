@@ -40,9 +40,9 @@ impl Model {
         match command {
             Command::Publish { payload, .. } => {
                 if self.ended {
-NumberRange::push(self.refused.entry(session).or_default(), seq);
-} else {
- self.publish(session, seq, payload, log_ref);
+                    NumberRange::push(self.refused.entry(session).or_default(), seq);
+                } else {
+                    self.publish(session, seq, payload, log_ref);
                 }
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}
@@ -161,7 +161,9 @@ NumberRange::push(self.refused.entry(session).or_default(), seq);
                 self.reply(session, seq, kind);
             }
             Command::ReadAhead(read_ahead) => {
-                let ignored = self.competes() || self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some();
+                let ignored = self.competes()
+                    || self.config.settings.len_max.is_some()
+                    || self.config.settings.bytes_max.is_some();
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, read_ahead.consumer)
                 };

@@ -1,7 +1,7 @@
 //! Answers the requests of the command-line tools. [`protocol`] defines the requests and answers.
 //!
 //! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in one round. A
-//! node that does not answer in time is left out of listings.
+//! node that does not answer in time is left out of their listings; for the HTTP API, see `last_seen`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +46,7 @@ mod events;
 mod explain;
 pub(crate) mod flags;
 mod forecast;
+mod last_seen;
 mod leaving;
 mod listings;
 pub(crate) mod local;
@@ -206,6 +207,8 @@ struct Inner {
     rounds: Mutex<Rounds>,
     /// A rebalance is under way.
     balancing: AtomicBool,
+    last_connections: last_seen::LastSeen,
+    last_channels: last_seen::LastSeen,
     events: events::Events,
     replays: replays::Replays,
     sign_ins: sign_ins::SignIns,
@@ -267,6 +270,8 @@ impl Admin {
                 next: AtomicU64::new(1),
                 rounds: Mutex::default(),
                 balancing: AtomicBool::new(false),
+                last_connections: last_seen::LastSeen::default(),
+                last_channels: last_seen::LastSeen::default(),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
                 sign_ins: sign_ins::SignIns::default(),

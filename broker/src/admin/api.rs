@@ -178,12 +178,29 @@ impl Admin {
         self.inner.ask_replicas(groups, in_detail).await
     }
 
+    /// Includes the last known connections of nodes that do not answer, in the state [`ConnectionRow::DOWN`].
     pub(crate) async fn connections(&self) -> Vec<ConnectionRow> {
-        self.inner.read_all(Question::Connections).await
+        let seen = &self.inner.last_connections;
+        let (mut rows, stale) = self
+            .inner
+            .current_and_stale::<ConnectionRow>(Question::Connections, seen)
+            .await;
+        rows.extend(stale.into_iter().map(|row| ConnectionRow {
+            state: ConnectionRow::DOWN.to_owned(),
+            ..row
+        }));
+        rows
     }
 
+    /// Includes the last known channels of nodes that do not answer.
     pub(crate) async fn channels(&self) -> Vec<ChannelRow> {
-        self.inner.read_all(Question::Channels).await
+        let seen = &self.inner.last_channels;
+        let (mut rows, stale) = self
+            .inner
+            .current_and_stale::<ChannelRow>(Question::Channels, seen)
+            .await;
+        rows.extend(stale);
+        rows
     }
 
     /// The queues that would lose their quorum without this node.

@@ -13,9 +13,10 @@ use super::answer::{Answer, Answered};
 use super::objects::{fields, or_null, plain, utc};
 use super::request::Call;
 use super::{Api, figures, list, queues};
+use crate::admin::Failure;
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
-use crate::admin::protocol::{ChannelRow, ConnectionRow, Request};
+use crate::admin::protocol::{ChannelRow, ConnectionRow, Request, status};
 use crate::metadata::Queue;
 use crate::model::Table;
 use crate::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
@@ -144,6 +145,10 @@ fn reason(call: &Call) -> String {
 
 pub(super) async fn close(api: Rc<Api>, call: Call) -> Answered {
     let row = named(&api, &call).await?;
+    if row.state == ConnectionRow::DOWN {
+        let (status, text) = (status::TEMPORARY, format!("node {} does not answer", row.node));
+        return Err(Failure { status, text }.into());
+    }
     let (pid, reason) = (row.pid, reason(&call));
     // The connection may have closed meanwhile.
     let _closed = api.admin.perform(Request::CloseConnection { pid, reason }).await;
@@ -197,6 +202,7 @@ fn channel_row(row: &ChannelRow, clients: &Clients<'_>, figures: &Figures) -> Ma
         .iter()
         .find(|counted| counted.number == row.number);
     let client = clients.get(row.connection.as_str());
+    let is_down = client.is_some_and(|client| client.state == ConnectionRow::DOWN);
     let mut object = fields(json!({
         "name": row.name,
         "number": row.number,
@@ -204,7 +210,7 @@ fn channel_row(row: &ChannelRow, clients: &Clients<'_>, figures: &Figures) -> Ma
         "vhost": row.vhost,
         "user": row.user,
         "user_who_performed_action": row.user,
-        "state": "running",
+        "state": if is_down { ConnectionRow::DOWN } else { "running" },
         "confirm": row.confirm,
         "transactional": row.transactional,
         "consumer_count": row.consumer_count,
@@ -246,6 +252,7 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
     let clients: Clients<'_> = clients.iter().map(|client| (client.pid.as_str(), client)).collect();
     let rows = api.admin.channels().await;
     let found = rows.iter().find(|row| row.name == call.name("channel"));
+    let found = found.filter(|row| clients.contains_key(row.connection.as_str()));
     let found = found.ok_or_else(Answer::not_found)?;
     if !is_visible(&call, &found.user)? {
         return Err(Answer::not_authorised("User not authorised to access object"));

@@ -227,8 +227,18 @@ def a_renewed_certificate_is_served(cluster):
 def a_silent_node_leaves_its_rows_marked(cluster):
     single = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}
     cluster.api("PUT", "/queues/%2F/single", {"durable": True, "arguments": single}, node=3)
+    connection = pika.BlockingConnection(pika.ConnectionParameters("127.0.0.3", heartbeat=0))
+    connection.channel()
+
+    def states(rows):
+        return [row["state"] for row in rows if row["node"] == node_name(3)]
+
+    until("its channel is listed", lambda: states(cluster.api("GET", "/channels")) == ["running"])
     cluster.processes[3].send_signal(signal.SIGSTOP)
-    equal(read_everything(cluster)["/nodes"][2]["running"], False, "whether the silent node runs")
+    documents = read_everything(cluster)
+    equal(documents["/nodes"][2]["running"], False, "whether the silent node runs")
+    for path in ("/connections", "/channels"):
+        equal(states(documents[path]), ["down"], "the states of its rows in " + path)
 
     def is_marked():
         row = next(row for row in cluster.api("GET", "/queues") if row["name"] == "single")

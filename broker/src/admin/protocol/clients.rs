@@ -69,6 +69,11 @@ pub struct ConnectionRow {
     pub memory: u64,
 }
 
+impl ConnectionRow {
+    /// The `state` in the HTTP API while the connection's node does not answer.
+    pub const DOWN: &str = "down";
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChannelRow {

@@ -41,6 +41,7 @@ mod checks;
 mod closing;
 mod crashed;
 pub mod definitions;
+pub mod diagnostics;
 pub(crate) mod environment;
 mod events;
 mod explain;
@@ -465,6 +466,16 @@ impl Inner {
                 errors_only,
             } => {
                 self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only)
+                    .await
+            }
+            Request::GrowToCount {
+                count,
+                growth,
+                vhost_pattern,
+                queue_pattern,
+                errors_only,
+            } => {
+                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only)
                     .await
             }
             Request::Shrink { node, errors_only } => self.shrink(&node, errors_only).await,

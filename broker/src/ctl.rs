@@ -372,6 +372,19 @@ impl Invocation {
         self.plan.waits
     }
 
+    /// For `log_tail_stream`: how long to follow the log.
+    pub fn follows_log(&self) -> Option<Duration> {
+        match self.plan.show {
+            Show::LogStream(seconds) => Some(Duration::from_secs(seconds)),
+            _ => None,
+        }
+    }
+
+    /// Whether the tool resolves the request's host name itself.
+    pub fn resolves_offline(&self) -> bool {
+        matches!(self.plan.show, Show::Addresses { offline: true, .. })
+    }
+
     /// The banner to print before the answer.
     pub fn banner(&self) -> Option<String> {
         let banner = plain_lines(self.plan.banner.as_ref().filter(|_| self.style.banner)?);
@@ -484,6 +497,29 @@ impl Invocation {
                     format!("{text}\n")
                 }
             }
+            Show::Variables => {
+                let variables = first();
+                let pairs = variables.as_object().into_iter().flatten();
+                let lines: Vec<String> = pairs
+                    .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
+                    .collect();
+                let json = json!({"result": "ok", "node": self.called, "variables": variables});
+                self.style.result(&lines.join("\n"), &json)
+            }
+            Show::Addresses { hostname, .. } if rows.is_empty() => {
+                return self.failed(status::DATA, format!("Error:\nHostname {hostname} does not resolve\n"));
+            }
+            Show::Addresses { hostname, family, .. } => {
+                let lines: Vec<&str> = rows.iter().filter_map(Value::as_str).collect();
+                let json = json!({
+                    "result": "ok",
+                    "node": self.called,
+                    "hostname": hostname,
+                    "address_family": family,
+                    "addresses": rows,
+                });
+                self.style.result(&lines.join("\n"), &json)
+            }
             Show::Lines => rows
                 .iter()
                 .filter_map(Value::as_str)
@@ -574,7 +610,7 @@ impl Invocation {
             Show::Value(expression) => expressions::evaluate(expression, &first()) + "\n",
             Show::Report => report::all(self.style, rows),
             Show::Text(text) => text.clone(),
-            Show::Hash(_) | Show::Known { .. } | Show::SecretHash => String::new(),
+            Show::Hash(_) | Show::Known { .. } | Show::SecretHash | Show::LogStream(_) => String::new(),
         };
         Next::Exit(Exit { status: 0, text })
     }

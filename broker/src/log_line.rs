@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use tracing_subscriber::fmt::MakeWriter;
@@ -15,6 +16,8 @@ pub const LINE_MAX: usize = 8 << 10;
 const KEPT_MAX: usize = 500;
 
 static KEPT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+/// The number of lines logged so far. Only accessed while `KEPT` is locked.
+static LOGGED: AtomicU64 = AtomicU64::new(0);
 
 /// The latest lines of this process's log, at most `lines`, without line ends.
 pub fn recent(lines: usize) -> Vec<String> {
@@ -22,11 +25,23 @@ pub fn recent(lines: usize) -> Vec<String> {
     kept.iter().skip(kept.len().saturating_sub(lines)).cloned().collect()
 }
 
+/// The number of lines logged so far, and the kept lines that follow the first `position` ones.
+pub fn since(position: u64) -> (u64, Vec<String>) {
+    let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let logged = LOGGED.load(Ordering::Relaxed);
+    let new = usize::try_from(logged.saturating_sub(position)).unwrap_or(usize::MAX);
+    (
+        logged,
+        kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect(),
+    )
+}
+
 fn keep(line: &str) {
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
     if kept.len() == KEPT_MAX {
         kept.pop_front();
     }
+    LOGGED.fetch_add(1, Ordering::Relaxed);
     kept.push_back(line.trim_end_matches('\n').to_owned());
 }
 

@@ -4,8 +4,8 @@ use std::fs;
 
 use super::members::leader_of;
 use super::protocol::{CheckCall, MemberRow, ThreadRow, status};
-use super::{Failure, Inner, Rows, json, naming};
-use crate::log_line::recent;
+use super::{Failure, Inner, Rows, diagnostics, json, naming};
+use crate::log_line::{recent, since};
 use crate::metadata::GROUP;
 use crate::metadata::Kind;
 use crate::pattern::Pattern;
@@ -29,6 +29,22 @@ impl Inner {
                 Ok(recent(lines).iter().map(json).collect())
             }
             CheckCall::Threads => Ok(list_threads()),
+            CheckCall::LogSince { position } => Ok(vec![json(&since(position))]),
+            CheckCall::Variables => Ok(vec![json(&diagnostics::variables(crate::config::process_env()))]),
+            CheckCall::Resolve { hostname, ipv6 } => {
+                Ok(diagnostics::resolve(&hostname, ipv6).await.iter().map(json).collect())
+            }
+            CheckCall::Logins { by_source } => Ok(self.login_attempts(by_source)),
+            CheckCall::ResetLogins => {
+                self.directory.statistics().reset_login_counts();
+                Ok(Vec::new())
+            }
+            CheckCall::MessageSizes => Ok(self.message_sizes().await),
+            CheckCall::MatchingPolicies {
+                vhost,
+                name,
+                is_exchange,
+            } => self.matching_policies(&vhost, &name, is_exchange),
         }
     }
 

@@ -61,6 +61,8 @@ pub(super) enum Question {
     },
     /// The rows of [`Ask`].
     Statistics(Ask),
+    /// One row: that node's number of published messages in each size bucket.
+    MessageSizes,
     /// Reset that node's counters of login attempts. No rows.
     ForgetLogins { node: u64 },
     /// One row with this node's [`LimitUsage`](crate::session::counts::LimitUsage).
@@ -287,6 +289,7 @@ impl Inner {
                 }
                 Vec::new()
             }
+            Question::MessageSizes => vec![json(&self.directory.statistics().totals().sizes.counts)],
             Question::Statistics(ask) => self.directory.statistics().answer(ask),
             Question::Count { vhost, user } => vec![json(&self.counts.count(vhost, user))],
             Question::Channels => {
@@ -367,6 +370,7 @@ impl Inner {
             .to_owned(),
             channels: u64::from(connection.channels),
             protocol: "{0,9,1}".to_owned(),
+            container_id: String::new(),
             auth_mechanism: connection.auth_mechanism.to_owned(),
             ssl: tls.is_some(),
             ssl_protocol: of_tls(|tls| tls.protocol),

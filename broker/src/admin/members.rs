@@ -171,6 +171,27 @@ impl Inner {
         Ok(shown.map(|(_, row)| row).collect())
     }
 
+    pub(super) async fn grow_to_count(
+        &self,
+        count: usize,
+        growth: Growth,
+        vhost: &str,
+        queue: &str,
+        errors_only: bool,
+    ) -> Rows {
+        let selection = Selection::new(vhost, queue)?;
+        let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
+        let catalog = self.view.catalog();
+        let mut load = self.replica_counts(&catalog);
+        let chosen = catalog
+            .all_queues()
+            .filter(|queue| selection.holds(queue) && fits(queue));
+        let moves = chosen.filter_map(|queue| grown_to(queue, count, &mut load)).collect();
+        let placed = self.place_all(moves, false).await.into_iter();
+        let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
+        Ok(shown.map(|(_, row)| row).collect())
+    }
+
     pub(super) async fn shrink(&self, node: &str, errors_only: bool) -> Rows {
         let unknown = |failure: Failure| Failure::new(status::UNAVAILABLE, failure.text);
         let node = self.node_named(node).map_err(unknown)?;
@@ -367,6 +388,24 @@ fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
     }
     wanted.push(node);
     Some(Move {
+        wanted,
+        leader: queue.preferred_leader(),
+        queue: queue.clone(),
+    })
+}
+
+/// The queue's placement with up to `count` replicas, the new ones on the least loaded nodes; `None` if it gains none.
+fn grown_to(queue: &Arc<Queue>, count: usize, load: &mut BTreeMap<NodeId, usize>) -> Option<Move> {
+    let mut wanted = queue.wanted().to_vec();
+    while wanted.len() < count {
+        let free = load.iter_mut().filter(|(node, _)| !wanted.contains(node));
+        let Some((node, replicas)) = free.min_by_key(|(_, replicas)| **replicas) else {
+            break;
+        };
+        *replicas += 1;
+        wanted.push(*node);
+    }
+    (wanted.len() > queue.wanted().len()).then(|| Move {
         wanted,
         leader: queue.preferred_leader(),
         queue: queue.clone(),

@@ -213,12 +213,7 @@ impl Inner {
             );
             return Err(Failure::new(status::SOFTWARE, text));
         }
-        let mut load: BTreeMap<NodeId, usize> = self
-            .running()
-            .into_iter()
-            .filter(|other| catalog.node(*other).is_some_and(|known| known.live && !known.draining))
-            .map(|other| (other, catalog.load(other).replicas))
-            .collect();
+        let mut load = self.replica_counts(catalog);
         let moves: Vec<Move> = there
             .iter()
             .map(|queue| replace_replica(queue, node, &mut load))
@@ -243,6 +238,15 @@ impl Inner {
                 ),
             )),
         }
+    }
+
+    /// The number of replicas on each node that may get more.
+    pub(super) fn replica_counts(&self, catalog: &Catalog) -> BTreeMap<NodeId, usize> {
+        self.running()
+            .into_iter()
+            .filter(|other| catalog.node(*other).is_some_and(|known| known.live && !known.draining))
+            .map(|other| (other, catalog.load(other).replicas))
+            .collect()
     }
 
     /// Whether this node can reach a majority of the queue's replicas.

@@ -32,7 +32,7 @@
 //! | `peek` | one JSON object with the message's properties; [`status::UNAVAILABLE`] if there is none |
 //! | `add_member`, `delete_member`, `transfer_leadership` | done; [`status::DATA`] without the queue, node or replica |
 //! | `resume_queue` | done; [`status::DATA`] without the queue, or if its replicas have not crashed on that entry |
-//! | `grow`, `shrink` | a [`MoveRow`] per queue |
+//! | `grow`, `grow_to_count`, `shrink` | a [`MoveRow`] per queue |
 //! | `rebalance` | a [`BalanceRow`] per node; [`status::TEMPORARY`] while another one runs |
 //! | `drain`, `revive` | done; applies to the node that is called |
 //! | `check_quorum` | no rows; [`status::UNAVAILABLE`] if a queue would lose its quorum without this node |
@@ -233,6 +233,14 @@ pub enum Request {
         queue_pattern: String,
         /// Returns only the queues for which it failed.
         #[serde(default)]
+        errors_only: bool,
+    },
+    /// Adds replicas on running nodes until each matching queue has `count`.
+    GrowToCount {
+        count: u16,
+        growth: Growth,
+        vhost_pattern: String,
+        queue_pattern: String,
         errors_only: bool,
     },
     Shrink {

@@ -179,6 +179,34 @@ impl Inner {
 
     pub(super) fn list_policies(&self, vhost: &str, operator: bool) -> Rows {
         self.known_vhost(vhost)?;
+        let mut rows = self.policy_rows(vhost, operator, |_| true);
+        rows.sort_by_key(|row| row.priority);
+        Ok(rows.iter().map(json).collect())
+    }
+
+    pub(super) fn matching_policies(&self, vhost: &str, name: &str, is_exchange: bool) -> Rows {
+        let mut rows = if is_exchange {
+            if self.view.catalog().exchange(vhost, name).is_none() {
+                return Err(Failure::new(
+                    status::DATA,
+                    format!("no exchange '{name}' in vhost '{vhost}'"),
+                ));
+            }
+            self.policy_rows(vhost, false, |policy| policy.matches_exchange(name))
+        } else {
+            let kind = self.queue(vhost, name, status::DATA)?.kind;
+            self.policy_rows(vhost, false, |policy| policy.matches_queue(kind, name))
+        };
+        rows.sort_by_key(|row| std::cmp::Reverse(row.priority));
+        Ok(rows.iter().map(json).collect())
+    }
+
+    fn policy_rows(
+        &self,
+        vhost: &str,
+        operator: bool,
+        is_wanted: impl Fn(&crate::metadata::Policy) -> bool,
+    ) -> Vec<PolicyRow> {
         let catalog = self.view.catalog();
         let row = |policy: &std::sync::Arc<crate::metadata::Policy>| PolicyRow {
             vhost: vhost.to_owned(),
@@ -188,9 +216,11 @@ impl Inner {
             definition: json(&policy.set.definition),
             priority: policy.set.priority,
         };
-        let mut rows: Vec<PolicyRow> = catalog.policies(vhost, operator).map(row).collect();
-        rows.sort_by_key(|row| row.priority);
-        Ok(rows.iter().map(json).collect())
+        catalog
+            .policies(vhost, operator)
+            .filter(|policy| is_wanted(policy))
+            .map(row)
+            .collect()
     }
 
     pub(super) fn list_vhost_limits(&self, vhost: Option<&str>) -> Rows {

@@ -11,6 +11,7 @@ mod members;
 mod node;
 mod plugins;
 mod settings;
+mod troubleshooting;
 
 pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
 pub(super) use self::checks::{ByteUnit, Diagnostic, Encrypted, Query, SuiteFormat};
@@ -19,6 +20,7 @@ pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord}
 pub(super) use self::node::Node;
 pub(super) use self::plugins::Plugins;
 pub(super) use self::settings::{PolicyLine, Setting};
+pub(super) use self::troubleshooting::Troubleshooting;
 
 #[derive(Debug, Parser)]
 #[command(
@@ -387,4 +389,6 @@ pub(super) enum Command {
     Node(Node),
     #[command(flatten)]
     Setting(Setting),
+    #[command(flatten)]
+    Troubleshooting(Troubleshooting),
 }

@@ -20,6 +20,7 @@ mod inspect;
 mod members;
 mod node;
 mod settings;
+mod troubleshooting;
 
 #[derive(Debug)]
 pub(super) struct Plan {
@@ -66,6 +67,16 @@ pub(super) enum Show {
     Field(&'static str),
     /// Each row is a line of text.
     Lines,
+    /// New lines of the node's log, for this many seconds.
+    LogStream(u64),
+    /// Environment variables.
+    Variables,
+    /// A host's addresses. With `offline`, the tool resolves the name itself.
+    Addresses {
+        hostname: String,
+        family: String,
+        offline: bool,
+    },
     /// A health check on the node's status.
     Diagnostic(Diagnostic),
     Plugins(Plugins),
@@ -240,6 +251,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         Command::Inspection(command) => inspect::plan(command, vhost)?,
         Command::ClientAction(command) => actions::plan(command, vhost)?,
         Command::Membership(command) => members::plan(command, vhost)?,
+        Command::Troubleshooting(command) => troubleshooting::plan(command, vhost)?,
         Command::Node(command) => node::plan(command, vhost)?,
         Command::ListQueues {
             online,

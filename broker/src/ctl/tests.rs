@@ -661,3 +661,12 @@ fn offline_commands_call_no_node() {
     );
     assert!(parse(&["recover_lost_majority"], &[]).is_err(), "nobody survives");
 }
+
+#[test]
+fn unsupported_commands_say_so_whatever_their_arguments() {
+    for line in [&["observer", "--interval", "5"][..], &["-q", "remote_shell"]] {
+        let exit = parse(line, &[]).expect_err("it needs an Erlang VM");
+        assert_eq!(exit.status, 64);
+        assert!(exit.text.contains("there is no Erlang VM"), "{}", exit.text);
+    }
+}

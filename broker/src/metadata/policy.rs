@@ -136,12 +136,12 @@ impl Policy {
         self.compiled.as_ref().is_some_and(|pattern| pattern.matches(name))
     }
 
-    fn matches_queue(&self, kind: Kind, name: &str) -> bool {
+    pub fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         let is_supported = |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
         self.set.apply_to.takes_queue(kind) && self.set.definition.keys().all(is_supported) && self.matches(name)
     }
 
-    fn matches_exchange(&self, name: &str) -> bool {
+    pub fn matches_exchange(&self, name: &str) -> bool {
         self.set.apply_to.takes_exchange() && self.matches(name)
     }
 }

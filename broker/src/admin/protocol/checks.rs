@@ -20,6 +20,24 @@ pub enum CheckCall {
     Log { lines: u32 },
     /// A [`ThreadRow`] for each thread of the node.
     Threads,
+    /// One row, a pair: the next position, and the log lines from `position` on that the node still has.
+    LogSince { position: u64 },
+    /// One object with the node's `RABBITMQ_*` and `WARREN_*` variables. Secrets are masked.
+    Variables,
+    /// The host's addresses, as strings; no rows if it does not resolve.
+    Resolve { hostname: String, ipv6: bool },
+    /// The node's login attempts: a row per protocol, or per protocol, address and user.
+    Logins { by_source: bool },
+    /// Resets the counts of `Logins`. No rows.
+    ResetLogins,
+    /// A row per size bucket, with the messages published on all nodes that answer.
+    MessageSizes,
+    /// A [`PolicyRow`](super::PolicyRow) per policy that matches the queue or exchange, the effective one first.
+    MatchingPolicies {
+        vhost: String,
+        name: String,
+        is_exchange: bool,
+    },
 }
 
 /// A thread of the node's process. Times are CPU time since it started.

@@ -38,6 +38,8 @@ pub struct ConnectionRow {
     pub channels: u64,
     /// `{0,9,1}`.
     pub protocol: String,
+    /// Always empty: only AMQP 1.0 connections have one.
+    pub container_id: String,
     pub auth_mechanism: String,
     /// Whether the connection uses TLS. If not, the next four fields are empty.
     pub ssl: bool,

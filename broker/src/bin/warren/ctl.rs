@@ -12,7 +12,8 @@ use std::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use warren_broker::{
-    admin::protocol::{NodeCall, ProcessRow, Request, status},
+    admin::diagnostics,
+    admin::protocol::{CheckCall, NodeCall, ProcessRow, Request, status},
     config::process_env,
     ctl::{Exit, Failure, Invocation, Next, PluginChange},
     joining::{self, Joined},
@@ -79,6 +80,12 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         .enable_all()
         .build()
         .map_err(failed)?;
+    if let Some(duration) = invocation.follows_log() {
+        let outcome = runtime.block_on(follow_log(&invocation, duration));
+        let (Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit)) =
+            invocation.judge(outcome.map(|()| Vec::new()));
+        return Ok(exit);
+    }
     let mut reached = None;
     if invocation.is_order() {
         match runtime.block_on(order::reach(&invocation)) {
@@ -194,6 +201,29 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
     }
 }
 
+/// Prints the node's new log lines until `duration` has passed or standard output is closed.
+async fn follow_log(invocation: &Invocation, duration: Duration) -> Result<(), Failure> {
+    let (began, mut node, mut position) = (Instant::now(), None, u64::MAX);
+    let mut answer = timeout(invocation.timeout, ask(invocation, &mut node, &mut invocation.banner())).await;
+    let node = node.as_deref().unwrap_or(&invocation.node);
+    loop {
+        let row = answer.unwrap_or(Err(Failure::TimedOut))?.pop().unwrap_or_default();
+        let (next, mut lines): (u64, Vec<String>) =
+            serde_json::from_value(row).map_err(|error| Failure::Unreachable(error.to_string()))?;
+        let missed = next.saturating_sub(position).saturating_sub(lines.len() as u64);
+        if missed > 0 {
+            lines.insert(0, format!("({missed} lines skipped)"));
+        }
+        if lines.into_iter().try_for_each(|line| show(&(line + "\n"))).is_err() || began.elapsed() >= duration {
+            return Ok(());
+        }
+        position = next;
+        sleep(PAUSE).await;
+        let request = Request::Check(CheckCall::LogSince { position });
+        answer = timeout(invocation.timeout, call(invocation, node, &request, &mut None)).await;
+    }
+}
+
 /// Waits until a node's process, local or remote, has exited.
 async fn await_end(invocation: &Invocation, node: &str, ending: &ProcessRow, deadline: Instant, exit: Exit) -> Exit {
     let question = Request::Node(NodeCall::Process);
@@ -225,6 +255,12 @@ async fn ask(
     address: &mut Option<String>,
     banner: &mut Option<String>,
 ) -> Result<Vec<serde_json::Value>, Failure> {
+    if invocation.resolves_offline()
+        && let Request::Check(CheckCall::Resolve { hostname, ipv6 }) = invocation.request()
+    {
+        let addresses = diagnostics::resolve(hostname, *ipv6).await;
+        return Ok(addresses.into_iter().map(serde_json::Value::String).collect());
+    }
     let node = match (address.take(), invocation.node_lookup()) {
         (Some(node), _) => node,
         (None, None) => invocation.node.clone(),

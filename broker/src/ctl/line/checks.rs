@@ -133,7 +133,7 @@ pub(in crate::ctl) enum Diagnostic {
         "activate_free_disk_space_monitoring", "cancel_sync_queue", "change_cluster_node_type",
         "clear_auth_backend_cache", "disable_auth_attempt_source_tracking", "enable_auth_attempt_source_tracking",
         "hipe_compile", "refresh_trust_store", "remove_classic_queue_mirroring_from_policies", "rename_cluster_node",
-        "reset_node_auth_attempt_metrics", "reset_stats_db", "restart_stream", "update_cluster_nodes",
+        "reset_stats_db", "restart_stream", "update_cluster_nodes",
     ])]
     SyncQueue {
         #[arg(hide = true)]

@@ -61,6 +61,25 @@ pub(in crate::ctl) enum Membership {
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
+    /// Adds replicas on running nodes until each matching queue has that many
+    GrowToCount {
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+        count: u16,
+        /// All queues, or those with an even number of replicas
+        growth: GrowthWord,
+        /// Only in virtual hosts whose names match
+        #[arg(long = "vhost-pattern", default_value = ".*")]
+        vhost_pattern: String,
+        /// Only queues whose names match
+        #[arg(long = "queue-pattern", default_value = ".*")]
+        queue_pattern: String,
+        /// No effect: a new replica becomes a voter as soon as it has caught up
+        #[arg(long, default_value = "promotable")]
+        membership: MembershipWord,
+        /// Shows only the queues for which that failed
+        #[arg(long = "errors-only")]
+        errors_only: bool,
+    },
     /// Removes all queue replicas from a node
     Shrink {
         member: String,

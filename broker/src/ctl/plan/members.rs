@@ -31,13 +31,29 @@ pub(super) fn plan(command: Membership, vhost: String) -> Result<Plan, Exit> {
             membership: MembershipWord::Promotable | MembershipWord::Voter,
             errors_only,
         } => {
-            let (growth, word) = match growth {
-                GrowthWord::All => (Growth::All, "all"),
-                GrowthWord::Even => (Growth::Even, "even"),
-            };
+            let (growth, word) = growth_of(growth);
             let banner = format!("Growing {word} queues on {node}...");
             let request = Request::Grow {
                 node,
+                growth,
+                vhost_pattern,
+                queue_pattern,
+                errors_only,
+            };
+            Plan::rows::<MoveRow>(request, Vec::new(), &[])?.with_banner(banner)
+        }
+        Membership::GrowToCount {
+            count,
+            growth,
+            vhost_pattern,
+            queue_pattern,
+            membership: MembershipWord::Promotable | MembershipWord::Voter,
+            errors_only,
+        } => {
+            let (growth, word) = growth_of(growth);
+            let banner = format!("Growing {word} queues on {count} nodes...");
+            let request = Request::GrowToCount {
+                count,
                 growth,
                 vhost_pattern,
                 queue_pattern,
@@ -133,4 +149,11 @@ pub(super) fn plan(command: Membership, vhost: String) -> Result<Plan, Exit> {
         }
         .with_banner("Will wait for a quorum + 1 of nodes to be online for all queues ...".to_owned()),
     })
+}
+
+fn growth_of(growth: GrowthWord) -> (Growth, &'static str) {
+    match growth {
+        GrowthWord::All => (Growth::All, "all"),
+        GrowthWord::Even => (Growth::Even, "even"),
+    }
 }

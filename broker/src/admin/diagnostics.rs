@@ -1,0 +1,96 @@
+//! Answers for troubleshooting: environment variables, name resolution, login attempts and message sizes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::json;
+
+use super::Inner;
+use super::local::Question;
+use crate::statistics::SIZES;
+
+/// A variable whose name contains one of these may hold a credential.
+const SECRET_WORDS: [&str; 8] = ["ARGS", "COOKIE", "KEY", "PASS", "SECRET", "TOKEN", "URI", "URL"];
+
+/// The broker's variables in `env`, with secrets masked.
+pub(super) fn variables(env: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
+    env.filter(|(name, _)| name.starts_with("RABBITMQ_") || name.starts_with("WARREN_"))
+        .map(|(name, value)| {
+            let is_secret = SECRET_WORDS.iter().any(|word| name.contains(*word));
+            (name, if is_secret { "********".to_owned() } else { value })
+        })
+        .collect()
+}
+
+/// The host's addresses of one family; empty if it does not resolve.
+pub async fn resolve(hostname: &str, ipv6: bool) -> BTreeSet<String> {
+    let found = tokio::net::lookup_host((hostname, 0_u16)).await.into_iter().flatten();
+    found
+        .filter(|address| address.is_ipv6() == ipv6)
+        .map(|address| address.ip().to_string())
+        .collect()
+}
+
+impl Inner {
+    pub(super) fn login_attempts(&self, by_source: bool) -> Vec<String> {
+        let mut sums = BTreeMap::<_, (u64, u64)>::new();
+        for row in self.directory.statistics().logins() {
+            let source = if by_source {
+                (row.address, row.user)
+            } else {
+                (String::new(), String::new())
+            };
+            let sum = sums.entry((row.protocol.name(), source)).or_default();
+            sum.0 += row.failed;
+            sum.1 += row.succeeded;
+        }
+        let rows = sums
+            .into_iter()
+            .map(|((protocol, (address, user)), (failed, succeeded))| {
+                json!({
+                    "remote_address": address,
+                    "username": user,
+                    "protocol": protocol,
+                    "auth_attempts": failed + succeeded,
+                    "auth_attempts_failed": failed,
+                    "auth_attempts_succeeded": succeeded,
+                })
+            });
+        rows.map(|row| row.to_string()).collect()
+    }
+
+    pub(super) async fn message_sizes(&self) -> Vec<String> {
+        let mut sums = [0_u64; SIZES.len() + 1];
+        for row in self.rows_of_all(Question::MessageSizes).await {
+            let counts: Vec<u64> = serde_json::from_str(&row).unwrap_or_default();
+            for (sum, count) in sums.iter_mut().zip(counts) {
+                *sum += count;
+            }
+        }
+        let total = sums.iter().sum::<u64>().max(1);
+        let rows = sums.into_iter().enumerate().map(|(at, count)| {
+            let size = SIZES
+                .get(at)
+                .map_or_else(|| "larger".to_owned(), |bound| format!("up to {bound} B"));
+            let percentage = format!("{:.2}", 100.0 * count as f64 / total as f64);
+            json!({"Message Size": size, "Count": count, "Percentage": percentage}).to_string()
+        });
+        rows.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_brokers_variables_are_shown_and_secrets_are_masked() {
+        let names = [
+            "HOME",
+            "RABBITMQ_DEFAULT_PASS",
+            "WARREN_CLUSTER_SECRET",
+            "WARREN_NODE_NAME",
+        ];
+        let shown = variables(names.into_iter().map(|name| (name.to_owned(), "x".to_owned())));
+        assert_eq!(shown.into_values().collect::<Vec<_>>(), ["********", "********", "x"]);
+    }
+}

@@ -1,7 +1,7 @@
 //! Answers the requests of the command-line tools. [`protocol`] defines the requests and answers.
 //!
 //! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in one round. A
-//! node that does not answer in time is left out of listings.
+//! node that does not answer in time is left out of their listings; for the HTTP API, see `last_seen`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,11 +43,13 @@ mod checks;
 mod closing;
 mod crashed;
 pub mod definitions;
+pub mod diagnostics;
 pub(crate) mod environment;
 mod events;
 mod explain;
 pub(crate) mod flags;
 mod forecast;
+mod last_seen;
 mod leaving;
 mod listings;
 pub(crate) mod local;
@@ -200,6 +202,8 @@ struct Inner {
     rounds: Mutex<Rounds>,
     /// A rebalance is under way.
     balancing: AtomicBool,
+    last_connections: last_seen::LastSeen,
+    last_channels: last_seen::LastSeen,
     events: events::Events,
     replays: replays::Replays,
     sign_ins: sign_ins::SignIns,
@@ -261,6 +265,8 @@ impl Admin {
                 next: AtomicU64::new(1),
                 rounds: Mutex::default(),
                 balancing: AtomicBool::new(false),
+                last_connections: last_seen::LastSeen::default(),
+                last_channels: last_seen::LastSeen::default(),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
                 sign_ins: sign_ins::SignIns::default(),
@@ -454,6 +460,16 @@ impl Inner {
                 errors_only,
             } => {
                 self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only)
+                    .await
+            }
+            Request::GrowToCount {
+                count,
+                growth,
+                vhost_pattern,
+                queue_pattern,
+                errors_only,
+            } => {
+                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only)
                     .await
             }
             Request::Shrink { node, errors_only } => self.shrink(&node, errors_only).await,

@@ -38,6 +38,8 @@ pub struct ConnectionRow {
     pub channels: u64,
     /// `{0,9,1}`.
     pub protocol: String,
+    /// Always empty: only AMQP 1.0 connections have one.
+    pub container_id: String,
     pub auth_mechanism: String,
     /// Whether the connection uses TLS. If not, the next four fields are empty.
     pub ssl: bool,
@@ -67,6 +69,11 @@ pub struct ConnectionRow {
     pub send_pend: u64,
     /// Memory that the node uses for this connection, in bytes.
     pub memory: u64,
+}
+
+impl ConnectionRow {
+    /// The `state` in the HTTP API while the connection's node does not answer.
+    pub const DOWN: &str = "down";
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

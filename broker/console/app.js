@@ -11,7 +11,7 @@ import { Alarms, Overview } from "./pages/overview.js";
 
 setTheme(theme.value);
 
-/** By the first segment of the address: the entry of the menu, and the module that shows it. */
+/** The menu entry and the page module for each first segment of the URL. */
 const PLACES = {
   "": { title: "Overview", page: Overview },
   queues: { title: "Queues", load: () => import("./pages/queues.js") },
@@ -46,7 +46,7 @@ const destinations = () => [
   ...SHORTCUTS.filter(([, , , isFor]) => isFor?.value ?? true).map(([name, at, parameters]) => ({ kind: "action", name, at, parameters })),
 ];
 
-/** Leaves the network to the first view. */
+/** Prefetching waits this long, so that it does not slow down the first page's requests. */
 const PREFETCH_DELAY_MS = 1200;
 const pages = signal({});
 let styles;

@@ -32,7 +32,7 @@ export function setTheme(name) {
   redraw();
 }
 
-/** A colour of the style sheet as a canvas takes it. */
+/** Resolves a CSS colour variable to a value that a canvas accepts. */
 function colour(name, alpha = 1) {
   if (!colours.has(name)) {
     const probe = document.getElementById("probe");
@@ -113,8 +113,8 @@ function options(width, series, format, height) {
 }
 
 /**
- * `series`: `{ label, colour, values, isFilled }`, where `colour` names one of the style sheet; `times` in seconds; `isPart` if it
- * stands below the heading of something else.
+ * A chart over time. `series`: `{ label, colour, values, isFilled }`, where `colour` names a CSS variable; `times` are
+ * in seconds; `isPart` is set if the chart is under another section's heading.
  */
 export function Chart({ title, times, series, format, height = TALL, isPart = false }) {
   const element = useRef();

@@ -1,4 +1,4 @@
-// Ctrl-K: everything that has a name, from the keyboard.
+// The command palette (Ctrl-K): finds pages and objects by name.
 import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
 import { get, path, usePoll } from "./api.js";
 import { go } from "./route.js";

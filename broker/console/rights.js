@@ -16,7 +16,7 @@ function load() {
       loaded = JSON.stringify(rows);
       rights.value = new Map(rows.map((row) => [row.vhost, row]));
     },
-    // Without an answer there are no buttons; the next change asks again.
+    // Buttons stay hidden until permissions have loaded. A failed request is retried after the next change.
     () => {},
   );
 }
@@ -42,7 +42,10 @@ const hasAny = (access, vhost) => !["", "^$"].includes(rights.value.get(vhost)?.
 export const canDeclare = (vhost) => hasAny("configure", vhost);
 export const canWrite = (vhost) => hasAny("write", vhost);
 
-/** `access` is configure, write or read. The node has the last word: its expressions are those of Perl. */
+/**
+ * Whether the user has `access` (configure, write or read). Only a hint: the node decides, with Perl's regular
+ * expressions.
+ */
 export function may(access, vhost, name) {
   const text = rights.value.get(vhost)?.[access];
   if (text === undefined) return false;

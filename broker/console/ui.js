@@ -66,13 +66,13 @@ export const Named = ({ kind, vhost, name }) =>
 
 export const Failure = ({ error }) => error && html`<p class="failure" role="alert">${error.message}</p>`;
 
-/** What to show while there are no data: nothing at first, then that it takes long, or why there are none. */
+/** The placeholder for missing data: blank at first, then a loading notice, or the error. */
 export const Awaiting = ({ state }) =>
   state.value.error ? html`<${Failure} error=${state.value.error} />` : html`<p class="awaiting">Loading …</p>`;
 
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 
-/** Facts by name. Those without a value are left out. */
+/** A list of `[name, value]` pairs. Empty values are left out. */
 export const Facts = ({ of }) =>
   html`<dl class="facts">
     ${of

@@ -154,7 +154,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             }
         }
         if !config.cluster.join {
-            // The others may have been reset as well: then they bootstrap a cluster together.
+            // No seed has let this node join. They may all have been reset too, so it bootstraps a cluster with them.
             return Ok(None);
         }
         tokio::time::sleep(PAUSE).await;
@@ -214,7 +214,8 @@ pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &
     let mut reason = "none of the others runs".to_owned();
     let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {
-        // This node's configuration may have an address that only works from here.
+        // The configured address takes precedence: this node may reach the peer by another address than the advertised
+        // one.
         let configured = config.cluster.address_of(&other.name).map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
         match call(config, &address, tls.cloned(), request.clone(), LEAVE_TIMEOUT).await {

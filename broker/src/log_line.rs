@@ -61,7 +61,7 @@ where
     }
 }
 
-/// Takes one whole event at a time, its line's end included.
+/// A writer that escapes and truncates log events. Each write must be one whole event, including its newline.
 #[derive(Debug)]
 pub struct Line<W>(W);
 

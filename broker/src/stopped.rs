@@ -237,7 +237,8 @@ impl StoppedNode {
         })])
     }
 
-    /// The tool repeats the request until it succeeds, so it also receives the reason of a failure.
+    /// Restarts the process in `stage` and tells the tool to retry. If the previous attempt failed, the retry gets the
+    /// reason instead.
     fn order(&mut self, text: &str, stage: Stage) -> Answer {
         match self.failed.take() {
             Some(reason) => Err((status::UNAVAILABLE, reason)).into(),

@@ -157,7 +157,7 @@ fn used(text: &str) -> BTreeSet<String> {
     used
 }
 
-/// The items of a list in braces whose opening one is gone.
+/// Splits a braced list into its top-level items. `group` starts after the opening brace.
 fn top_level(group: &str) -> Vec<&str> {
     let (mut depth, mut from, mut items) = (0, 0, Vec::new());
     for (at, c) in group.char_indices() {
@@ -190,7 +190,7 @@ fn uses() -> BTreeMap<String, BTreeSet<String>> {
     modules.iter().map(others).collect()
 }
 
-/// A way from `at` back to a module that is on `path` already.
+/// Searches depth-first from `at` for an import cycle: a module that is already on `path`.
 fn circle<'a>(
     uses: &'a BTreeMap<String, BTreeSet<String>>,
     at: &'a str,

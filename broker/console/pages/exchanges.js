@@ -1,4 +1,4 @@
-// Exchanges, and what each leads to.
+// Exchanges and their bindings.
 import { html, useSignal } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { many, rate } from "../format.js";

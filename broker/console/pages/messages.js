@@ -34,7 +34,7 @@ function base64(data) {
   return btoa(text);
 }
 
-/** Offset, sixteen bytes, and the letters among them. */
+/** A hex dump: each line has the offset, sixteen bytes, and their printable characters. */
 function dump(data) {
   const lines = [];
   for (let at = 0; at < Math.min(data.length, 16_384); at += 16) {
@@ -53,7 +53,7 @@ const FORMS = {
   Base64: (message) => base64(decoded(message)),
 };
 
-/** How a body is best read. */
+/** The default view of a body: hex, JSON or text. */
 const formOf = (message) =>
   message.payload_encoding === "base64" ? "Hex" : parsed(message.payload) !== undefined ? "JSON" : "Text";
 
@@ -209,7 +209,7 @@ export function Browser({ vhost, name }) {
   <//>`;
 }
 
-/** One header a line: `name: value`. Numbers and booleans are what they look like. */
+/** Parses one `name: value` header per line. Integers and booleans are converted from text. */
 export function headersFrom(text) {
   const lines = text.split("\n").filter((line) => line.trim());
   return Object.fromEntries(
@@ -221,7 +221,7 @@ export function headersFrom(text) {
   );
 }
 
-/** Publishes a message, and says before where it would go. */
+/** The form that publishes a message, with a preview of the queues that it would be routed to. */
 export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   const exchanges = usePoll(path(["exchanges", vhost], { columns: "name,type,internal" }), 0);
   const form = useSignal({ exchange, key: routingKey, headers: "", type: "application/json", body: "", isPersistent: true });

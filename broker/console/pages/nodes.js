@@ -1,4 +1,4 @@
-// The nodes of the cluster: what each has left, and what would happen without it.
+// The cluster's nodes: their free resources, and what would happen if one failed.
 import { html, useRef, useSignal } from "../lib.js";
 import { get, path, usePoll } from "../api.js";
 import { Chart, gauges } from "../chart.js";
@@ -69,7 +69,7 @@ export const revive = (name) => ({
   done: `${name} is back in service.`,
 });
 
-/** Puts replicas of many queues on a node, or takes all away. */
+/** Buttons that add replicas of all queues to a node, or remove all its replicas. */
 function Replicas({ name }) {
   const grow = () =>
     ask({

@@ -7,7 +7,7 @@ import { RANGES, range, to } from "../route.js";
 import { isMonitor } from "../session.js";
 import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
 
-/** What queues can need attention for: by the name in the API, what to say of one and of many. */
+/** Queue problems by their API name: `[tone, label, singular text, plural text]`. */
 export const ATTENTION = {
   unavailable: ["bad", "No leader", "queue has no leader", "queues have no leader"],
   degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],

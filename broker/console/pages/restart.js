@@ -8,7 +8,7 @@ import { drain, Loss, revive } from "./nodes.js";
 
 const KEY = "warren.restart";
 
-/** When it began; the page may be left and opened again meanwhile. */
+/** When the rolling restart began. It is stored, because the user may leave the page and come back. */
 const began = () => Number(sessionStorage.getItem(KEY)) || 0;
 
 /** A node's step, derived from its observed state so that the page cannot get out of sync. */

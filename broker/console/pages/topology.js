@@ -22,7 +22,7 @@ function layersOf(boxes, lines) {
     path.add(id);
     let own = 0;
     for (const { from } of incoming.get(id) ?? []) {
-      // Dead letters often go in circles.
+      // Skips edges that close a cycle, which dead-letter routes often do.
       if (!path.has(from)) own = Math.max(own, visit(from) + 1);
     }
     path.delete(id);

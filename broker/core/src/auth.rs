@@ -33,7 +33,7 @@ const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
 impl Algorithm {
     const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
 
-    /// As definition files and the HTTP API spell it.
+    /// The algorithm's name in definition files and the HTTP API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sha256 => "rabbit_password_hashing_sha256",

@@ -79,7 +79,7 @@ pub enum SessionEvent {
     Close {
         /// The reply code.
         code: ReplyCode,
-        /// The text after the code's name.
+        /// The reply text, without the reply code's name as a prefix.
         text: String,
     },
 }
@@ -293,7 +293,7 @@ impl Directory {
         }
         for node in before.symmetric_difference(nodes) {
             for mailbox in self.mailboxes() {
-                // Bounded: clocks are only compared when a link opens.
+                // The mailbox bound can be ignored: clocks are only compared when a link opens.
                 mailbox.always(Inbound::Drains(*node));
             }
         }
@@ -561,7 +561,8 @@ impl Directory {
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                // One message for each report, which replicas send when they crash and when they are asked.
+                // The mailbox bound can be ignored: replicas only report a crash when it happens and when they are
+                // asked.
                 mailbox.always(SessionEvent::QueueCrashed { group });
             }
         }
@@ -652,7 +653,7 @@ impl Directory {
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                // One message for each session, which ends with it.
+                // The mailbox bound can be ignored: this message ends the session.
                 mailbox.always(SessionEvent::Close {
                     code: ReplyCode::ConnectionForced,
                     text: text.into(),
@@ -687,7 +688,8 @@ impl Directory {
         self.up_to_date.load(Ordering::Acquire)
     }
 
-    /// One message per watcher and change: bounded by the queues that a session uses.
+    /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one message per change of a
+    /// queue that the session uses.
     fn notify(&self, group: GroupId, entry: &Group) {
         let leader = self.place(entry);
         let sessions = self.sessions();
@@ -705,7 +707,8 @@ impl Directory {
     pub fn session_events(&self, session: u64, events: Events) -> bool {
         let mailbox = self.sessions().get(&session).cloned();
         match mailbox {
-            // Bounded: deliveries by the consumers' credit, the rest by the session's unapplied window.
+            // The mailbox bound can be ignored: deliveries are limited by the consumers' credit, other events by the
+            // session's window of unapplied commands.
             Some(mailbox) => {
                 mailbox.always(SessionEvent::Events(events));
                 true

@@ -124,7 +124,8 @@ impl NodeInbox {
         }
     }
 
-    /// Bounded by the changes that clients wait for, and by what happens to nodes.
+    /// Notifies the metadata replica, ignoring its mailbox bound: news are limited by the changes that clients wait for
+    /// and by node events.
     fn news(&self, news: News) {
         self.metadata.always(news);
     }
@@ -189,7 +190,7 @@ impl Inbox for NodeInbox {
         }
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
-            // One message for each group and change of state: bounded by the number of groups.
+            // The mailbox bound can be ignored: one message per group each time a peer's state changes.
             mailbox.always(Inbound::Group(event));
             if let PeerState::Dead { incarnation } = state {
                 mailbox.always(Inbound::RunEnded { node, incarnation });
@@ -209,7 +210,7 @@ impl Inbox for NodeInbox {
 
     fn link_writable(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
-            // At most one for each send that the link refused.
+            // The mailbox bound can be ignored: at most one message per send that the link refused.
             mailbox.always(Inbound::LinkWritable(node));
         }
     }
@@ -223,7 +224,7 @@ impl Inbox for NodeInbox {
             let skewed = clock::compare(self.directory.node(), peer.node, peer.time_ms);
             self.directory.set_skewed(&skewed);
         }
-        // One for each stream that opens.
+        // The mailbox bound can be ignored: one message per stream that a peer opens.
         self.news(News::Introduced(peer));
     }
 
@@ -250,14 +251,14 @@ impl Reports {
 
 impl Persisted for Reports {
     fn persisted(&self, group: GroupId, number: u64) {
-        // Bounded by the writes that the group has in flight; a lost one would stop the group.
+        // The mailbox bound can be ignored: one message per write in flight. Dropping one would stall the group.
         self.0.deliver_always(group, Inbound::Group(Event::Persisted(number)));
     }
 }
 
 impl Events for Reports {
     fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool) {
-        // At most one for each snapshot that the group began.
+        // The mailbox bound can be ignored: at most one message per snapshot that the group began to send.
         self.0
             .deliver_always(group, Inbound::Group(Event::SnapshotSent { to, ok }));
     }

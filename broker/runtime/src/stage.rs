@@ -24,7 +24,7 @@ const VARIABLE: &str = "WARREN_STAGE";
 /// The environment variable with the free disk space, in bytes, at which the process last failed.
 const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 
-/// Whether this process has served clients. Errors after that do not belong to the operator's command that started it.
+/// Whether this process has served clients. Later errors are not reported as a failure of the operator's start command.
 static SETTLED: AtomicBool = AtomicBool::new(false);
 
 /// The node serves clients now.

@@ -172,7 +172,8 @@ impl Staged {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {
-            // A repeated refusal does not tell whether it is one of the harmless ones below.
+            // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether that one was
+            // harmless.
             Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
                 Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
             }

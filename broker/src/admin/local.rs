@@ -246,7 +246,7 @@ impl Inner {
                 Vec::new()
             }
             Question::Resume { group } => {
-                // Bounded: one message per admin call.
+                // The mailbox bound can be ignored: one message per admin call.
                 self.directory.deliver_always(*group, Inbound::Resume);
                 Vec::new()
             }
@@ -314,7 +314,7 @@ impl Inner {
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
-            // Bounded: one message per group and admin call, and few calls run concurrently.
+            // The mailbox bound can be ignored: one message per group and admin call, and few calls run concurrently.
             mailbox.always(Inbound::Describe {
                 in_detail,
                 answer: answer_tx,

@@ -39,7 +39,7 @@ impl Data {
             .with_context(|| format!("node.data_dir {} cannot be made", data_dir.display()))?;
         files::raise_limit();
         if let Err(error) = files::keep_private(data_dir) {
-            // It may belong to somebody else, as volumes of containers do.
+            // Only a warning: the directory may belong to another user, as container volumes do.
             tracing::warn!(data_dir = %data_dir.display(), %error, "other users may be able to read the data directory");
         }
         let reserve = Reserve::of(data_dir);

@@ -74,7 +74,7 @@ pub(super) struct Shared {
 pub(super) enum Joining {
     /// The metadata list this incarnation as alive.
     Member(Member),
-    /// The node stops before that, with this next stage of its process.
+    /// The node stops before it has become a member. Holds the process's next stage, if any.
     Stops(Option<Stage>),
 }
 

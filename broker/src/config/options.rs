@@ -29,18 +29,18 @@ pub(super) struct Opt {
 }
 
 impl Opt {
-    /// In the file: `amqp.heartbeat_s`.
+    /// The option's key in the file, such as `amqp.heartbeat_s`.
     pub(super) fn key(&self) -> String {
         format!("{}.{}", self.section, self.name)
     }
 
-    /// In the environment: `WARREN_AMQP_HEARTBEAT_S`.
+    /// The option's environment variable, such as `WARREN_AMQP_HEARTBEAT_S`.
     pub(super) fn variable(&self) -> String {
         format!("WARREN_{}_{}", self.section, self.name).to_uppercase()
     }
 }
 
-/// `amqp-heartbeat-s` for each option, in the order of [`OPTIONS`].
+/// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
 pub(super) static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     OPTIONS
         .iter()

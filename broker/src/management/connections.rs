@@ -30,7 +30,7 @@ type Clients<'a> = BTreeMap<&'a str, &'a ConnectionRow>;
 /// Connection statistics by `pid`.
 type Figures = BTreeMap<String, statistics::ConnectionRow>;
 
-/// `<node.id>`
+/// A connection's stand-in for an Erlang pid: `<NODE_NAME.SESSION_ID>`.
 pub(super) fn pid(api: &Api, node: u64, id: u64) -> String {
     format!("<{}.{id}>", api.admin.name_of(node))
 }

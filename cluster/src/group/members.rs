@@ -276,7 +276,8 @@ impl<M: Machine> GroupCore<M> {
             .placement_epoch
             .max(self.options.added_since_epoch);
         if is_added && change.id > 0 && change.id >= since && self.may_have_lost_log() {
-            // The addition is for this replica, not a predecessor, so it has everything that was committed before.
+            // This entry adds this replica, not an earlier one on the same node. Having applied it, the replica holds
+            // everything that was committed before.
             self.clear_log_loss();
         }
         // Persist the commit index before the change is acted on: see the module's invariants.

@@ -46,7 +46,7 @@ pub(super) struct LogView {
     cache_bytes_max: usize,
     /// The total cache size of all groups that share the limit.
     caches_size: Arc<CachesSize>,
-    /// This cache's part of it.
+    /// This cache's share of `caches_size`.
     counted_bytes: usize,
     last_index: u64,
     /// Entries up to here are in the store.

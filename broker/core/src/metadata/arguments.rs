@@ -15,7 +15,7 @@ pub use crate::queue_settings::{Arguments, DeadLetterStrategy, DelayedRetry, Kin
 pub(super) mod keys;
 
 impl Kind {
-    /// As `x-queue-type` and listings spell it.
+    /// The queue type's name in `x-queue-type` and in listings.
     pub fn name(self) -> &'static str {
         match self {
             Self::Classic => "classic",
@@ -24,7 +24,7 @@ impl Kind {
         }
     }
 
-    /// As error texts and metrics spell it.
+    /// The name of RabbitMQ's Erlang module for the queue type, which error texts and metrics use.
     pub fn module(self) -> &'static str {
         match self {
             Self::Classic => "rabbit_classic_queue",

@@ -173,7 +173,7 @@ impl TopicPermissions {
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
-    /// By exchange.
+    /// Each exchange with its topic permission, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&ExchangeName, &TopicPermission)> {
         self.0.iter()
     }

@@ -75,8 +75,9 @@ impl BulkPlacer {
         let (size, locator) = requested(catalog, declare);
         let size = size.unwrap_or(group_size);
         let serving = catalog.nodes().filter(|(_, node)| node.live && !node.draining);
-        // A new cluster imports its definitions before all founders have registered. They get their share of the queues
-        // that can elect another leader in the meantime.
+        // A new cluster imports its definitions before all founders have registered. Those founders still get their
+        // share of leaders, but only of queues with three or more replicas, which can elect another leader in the
+        // meantime.
         let is_starting = |node: &NodeId| size >= 3 && catalog.node(*node).is_none() && !catalog.is_gone(*node);
         let leader = serving
             .map(|(id, _)| id)

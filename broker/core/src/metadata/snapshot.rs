@@ -224,7 +224,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
     let mut catalog = Catalog::default();
     match read_rows(&mut catalog, chunks) {
         Ok(()) => Ok(catalog),
-        // What a newer build has added is not damage.
+        // A snapshot from a newer build may have rows that this one cannot parse: report the version, not corruption.
         Err(_) if catalog.version > version::LATEST => Err(RestoreError::Version(catalog.version)),
         Err(error) => Err(RestoreError::Damaged(error.to_string())),
     }

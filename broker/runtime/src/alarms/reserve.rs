@@ -17,7 +17,8 @@ use super::host;
 use crate::data_dir::RESERVE;
 use crate::files::free_bytes;
 
-/// About as much as the store holds in memory at most. It writes that when it recovers.
+/// The reserve's maximum size: about the most data that the store holds in memory, which it must write out during
+/// recovery.
 const BYTES_MAX: u64 = 128 << 20;
 /// On small disks, the reserve is 1/16 of the file system.
 const PART: u64 = 16;
@@ -160,11 +161,11 @@ mod tests {
             (true, 1_000 * MIB, None),
             (true, 64 * MIB, None),
             (true, 63 * MIB, Some(Step::Delete)),
-            // Right after that.
+            // The space that the deletion freed is not enough to recreate the reserve.
             (false, 191 * MIB, None),
             (false, 255 * MIB, None),
             (false, 256 * MIB, Some(Step::Make)),
-            // Right after that.
+            // Creating the reserve leaves enough space to keep it.
             (true, 128 * MIB, None),
         ] {
             assert_eq!(step(exists, 128 * MIB, free), expected, "{exists} {free}");

@@ -76,13 +76,13 @@ pub(super) enum Refused {
     Malformed(String),
 }
 
-/// Whom a client says it is.
+/// The identity that a client claims.
 #[derive(Debug)]
 pub(super) struct Identity {
     /// The user's name.
     user: String,
     mechanism: Mechanism,
-    /// What has to be right; `None`: the client's certificate proves who it is.
+    /// The password to verify; `None` if the client's certificate authenticates it.
     pub(super) password: Option<Bytes>,
 }
 
@@ -121,7 +121,7 @@ pub(super) fn identify(login: &Login<'_>, limits: &Limits) -> Result<Identity, R
 }
 
 impl Identity {
-    /// What has to be found out about the password.
+    /// Builds the input for the password check of this login.
     pub(super) fn attempt(&self, password: &Bytes, peer: IpAddr, catalog: &Catalog) -> LoginAttempt {
         catalog.login_attempt(peer, &self.user, password)
     }

@@ -143,7 +143,8 @@ impl Stream for Readiness {
             State::Open => {}
             State::Paused if has_work => {}
             State::Paused => {
-                // It would keep its place in the line and hold up the others.
+                // A paused connection gives up its place in the line of busy connections, or it would block those
+                // behind it.
                 self.next_turn = None;
                 self.gate.waker.replace(Some(context.waker().clone()));
                 return Poll::Pending;

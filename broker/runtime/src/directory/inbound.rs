@@ -29,7 +29,7 @@ pub enum Inbound {
     Batch {
         /// The sender's node, which is redirected if this replica is not the leader.
         from: NodeId,
-        /// As in `record.rs`; metadata commands for the metadata group.
+        /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata group.
         bytes: Bytes,
         /// Its reservation in the mailbox's byte budget.
         room: Room,

@@ -63,7 +63,7 @@ impl Directory {
             return;
         }
         let mailbox = self.sessions().get(&session.id).cloned();
-        // Bounded by what the registry admits.
+        // The mailbox bound can be ignored: the registry limits a session's unread replies.
         if let Some(mailbox) = mailbox
             && let Some(accepted) = self.replies.accept(reply)
         {
@@ -115,7 +115,7 @@ impl Directory {
         self.tell(from, Kind::DirectReplyIs(answer));
     }
 
-    /// Another node answers a question of a session of this node.
+    /// Passes another node's answer to [`Self::ask_reply`] on to the session that asked.
     pub fn reply_queue_is(&self, answer: DirectReplyIs) {
         let Ok(number) = u16::try_from(answer.channel) else {
             return;
@@ -124,7 +124,7 @@ impl Directory {
         if answer.incarnation == self.incarnation
             && let Some(mailbox) = mailbox
         {
-            // Bounded: there is one answer per query, and a channel has one query at a time.
+            // The mailbox bound can be ignored: there is one answer per query, and a channel has one query at a time.
             mailbox.always(SessionEvent::ReplyQueueIs {
                 channel: ChannelId {
                     number,

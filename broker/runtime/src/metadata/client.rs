@@ -73,7 +73,7 @@ impl MetadataClient {
         let (answer, outcome) = oneshot::channel();
         let request = self.request();
         let command = change.encode(request);
-        // Bounded by the channels and operators' calls of this node: each waits for its answer.
+        // The mailbox bound can be ignored: each channel and each admin call waits for its answer.
         self.actor.always(Submit {
             request,
             command,
@@ -86,7 +86,7 @@ impl MetadataClient {
     pub fn submit_later(&self, change: Change) {
         let request = self.request();
         let command = change.encode(request);
-        // Bounded by what happens to nodes and queues, not by what clients send.
+        // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
         self.actor.always(Submit {
             request,
             command,

@@ -4,17 +4,17 @@ use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, Messa
 
 use super::readers::StreamLog;
 
-/// The messages of one part, and their bytes; the message that exceeds these is the last one.
+/// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still included.
 const MESSAGES_MAX: usize = 128;
 const BYTES_MAX: usize = 512 << 10;
 
-/// The messages from there on.
+/// Reads one part of the queue's messages, starting at `from`.
 pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart {
     let from = log.machine().browse_start(from);
     if log.machine().stream().is_some() {
         return browse_stream(log, from);
     }
-    // One more than is shown tells whether there is a next part.
+    // Fetches one extra message to find out whether there is a next part.
     let found = log.machine().browse(from, MESSAGES_MAX + 1);
     let (mut part, mut bytes) = (BrowsedPart::default(), 0);
     let mut entry = None;

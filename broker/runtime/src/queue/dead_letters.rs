@@ -39,7 +39,7 @@ const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
 /// When to send a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
-/// The shortest time between two log lines about dead letters that would turn in circles.
+/// The shortest time between two log lines about dead-letter cycles.
 const CYCLE_LOG_MS: u64 = 60_000;
 /// How often to check for timeouts while targets have not answered.
 const TICK_MS: u64 = 300;
@@ -84,7 +84,7 @@ struct PublisherSession {
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
-    /// When the log last said that dead letters would turn in circles.
+    /// When a dead-letter cycle was last logged.
     cycle_logged_ms: u64,
     /// Dead letters that the state machine can remove.
     delivered: Vec<u64>,
@@ -93,8 +93,8 @@ struct PublisherSession {
     is_lost: bool,
 }
 
-/// The number by which targets remember what they have received from this queue. It is another one after a forced
-/// recovery: the queue may have lost some of its log then, and gives the numbers of dead letters in it to others.
+/// The id under which target queues deduplicate this queue's dead letters. It changes with a forced recovery, because
+/// the queue may have lost part of its log and then reuses dead-letter numbers.
 fn source_number(queue: &Queue) -> u64 {
     queue.group ^ queue.recovery_epoch().rotate_left(32)
 }

@@ -36,7 +36,7 @@ pub(super) struct PendingBatches {
     bytes: usize,
     /// The batches of an entry that Raft did not accept. They go first.
     rejected: Vec<Bytes>,
-    /// The large batches that wait here, or were proposed lately: those with the indexes of their entries.
+    /// Large batches, for detecting resends: waiting ones (`None`), and recently proposed ones with their log index.
     large: Vec<(Option<u64>, BatchId)>,
     throttle: PublishThrottle,
 }
@@ -59,7 +59,8 @@ impl PendingBatches {
         if !self.large.is_empty()
             && let Some((session, first_seq)) = id_of(&batch)
         {
-            // This batch may fill a gap. Then the machine ignores the later ones that are ahead of it, and needs their copies.
+            // This batch may fill a sequence gap. The machine ignores higher-numbered batches that reach it first, so
+            // their resends must not be dropped as duplicates.
             self.large
                 .retain(|(_, (other, seq))| *other != session || *seq <= first_seq);
         }

@@ -80,8 +80,8 @@ impl PlacementPlan {
         self.skew_transfer = Some((term, now_ms));
     }
 
-    /// Whether this node leads again soon after such an attempt. Each node judges the clocks alone, so the others may not
-    /// see it as skewed, and would hand the queue back every time.
+    /// Whether this node leads again soon after it handed the queue over because of clock skew. Each node judges the
+    /// clocks alone, so the others may not see it as skewed, and would hand the queue back every time.
     pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
         self.skew_transfer
             .is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)

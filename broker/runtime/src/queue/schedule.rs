@@ -15,7 +15,7 @@ pub struct Deadline {
     pub at_ms: u64,
 }
 
-/// See the module's text.
+/// Decides when to wake a queue, and when a deadline of its state machine needs a log entry.
 #[derive(Default)]
 pub struct WakeSchedule {
     /// The next deadline of the state machine.

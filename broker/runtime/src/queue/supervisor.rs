@@ -36,7 +36,7 @@ const CRASHES_WITHIN_MS: u64 = 60_000;
 /// What a replica needs, whenever it is opened.
 #[derive(Clone)]
 pub struct Environment {
-    /// Where everything is.
+    /// Locates queues, sessions and leaders.
     pub directory: Arc<Directory>,
     /// Reads and changes the metadata.
     pub metadata: MetadataClient,
@@ -77,7 +77,7 @@ struct RestartAfterWrites(Post<Inbound>);
 
 impl Persisted for RestartAfterWrites {
     fn persisted(&self, _: GroupId, number: u64) {
-        // One for each crash, and those are few.
+        // The mailbox bound can be ignored: one message per crash, and crashes are few.
         self.0.always(Inbound::Restart(number));
     }
 }
@@ -250,8 +250,8 @@ impl SupervisedReplica {
         }
     }
 
-    /// Other entries must be skipped than before. Unless its snapshot is of a later state already, the replica applies its
-    /// log again.
+    /// Handles a change to the list of skipped entries. The replica applies its log again, unless its snapshot is
+    /// already past these entries.
     fn skipped_entries_changed(&mut self) -> Result<(), Error> {
         let stored = self.environment.io.stored(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);

@@ -359,7 +359,7 @@ impl StreamLog for Memory<'_> {
         self.0
     }
 
-    /// Without a time, which is not kept.
+    /// The time is always 0: transient queues do not record it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         Some((0, self.1.entry(index)?))
     }

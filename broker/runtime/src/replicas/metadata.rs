@@ -50,7 +50,7 @@ const REPEAT_END_TICKS: u32 = 50;
 const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::Leaves`] expires.
 const LEAVING_TICKS: u32 = 50;
-/// Every third such reminder the leader also checks whether the version of entries can be raised.
+/// Every this many rounds of [`ENDS_TICKS`], the leader checks whether the entry version can be raised.
 const RAISE_ROUNDS: u32 = 3;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
@@ -126,7 +126,7 @@ pub enum News {
     },
     /// What another node says about its cluster.
     Introduced(Introduction),
-    /// A node answers a client only after this one has applied an entry.
+    /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
     /// A node has applied the entry that this one waited for.
     BarrierPassed(NodeId, BarrierPassed),
@@ -301,7 +301,7 @@ impl MetadataReplica {
         if self.role == Role::Leader && !self.pending.is_empty() {
             match self.shell.propose(&self.pending, now_ms) {
                 Ok(()) => self.pending.clear(),
-                // Requests are repeated by those who made them.
+                // The pending changes can be dropped: the requesting nodes retry them.
                 Err(error) => {
                     tracing::debug!(%error, "metadata changes not proposed");
                     self.pending.clear();
@@ -396,7 +396,7 @@ impl MetadataReplica {
         }
         for drained in std::mem::take(&mut self.drains) {
             for mailbox in self.setup.directory.mailboxes() {
-                // One message for each group and change.
+                // The mailbox bound can be ignored: one message each time a node starts or stops draining.
                 mailbox.always(Inbound::Drains(drained));
             }
         }
@@ -475,7 +475,8 @@ impl MetadataReplica {
     /// Tells every connection of this node; those that it concerns close.
     fn close_connections(&self, deleted: &Deleted) {
         for session in self.setup.directory.session_mailboxes().0 {
-            // Bounded: only operators delete users and vhosts, and most connections ignore the event.
+            // The mailbox bound can be ignored: only operators delete users and vhosts. Most connections ignore the
+            // event.
             session.always(SessionEvent::Deleted(deleted.clone()));
         }
     }
@@ -488,7 +489,7 @@ impl MetadataReplica {
         // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
         self.sessions_from = next;
         for session in sessions {
-            // One message for each connection, which ends with it.
+            // The mailbox bound can be ignored: this message ends the connection.
             let text = "the node was cut off from its cluster".into();
             session.always(SessionEvent::Close {
                 code: ReplyCode::ConnectionForced,
@@ -530,7 +531,7 @@ impl MetadataReplica {
         match known {
             Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
             Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
-            // Its announcement is repeated until it is answered.
+            // The metadata do not list this incarnation yet. The node repeats its announcement until it is answered.
             Some(_) | None => {}
         }
     }
@@ -805,7 +806,7 @@ impl MetadataReplica {
             answer,
         } = message;
         if self.requests.len() >= WAITING_MAX {
-            // Dropping the answer tells the waiter.
+            // Dropping the reply channel fails the request.
             return;
         }
         self.requests.insert(

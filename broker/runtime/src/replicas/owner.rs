@@ -36,7 +36,7 @@ struct Retired(Post<Notice>);
 
 impl Persisted for Retired {
     fn persisted(&self, group: GroupId, _: u64) {
-        // One for each replica that was removed.
+        // The mailbox bound can be ignored: one message per removed replica.
         self.0.always(Notice::Retired(group));
     }
 }
@@ -71,7 +71,7 @@ impl<S: Start> Owner<S> {
         }
     }
 
-    /// The pure part, for reads.
+    /// Read access to the core.
     pub fn replicas(&self) -> &Replicas {
         &self.replicas
     }
@@ -119,7 +119,8 @@ impl<S: Start> Owner<S> {
 
     /// Performs an effect. Returns an event if one results immediately.
     fn perform(&mut self, effect: Effect) -> Option<Event> {
-        // One message for each decision: bounded by what operators and nodes do, not by what clients send.
+        // The mailbox bound can be ignored: one message per metadata decision, and those depend on operators and nodes,
+        // not on client traffic.
         match effect {
             Effect::Start(queue) => {
                 let group = queue.group;
@@ -145,7 +146,7 @@ impl<S: Start> Owner<S> {
                 }
             }
             Effect::DeleteStored(group) => {
-                // Most groups were never here.
+                // Avoids a needless write: most deleted queues never had a replica on this node.
                 if self.io.is_stored(group).unwrap_or(true) {
                     self.io.delete_stored(group);
                 }

@@ -172,7 +172,7 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
     check(&[(joined(&[(9, Some(on(&[2], 1)))]), "retire stored", "retiring")]);
     // A later `Placed` event starts the replica.
     check(&[(joined(&[(9, Some(on(&[1], 1)))]), "", "gone")]);
-    // Its actor deletes the data, and needs it until then.
+    // The data of a queue that is being deleted is left to its actor, which still needs it.
     check(&[
         (placed(on(&[1], 0)), "start", "running"),
         (Event::Deleted(9), "delete", "deleting"),

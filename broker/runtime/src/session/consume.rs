@@ -134,7 +134,7 @@ impl Session {
         let cancel = Command::Cancel(queue::Cancel {
             consumer,
             requeue,
-            // The client of the queue adds this if it has read ahead.
+            // `QueueClient` fills this in if the consumer has read ahead.
             take_back_after: None,
         });
         self.ask(group, channel, Asked::Cancel(consumer), &cancel);

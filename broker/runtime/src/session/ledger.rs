@@ -308,7 +308,8 @@ impl Ledger {
         &self.tally
     }
 
-    /// The channel's report to the node's statistics. `gauges` has those that the ledger does not know.
+    /// Builds the channel's report for the node's statistics. The caller supplies the `gauges` that the ledger does not
+    /// track.
     pub fn report(&mut self, quota: &mut SessionQuota, gauges: ChannelGauges) -> ChannelReport {
         let tally = *self.tally.tally();
         ChannelReport {

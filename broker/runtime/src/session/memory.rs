@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Connections that hold fewer bytes than this are not counted when the node's limit is divided into shares.
 const COUNTED_MIN: usize = 64 << 10;
 
-/// What all connections of a node hold together. Clones share the same count.
+/// The memory that all connections of a node hold together. Clones share the same count.
 #[derive(Clone, Debug)]
 pub struct NodeMemory(Arc<Inner>);
 

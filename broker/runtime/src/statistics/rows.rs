@@ -25,7 +25,7 @@ pub struct Ask {
     pub spans: Spans,
 }
 
-/// See [`Ask`].
+/// Which rows an [`Ask`] requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {

@@ -148,7 +148,7 @@ pub(in crate::ctl) enum Diagnostic {
     RestartVhost,
 }
 
-/// Commands with a request of their own.
+/// Commands that cannot be answered from the node's status.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(in crate::ctl) enum Query {

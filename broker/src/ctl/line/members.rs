@@ -18,7 +18,7 @@ pub(in crate::ctl) enum KindWord {
     Stream,
 }
 
-/// How a new replica begins.
+/// The values of `--membership`: whether a new replica should start as a learner or as a voter.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub(in crate::ctl) enum MembershipWord {

@@ -75,7 +75,7 @@ pub(super) enum Reply {
     Message(Box<Received>),
 }
 
-/// What the handler calls.
+/// Methods for the HTTP handler.
 impl State {
     pub(super) fn new(mut session: Session, counted: CountedConnection) -> Self {
         let mut ledger = Ledger::new(CHANNEL);
@@ -223,7 +223,7 @@ impl State {
     }
 }
 
-/// What the task calls.
+/// Methods for the background task that passes events to the session and flushes it.
 impl State {
     pub(super) fn on_event(&mut self, event: SessionEvent, leaders: &mut Leaders) {
         let mut notices = Vec::new();

@@ -22,7 +22,7 @@ use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB};
 use super::{Error, entries, replicas};
 
 const PERIOD_MS: u64 = 10_000;
-/// A pause is at least this many times as long as the round before it.
+/// After a round of upkeep, the thread pauses for at least this many times the round's duration.
 const PAUSE_FACTOR: u32 = 10;
 const MIB: u64 = 1 << 20;
 /// Fewer bytes than this are not worth reclaiming.
@@ -64,7 +64,8 @@ impl Upkeep {
             db,
         };
         if shared.holds_range_tombstones() {
-            // The last process exited before it compacted them. Their ranges are not recorded, so compact everything.
+            // The last process exited before it compacted its range tombstones. Their ranges are not recorded, so
+            // compact everything.
             shared.lock().ranges.push(everything());
         }
         Self {

@@ -26,7 +26,8 @@ use super::{Asked, ChannelId, PendingRequest, QueueClient};
 
 /// Consumers with a lower prefetch limit do not read ahead: their clients want to share messages evenly.
 const PREFETCH_MIN: u32 = 10;
-/// The most messages to read ahead, and their most bytes, each message counted as large as the largest one.
+/// Read-ahead limits, in messages and in bytes. For the byte limit, every message counts with the size of the largest
+/// one.
 const MESSAGES_MAX: u64 = 8_192;
 const BYTES_MAX: u64 = 4 << 20;
 /// If the client has settled nothing for this long, the held messages return to the queue.

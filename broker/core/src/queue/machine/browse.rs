@@ -1,27 +1,27 @@
-//! The queue's messages as an operator looks at them: in their order, whatever state they are in. Nothing changes by that.
+//! Lists the queue's messages for an operator, in order and whatever their state. Read-only.
 
 use bytes::Bytes;
 
 use super::ready::Message;
 use super::{LogRef, QueueMachine, Unacked};
 
-/// Where to begin.
+/// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrowseFrom {
-    /// With the message of this number, or the first one after it. In a stream the number is the offset.
+    /// At the message with this number, or the first one after it. In a stream the number is the offset.
     Number(u64),
-    /// With so many messages before the end.
+    /// This many messages before the end.
     End(u64),
 }
 
 /// What a message waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageState {
-    /// A consumer.
+    /// Waits for a consumer.
     Ready,
-    /// The acknowledgement of this consumer; the tag is empty for a `basic.get`.
+    /// Waits for an acknowledgement from the consumer with this tag; the tag is empty for a `basic.get`.
     Unacked(String),
-    /// A time, in milliseconds since 1970. It came back and is delayed.
+    /// Was requeued, and is delayed until this time, in milliseconds since 1970.
     Delayed(u64),
 }
 
@@ -82,7 +82,7 @@ impl QueueMachine {
             let Message { log_ref, acquired, .. } = delayed.message;
             (number, log_ref, MessageState::Delayed(delayed.until_ms), acquired)
         });
-        // Each of them is in order already.
+        // Each of the three iterators is sorted, so its first `count` messages are enough.
         let mut found: Vec<_> = ready
             .take(count)
             .chain(unacked.take(count))

@@ -321,7 +321,8 @@ impl QueueMachine {
     pub(super) fn advance_time(&mut self, had_expired_left: bool, out: &mut Vec<Effect>) {
         let any_requeued = self.requeue_delayed();
         self.expire();
-        // The leader may hold commands back until the last step of an expiry. That must not count against their clients.
+        // While a backlog of messages expires over several entries, the leader may hold clients' commands back. That
+        // delay must not trigger `x-expires` or acknowledgement timeouts.
         if had_expired_left || self.has_expired_left() {
             self.record_use();
         } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {

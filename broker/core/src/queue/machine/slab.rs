@@ -29,7 +29,7 @@ impl<T> Slab<T> {
         slot
     }
 
-    /// If the slot is vacant.
+    /// Removes and returns a value. Panics if the slot is vacant.
     pub(super) fn remove(&mut self, slot: u32) -> T {
         let value = self.slots[slot as usize].take().expect("a slot is removed once");
         self.vacant.push(slot);

@@ -341,7 +341,8 @@ impl QueueMachine {
         }
         let version = u16::from_le_bytes(reader.array()?);
         match Self::read_state(config, version, reader) {
-            // What a newer build has added is not damage. If the state can be read, the group checks its version.
+            // A snapshot from a newer build may have parts that this one cannot parse: report the version, not
+            // corruption. If the state can be read, the group checks its version.
             Err(_) if version > version::LATEST => Err(Error::Version(version)),
             result => result,
         }

@@ -16,7 +16,7 @@ use crate::queue::timer::{HasTimer, QueueTimer};
 /// The capacity of the mailbox, in messages.
 const MAILBOX: usize = 1_024;
 
-/// See the module's text.
+/// The actor around a transient queue's core.
 pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,

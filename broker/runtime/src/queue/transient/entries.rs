@@ -1,5 +1,5 @@
-//! The messages of a transient queue, in the mailbox messages in which they came. They are in memory, or in a file if there
-//! are too many.
+//! A transient queue's substitute for a log: each entry holds the batches that arrived in one mailbox message. Entries
+//! are kept in memory up to a limit, and paged out to a file beyond it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::paging::{Hole, Paged, PagingFiles};
 
 /// Bytes that a queue keeps in memory. What comes beyond them goes to a file.
 const QUEUE_MEMORY_MAX: usize = 2 << 20;
-/// Bytes in the memory of all queues of the node above which each keeps less.
+/// If the node's transient queues together hold more bytes than this, each is limited to [`SMALL_QUEUE_MEMORY_MAX`].
 const NODE_MEMORY_MAX: usize = 32 * QUEUE_MEMORY_MAX;
 const SMALL_QUEUE_MEMORY_MAX: usize = QUEUE_MEMORY_MAX / 16;
 
@@ -23,9 +23,9 @@ pub(super) struct Entries {
     memory: usize,
     /// The entry that was last read from a file: the next message is often in it too.
     last_read: RefCell<Option<(u64, Bytes)>>,
-    /// Space of removed entries that was not given back yet.
+    /// File space of removed entries that was not freed yet.
     hole: Option<Hole>,
-    /// Whether the log already says that no file could be written.
+    /// Whether a failed write was already logged.
     has_warned: bool,
 }
 
@@ -88,7 +88,7 @@ impl Entries {
         }
     }
 
-    /// Gives back what was only needed for the messages that were processed together.
+    /// Ends a round of processing: drops the read cache and frees the file space of removed entries.
     pub(super) fn end_round(&mut self) {
         self.last_read.get_mut().take();
         if let Some(hole) = self.hole.take() {

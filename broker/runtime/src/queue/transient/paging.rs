@@ -20,9 +20,9 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 /// The length after which a new file is begun, far below what file systems allow.
 const FILE_LEN: u64 = 64 << 30;
-/// The same where the file system has no holes: there a file takes space until its last message is gone.
+/// The same if the file system cannot punch holes: a file then takes its full space until its last message is gone.
 const SOLID_FILE_LEN: u64 = 16 << 20;
-/// Holes consist of whole blocks, so every entry begins with one.
+/// Entries are aligned to this block size, because only whole blocks can be freed as holes.
 const BLOCK_LEN: u64 = 4_096;
 /// The size of all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself, which slows
 /// down those who publish to it.
@@ -35,13 +35,13 @@ pub struct PagingFiles {
     /// The file that is written to, and its length.
     current: Mutex<Option<(Arc<File>, u64)>>,
     shared: Arc<Shared>,
-    /// What the thread has to do. `None`: there is no thread, because the system gave none.
+    /// The paging thread's job queue. `None` if the thread could not be spawned.
     jobs: OnceLock<Option<Sender<Job>>>,
     /// The size of the messages that all transient queues keep in memory, in bytes, without those that wait to be written.
     memory: AtomicUsize,
 }
 
-/// What the thread shares with the queues.
+/// State shared between the paging thread and the queues.
 #[derive(Debug)]
 struct Shared {
     has_holes: AtomicBool,
@@ -175,7 +175,7 @@ impl PagingFiles {
 
     pub(super) fn free(&self, hole: Hole) {
         match self.jobs() {
-            // As in `write`.
+            // Sending cannot fail: the thread runs as long as this sender exists.
             Some(jobs) => drop(jobs.send(Job::Free(hole))),
             None => self.shared.free(&hole),
         }
@@ -205,7 +205,7 @@ impl PagingFiles {
 }
 
 impl Shared {
-    /// The thread.
+    /// The paging thread's main loop.
     fn run(&self, jobs: &Receiver<Job>) {
         for job in jobs {
             match job {
@@ -218,7 +218,7 @@ impl Shared {
     }
 
     fn write(&self, paged: &Paged) {
-        // Only the thread has it: the queue no longer needs the entry.
+        // If this thread holds the only reference, the queue has dropped the entry and the write can be skipped.
         let is_gone = Arc::strong_count(&paged.unwritten) == 1;
         if is_gone {
             return;

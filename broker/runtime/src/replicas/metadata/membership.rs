@@ -81,8 +81,8 @@ impl Clusterless {
         if self.may_bootstrap {
             return Some(Conflict::NotAMember(other.name.clone()));
         }
-        // It bootstrapped the cluster with the others, and was given up before it had applied the cluster's id. The
-        // survivors ignore its messages, so it would wait forever.
+        // This node may have bootstrapped the cluster with the others, and been abandoned by a forced recovery before
+        // it had applied the cluster's id. The survivors ignore its messages, so it would wait forever.
         missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
             .then(|| Conflict::MissedRecovery(other.name.clone()))
     }
@@ -141,7 +141,7 @@ impl MetadataReplica {
     /// Compares what this node knows with what the other one says.
     fn compare(&mut self, other: &Introduction) {
         if other.cluster_id.is_empty() {
-            // It may know of a forced recovery already, and not have applied the new cluster id yet.
+            // The other node may know of a forced recovery already, and not have applied the new cluster id yet.
             let core = self.shell.core();
             if missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
                 self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
@@ -160,8 +160,8 @@ impl MetadataReplica {
                 self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
             }
             Relation::NewerEpoch => self.conflict = Some(Conflict::MissedRecovery(other.name.clone())),
-            // It joined while this node was down. It may be the leader now, and this node can only catch up if it is
-            // connected to the leader.
+            // The other node joined while this one was down. It may be the leader now, and this node can only catch up
+            // if it is connected to the leader.
             Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
                 self.learn_peer(other);
             }

@@ -71,7 +71,7 @@ pub(super) struct Model {
     ended_sessions: Vec<SessionId>,
     consumers: Vec<ModelConsumer>,
     now: u64,
-    /// The number of deliveries to consumers, and its value at the last one to each of them.
+    /// Counts deliveries to all consumers. The next field has this count as of each consumer's latest delivery.
     deliveries: u64,
     last_deliveries: BTreeMap<(SessionId, u32), u64>,
     effects: Vec<Effect>,

@@ -34,7 +34,7 @@ prepare_build() {
   local packages
   packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
              missing pkg-config pkg-config; missing ccache ccache)
-  # Its headers and its library, which bindgen loads while it builds.
+  # bindgen needs libclang and its headers at build time.
   compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+=libclang-dev
   # shellcheck disable=SC2086 # a list of words
   install $packages
@@ -83,7 +83,8 @@ progress() {
   local crates begun groups own now percent what rest=''
   crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
   begun=$(grep -c '^ *Compiling ' "$1" || true)
-  # The compiler writes the object of a whole group at once, and small ones for its other files.
+  # RocksDB's sources are compiled in groups. Each finished group leaves one large object file; the other objects are
+  # small.
   groups=$(find "$CARGO_TARGET_DIR"/release/build/librocksdb-sys-*/out -name '*.o' -size +100k 2>/dev/null | wc -l)
   own=$(grep -c '^ *Compiling warren-' "$1" || true)
   now=$(awk '/^ *Compiling / { crate = $2 } END { print crate }' "$1")
@@ -96,7 +97,7 @@ progress() {
   fi
   what="compiling ${now:-nothing yet}"
   if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
-  # At first it is too early to tell.
+  # No estimate of the remaining time in the first 20 seconds.
   [ "$2" -lt 20 ] || [ "$percent" -eq 0 ] || rest=", about $(minutes $(($2 * (100 - percent) / percent))) left"
   if [ -t 2 ]; then
     printf '\r\033[K%3d %%  %s%s' "$percent" "$what" "$rest" >&2

@@ -46,7 +46,7 @@ export WARREN_AMQP_BASE=${WARREN_AMQP_BASE:-25872} WARREN_CLUSTER_BASE=${WARREN_
 export WARREN_TLS_BASE=${WARREN_TLS_BASE:-$((WARREN_AMQP_BASE + 50))}
 export WARREN_HTTP_BASE=${WARREN_HTTP_BASE:-$((WARREN_AMQP_BASE + 70))}
 export WARREN_METRICS_BASE=${WARREN_METRICS_BASE:-$((WARREN_HTTP_BASE + 20))}
-# What would change the clusters that are tested.
+# Unset inherited variables that would reconfigure the clusters under test.
 for name in $(compgen -v WARREN_); do
   case $name in
     WARREN_AMQP_BASE | WARREN_CLUSTER_BASE | WARREN_TLS_BASE | WARREN_HTTP_BASE | WARREN_METRICS_BASE | WARREN_CLUSTER_DIR | WARREN_CHAOS_DIR | WARREN_TEST_*) ;;
@@ -85,8 +85,8 @@ count() {
     END { print p + 0, f + 0, n + 0 }' "$1"
 }
 
-# record NAME STATUS LOG: takes a suite's counts into the sum. What failed without a failed test counts as one,
-# and so does a suite of which nothing ran.
+# record NAME STATUS LOG: adds a suite's counts to the totals. A non-zero status without a failed test counts as one
+# failure, and so does a suite that ran no test.
 record() {
   local name=$1 status=$2 p f n note=
   read -r p f n < <(count "$3")
@@ -136,8 +136,8 @@ fuzz() {
   local new=$WORK/corpus log=$WORK/fuzz-run.log
   command -v cargo-fuzz >/dev/null || cargo install --locked cargo-fuzz --target-dir "$CARGO_TARGET_DIR/tools" || return
   mkdir -p "$new"
-  # The fuzzer's own flags need an unstable compiler; the stable one with its guard off will do.
-  # New inputs go to the first directory, the seeds in the second are only read.
+  # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
+  # directory; the seeds in the second are only read.
   RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
     cargo fuzz run --fuzz-dir broker/fuzz frame --sanitizer none "$new" broker/fuzz/corpus/frame \
     -- -max_total_time="$FUZZ_S" -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 | tee "$log" || return
@@ -152,8 +152,8 @@ simulation() {
   cargo test --release --workspace --no-fail-fast --test simulation -- --nocapture --test-threads=1
 }
 
-# Of the whole workspace, like the build: one package alone would get other features, and be built again.
-# Cases wait more than they work.
+# --workspace matches the build: a single package would resolve other features and be rebuilt. The tests mostly wait, so
+# several run at once.
 conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
 durability() { cargo test --release --workspace --no-fail-fast --test durability -- --test-threads=3; }
 interop() { python3 tests/interop/run.py; }
@@ -177,7 +177,8 @@ chaos() {
 conformance-single() { conformance; }
 conformance-apart() { WARREN_TEST_APART=1 conformance; }
 
-# Starts the nodes that do not run, of as many as given or three, and tells the suites where they are.
+# cluster_up [NODES]: starts any of the NODES (3) nodes that are not running, and exports their addresses for the
+# suites.
 cluster_up() {
   local nodes=${1:-3}
   if ! WARREN_NODES=$nodes deploy/cluster.sh up >"$WORK/up.log" 2>&1; then

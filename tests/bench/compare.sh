@@ -106,7 +106,7 @@ measure() {
   ! wants d || timed d --size 1024 --confirm 1000 --queues 4 --publishers 4 --consumers 4 "${durable[@]}"
   ! wants e || timed e --size 1024 --confirm 1000 --publish-only "${durable[@]}"
   if wants h && [ "$broker" = warren ]; then
-    # The queue costs as little as can be, so that routing shows.
+    # The cheapest kind of queue, so that the cost of routing dominates.
     local bindings
     for bindings in 10 10000; do
       timed "h$bindings" --topic-bindings "$bindings" --size 16 --confirm 1000 --transient --no-ack

@@ -115,7 +115,7 @@ class Publisher(threading.Thread):
                 channel.basic_publish("", self.queue, MESSAGE, properties)
                 self.confirmed.append(time.monotonic())
             self.connection.close()
-        except Exception as error:  # noqa: BLE001 # what it was stands in the report
+        except Exception as error:  # noqa: BLE001 # the report shows the error
             self.error = f"{type(error).__name__}: {error}"
 
     def pause_around(self, moment):
@@ -152,7 +152,7 @@ def pauses(cluster, options, hit, mend):
 
 
 def whole(cluster, queue):
-    """Every node serves a passive declaration of it."""
+    """Whether a passive declaration of the queue succeeds on every node."""
     for node in range(3):
         try:
             connection = cluster.connect(node)

@@ -73,7 +73,9 @@ export class Stage {
     return `http://${HTTP[node - 1]}/`;
   }
 
-  /** A page of its own browser profile. What it says on the console, and requests to other hosts, fail the case. */
+  /**
+   * Opens a page in a new browser context. Errors in the browser's console and requests to other hosts fail the case.
+   */
   async open({ base = this.address(), at = "", user = "guest", password = "guest", pollsFaster = true, ...options } = {}) {
     const context = await this.browser.newContext({ viewport: { width: 1280, height: 900 }, reducedMotion: "reduce", ...options });
     this.#contexts.push(context);
@@ -109,7 +111,7 @@ export class Stage {
     return page;
   }
 
-  /** The case provokes complaints like this one. */
+  /** Allows browser errors that match `pattern`, because the case provokes them. */
   expects(pattern) {
     this.#expected.push(pattern);
   }
@@ -135,10 +137,10 @@ export class Stage {
     await this.loaded(page);
   }
 
-  /** What axe finds on the page as it is. */
+  /** Checks the page for accessibility violations with axe. */
   async accessible(page, what) {
     await this.loaded(page);
-    // The policy of the page allows no foreign scripts; the debugger may run them.
+    // The page's Content Security Policy blocks foreign scripts, so axe is injected through the debugger.
     if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
     const { violations } = await page.evaluate(() =>
       window.axe.run(document, { resultTypes: ["violations"], runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"] }),
@@ -163,7 +165,7 @@ export class Stage {
     return text ? JSON.parse(text) : null;
   }
 
-  /** A virtual host that goes with the case. */
+  /** Creates a virtual host that is deleted after the case. */
   async vhost(name = `console ${Date.now()}`) {
     const path = `vhosts/${encodeURIComponent(name)}`;
     await this.api("PUT", path, {});
@@ -177,7 +179,7 @@ export class Stage {
     return name;
   }
 
-  /** What to do after the case, the last first. */
+  /** Registers a cleanup action. They run after the case, in reverse order. */
   undo(action) {
     this.#undo.push(action);
   }

@@ -12,7 +12,7 @@ import amqp
 from amqp import Closed, Connection, frame, method, publish, short, table
 from nodes import CLUSTER, HTTP, METRICS, PORTS
 
-# The attacks by name, each with what it needs first, which does not count as part of it.
+# `(setup, attack)` by name. The setup does not count as part of the attack.
 CASES = {}
 # The queue of `with_messages`.
 BACKLOG = "hostile.backlog"
@@ -202,7 +202,7 @@ def errors_are_provoked_and_no_answer_is_read(end, me):
     flood(end, connection, method(1, 20, 20, b"\1") + method(0, 10, 70, short("x") * 2))
 
 
-# What a client makes a node hold.
+# Attacks on a node's memory.
 
 
 @case
@@ -376,7 +376,7 @@ def channels_are_opened_and_closed(end, me):
     repeat(end, cycle)
 
 
-# Work that takes long.
+# Requests that are expensive to process.
 
 
 @case
@@ -473,7 +473,7 @@ def queues_come_and_go(end, me):
     repeat(end, cycle)
 
 
-# Strangers, before any login.
+# Unauthenticated clients.
 
 
 def strangers(end, ports, data=b""):

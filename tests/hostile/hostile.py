@@ -30,12 +30,13 @@ from nodes import PATIENCE_S, PORTS
 SECONDS = float(os.environ.get("HOSTILE_S", 2))
 STRICT = os.environ.get("HOSTILE_STRICT") == "1"
 MEMORY_MIB = 512
-# Of 1,024.
+# The most file descriptors that a node may use, of its limit of 1,024.
 FILES = 950
-# Above what a node had before the attack.
+# How far a node's memory may exceed its level before the attack: during the attack, and after recovery.
 GROWTH_MIB, KEPT_MIB = 200, 30
 RECOVERY_S = 60
-# A longer attack would leave the case before it too little of its time to recover.
+# Only attacks up to this long may overlap the previous case's recovery; a longer one would use up too much of
+# RECOVERY_S.
 OVERLAP_S = 20
 LATENCY_MS = 100
 ATTACKERS = 2
@@ -74,7 +75,7 @@ def bystander(queue, ready, stop, report):
             time.sleep(0.005)
         connection.close()
         report.put((times, None))
-    except Exception as error:  # Whatever it is, the case must say so.
+    except Exception as error:  # Any error must be reported as a failure of the case.
         report.put((times, f"{type(error).__name__}: {error}"))
 
 
@@ -86,7 +87,7 @@ def newcomer(stop, report):
             nodes.api("GET", "/whoami")
             nodes.ping()
         report.put(None)
-    except Exception as error:  # Whatever it is, the case must say so.
+    except Exception as error:  # Any error must be reported as a failure of the case.
         report.put(f"{type(error).__name__}: {error}")
 
 

@@ -80,7 +80,7 @@ def packages(*wanted):
 
 
 def cached(label, sources, build):
-    """A directory that `build` filled once for this content of these files."""
+    """A directory filled by `build`, cached by the hash of `sources`."""
     digest = hashlib.sha256()
     for source in sorted(sources):
         digest.update(str(source.relative_to(HERE)).encode() + b"\0" + source.read_bytes() + b"\0")
@@ -242,7 +242,7 @@ def amqp_tools():
 
 
 def prometheus():
-    """The directory with Debian's programs; installing the package would start a server."""
+    """The directory with the unpacked programs of Debian's Prometheus package. Installing it would start a server."""
 
     def build(target):
         packages(("dpkg-deb", "dpkg"))
@@ -426,7 +426,7 @@ def run(case, environment):
         except subprocess.TimeoutExpired:
             status, ending = None, "not finished after %d s" % case.limit
         finally:
-            # The program and whatever it has started and left.
+            # Kill the program and any child processes that it left behind.
             try:
                 os.killpg(process.pid, signal.SIGKILL)
             except ProcessLookupError:

@@ -1,4 +1,4 @@
-// Who gets in, for how long, and from where.
+// Tests access to the console: sign-in, session lifetime, and proxies.
 import assert from "node:assert/strict";
 import { createServer, request } from "node:http";
 import { until } from "../stage.js";

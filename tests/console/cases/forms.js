@@ -1,4 +1,4 @@
-// The forms and confirmations that the cases about tasks do not reach.
+// Tests the forms and confirmation dialogs that the other cases do not cover.
 import assert from "node:assert/strict";
 import { until } from "../stage.js";
 

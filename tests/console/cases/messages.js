@@ -1,10 +1,10 @@
-// Looking at messages, publishing them, and bringing dead ones back.
+// Tests browsing and publishing messages, and replaying dead letters.
 import assert from "node:assert/strict";
 import { until } from "../stage.js";
 
 const at = (vhost, queue, part = "") => `#/queues/${encodeURIComponent(vhost)}/${encodeURIComponent(queue)}${part}`;
 
-/** A queue `orders`, whose rejected messages go to `orders.dead`, with so many of them there. */
+/** Declares `orders` and its dead-letter queue `orders.dead`, and rejects `count` messages into the latter. */
 async function rejected(stage, vhost, count) {
   const channel = await stage.channel(vhost, { node: 2 });
   await channel.assertQueue("orders.dead", { durable: true, arguments: { "x-queue-type": "quorum", "x-delivery-limit": 2 } });
@@ -22,7 +22,7 @@ async function rejected(stage, vhost, count) {
   return channel;
 }
 
-/** The ids of all messages in a queue, which it loses. */
+/** Consumes all messages of a queue and returns their ids. */
 async function drained(channel, queue) {
   const ids = [];
   const { messageCount } = await channel.checkQueue(queue);

@@ -1,4 +1,4 @@
-// What flows, what waits, what is wrong: seen at a glance, also while nodes die.
+// Tests that the overview shows rates, backlog and problems, also while nodes fail.
 import { until } from "../stage.js";
 
 /** Publishes and consumes on a queue until the case ends. */
@@ -35,7 +35,8 @@ export default {
     await channel.assertQueue("lonely", { durable: true });
     channel.sendToQueue("lonely", Buffer.from("x"));
     await channel.waitForConfirms();
-    // The node compares samples, so the consumer comes and goes until one sample has caught it.
+    // The node detects lost consumers by comparing periodic samples, so add and remove a consumer until a sample has
+    // seen it.
     const consumers = async () => (await stage.api("GET", "warren/queues?search=lonely")).items[0].consumers;
     await until(async () => {
       const worker = await stage.channel(vhost);

@@ -1,4 +1,4 @@
-// Finding a queue, and finding out about it.
+// Tests the queue search and the page of a queue.
 import assert from "node:assert/strict";
 import { until } from "../stage.js";
 

@@ -33,7 +33,7 @@ consumer = subprocess.Popen(
     stderr=subprocess.PIPE,
     text=True,
 )
-# It tells the queue's name before it binds it, and nothing when it has: so publish until one message got through.
+# The tool prints the queue's name before binding it, and nothing afterwards, so publish until a message arrives.
 line = consumer.stderr.readline()
 assert "amq.gen-" in line, line
 deadline = time.monotonic() + 30

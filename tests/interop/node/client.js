@@ -1,4 +1,4 @@
-// amqplib: declare, publish with confirms, consume with acknowledgements, route, ask and answer, err, close.
+// Tests amqplib: declarations, confirms, acknowledgements, routing, RPC, errors and closing.
 'use strict';
 
 const assert = require('node:assert/strict');

@@ -75,7 +75,7 @@ try:
         time.sleep(0.05)
     late = [add.apply_async((1, 1), countdown=600) for _ in range(LATE)][-1]
     if LATE > 2:
-        # The worker holds these, more than it prefetches, and takes others all the same.
+        # The worker holds more scheduled tasks than its prefetch limit, and must still accept new ones.
         equal(add.delay(7, 7).get(timeout=20), 14, "a task behind those that wait for their time")
     inspect = app.control.inspect(destination=[node], timeout=5)
     deadline = time.monotonic() + 20

@@ -8,7 +8,7 @@ from kombu import Queue
 
 from common import URLS, name
 
-# One node after the other, in this order.
+# Celery fails over between the nodes in this order.
 app = Celery("interop", broker=URLS, backend="rpc://")
 app.conf.update(
     task_queues=[Queue(name("celery.tasks"), durable=True)],
@@ -55,7 +55,7 @@ def slow(number):
 
 @app.task(reject_on_worker_lost=True)
 def stay(path):
-    """Does not end the first time."""
+    """Hangs on its first run, and returns when it is redelivered."""
     if os.path.exists(path):
         return "again"
     open(path, "w").close()

@@ -9,7 +9,7 @@ URLS = os.environ["AMQP_URLS"].split(",")
 
 
 def url(node=0):
-    """The AMQP URL of a node, counted round the list."""
+    """The AMQP URL of a node. The index wraps around."""
     return URLS[node % len(URLS)]
 
 

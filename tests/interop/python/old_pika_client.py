@@ -3,7 +3,7 @@
 import collections
 import collections.abc
 
-# This release is older than Python 3.10, which took the name away.
+# pika 0.13 uses collections.Callable, which Python 3.10 removed.
 collections.Callable = collections.abc.Callable
 
 import pika  # noqa: E402

@@ -1,4 +1,4 @@
-"""pika, current: declare, publish with confirms, consume with acknowledgements, route, ask and answer, err, close."""
+"""Tests current pika: declarations, confirms, acknowledgements, routing, RPC, errors and closing."""
 
 import datetime
 import decimal

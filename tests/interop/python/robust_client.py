@@ -28,7 +28,7 @@ async def main(queue_name, exchange_name):
         try:
             await message.ack()
         except Exception:
-            pass  # It comes again.
+            pass  # The message will be redelivered.
 
     await queue.consume(take)
     sending = await connection.channel()

@@ -16,7 +16,7 @@ import pika
 
 from common import check, name, url
 
-# More than the tests have of their own, for each other node.
+# The number of empty queues that keep new leaders off this node: more than the tests put on any other node.
 FILLERS = 600
 
 
@@ -28,7 +28,7 @@ def ctl(*arguments):
 
 
 def leaders():
-    """The queues that are led somewhere, by node."""
+    """Queue names by the node that leads them."""
     found = {}
     for line in ctl("-q", "list_queues", "name", "leader", "--no-table-headers").splitlines():
         queue, _, leader = line.partition("\t")

@@ -44,7 +44,7 @@ WRITES = [
     ("DELETE", "/queues/quorum/replicas/on/%s/shrink" % node_name(3), None),
     ("POST", "/rebalance/queues", {}),
 ]
-# More than a node lists without its cache.
+# Enough queues that a node serves their listing from its cache.
 MANY = 520
 PUBLIC_CHECKS = ("is-in-service", "ready-to-serve-clients", "below-node-connection-limit", "reached-target-cluster-size")
 

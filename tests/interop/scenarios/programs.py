@@ -91,7 +91,7 @@ def node_command(action, node):
 
 
 class Scenario:
-    """A connection to look with; the named queues and exchanges are removed before and after."""
+    """A connection for inspecting the broker. Deletes the named queues and exchanges before and after the scenario."""
 
     def __init__(self, queues=(), exchanges=()):
         self.queues, self.exchanges = queues, exchanges

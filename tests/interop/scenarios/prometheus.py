@@ -82,7 +82,7 @@ def dashboards():
 
 
 def alert_rules():
-    """Without their thresholds, but for what this scenario does to the cluster."""
+    """The alert rules' queries, with thresholds adapted to what this scenario does to the cluster."""
     for alarm in ("memory_used_watermark", "free_disk_space_watermark", "file_descriptor_limit"):
         yield "max by(rabbitmq_cluster) (%s) == 0" % for_alert("max_over_time(rabbitmq_alarms_%s%s)" % (alarm, RANGE))
     for reason in ("dropped", "returned"):

@@ -15,7 +15,7 @@ with Scenario(queues=[queue], exchanges=[exchange]) as scenario:
     client.expect("^ready$", within=60)
     node_command("kill", 1)
     try:
-        # Some know only the one node.
+        # robust_client.py knows only the killed node, so it cannot recover before the restart.
         if "robust_client.py" not in " ".join(sys.argv):
             client.expect("^recovered$", within=60)
     finally:

@@ -94,7 +94,7 @@ fn a_full_queue_that_rejects_nacks() {
     client.publish(channel, "", &roomy, &Properties::persistent(), b"fits");
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 4);
     assert_eq!(counts(&mut client, channel, &full).0, 2);
-    // Room again.
+    // Taking one message makes room for the next publish.
     assert!(client.get(channel, &full, true).is_some());
     client.publish(channel, "", &full, &Properties::persistent(), b"fits again");
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 5);

@@ -275,7 +275,7 @@ fn headers_are_matched_as_the_binding_asks() {
             },
         );
     }
-    // Without any headers at all.
+    // A message without headers matches an `all` binding that has no conditions.
     client.call(
         channel,
         &QueueBind {

@@ -14,7 +14,7 @@ use crate::load::{body, open, publish, publisher, receipt};
 const QUEUE: &str = "stream";
 /// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(300);
-/// Several snapshots' worth.
+/// Enough messages to trigger several snapshots.
 const MANY: u64 = 20_000;
 
 fn declare(cluster: &Cluster, arguments: Table) {
@@ -23,7 +23,7 @@ fn declare(cluster: &Cluster, arguments: Table) {
         .expect("a whole cluster declares");
 }
 
-/// Publishes in batches that the broker accepts without the client waiting for confirms.
+/// Publishes the numbered messages in batches, each small enough to send whole before waiting for its confirms.
 fn publish_these(session: &mut Session, numbers: Range<u64>) {
     for first in numbers.clone().step_by(500) {
         let part = first..numbers.end.min(first + 500);

@@ -319,7 +319,7 @@ impl Flood {
 #[test]
 fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     const WINDOW: u64 = 32;
-    // Alone: the test needs the machine's whole write rate.
+    // No other test cluster may run meanwhile: the test needs the disk's whole write rate.
     let (mut cluster, disks) = start_with_disks(Cluster::prepare_alone(&[]), &[2], LARGE_MIB);
     disks[0].fill(800);
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");

@@ -402,7 +402,7 @@ impl NodeRun {
         self.queues.get(&group)?.replica()
     }
 
-    /// Whether a client's session is open on this run.
+    /// Whether a client's session is open in this incarnation of the node.
     pub(crate) fn has_session(&self, session: SessionId) -> bool {
         self.directory.has_session(session)
     }
@@ -740,7 +740,7 @@ pub(crate) enum Turn {
 impl Session {
     /// Whether the outcome of one of this session's metadata changes has arrived.
     pub(crate) fn has_answer(&self) -> bool {
-        // What is taken off the channel is given to the core at once.
+        // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
         self.outcomes
             .iter()
             .any(|(_, outcome)| !outcome.is_empty() || outcome.is_terminated())

@@ -160,7 +160,8 @@ struct Message {
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,
-    /// The number of the last first delivery, by (subscriber, its connection, publisher, its connection).
+    /// For the ordering check: the number of the latest message that arrived without the redelivered flag, by
+    /// (subscriber, its connection, publisher, its connection).
     last: BTreeMap<(usize, u64, u64, u64), u64>,
 }
 

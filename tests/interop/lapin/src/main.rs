@@ -1,4 +1,4 @@
-//! lapin: declare, publish with confirms, consume with acknowledgements, route, ask and answer, err, close.
+//! Tests lapin: declarations, confirms, acknowledgements, routing, RPC, errors and closing.
 
 use std::error::Error;
 use std::time::Duration;

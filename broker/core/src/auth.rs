@@ -16,7 +16,7 @@ use subtle::ConstantTimeEq as _;
 
 use crate::model::{Table, Value};
 
-/// How a password is hashed. All but the last are RabbitMQ's.
+/// How a password is hashed. RabbitMQ has all of these algorithms except Argon2id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
     #[default]
@@ -27,7 +27,8 @@ pub enum Algorithm {
     Argon2id,
 }
 
-/// As OWASP recommends it: 7 MiB of memory, 5 passes, one thread. Other values would be another [`Algorithm`].
+/// The Argon2id parameters that OWASP recommends: 7 MiB of memory, 5 passes, one thread. Different parameters would
+/// need a new [`Algorithm`] variant.
 const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
 
 impl Algorithm {
@@ -191,9 +192,9 @@ pub struct LoginAttempt {
     pub peer: IpAddr,
     /// The user's name.
     pub user: String,
-    /// The user's password hash; `None`: there is no such user, or no password is right.
+    /// The user's password hash. `None` if the user does not exist, or the login must fail whatever the password.
     pub hash: Option<PasswordHash>,
-    /// What the client has sent.
+    /// The password that the client has sent.
     pub password: Vec<u8>,
 }
 
@@ -282,7 +283,7 @@ impl FromStr for SanType {
 pub struct CertName {
     pub from: CertLogin,
     pub san_type: SanType,
-    /// From 0, among the names of that type.
+    /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
     pub san_index: usize,
 }
 

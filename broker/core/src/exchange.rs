@@ -5,8 +5,8 @@
 //! connections, and only those parts of a message that matter for routing: see [`Arrival`].
 //!
 //! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The delay itself is
-//! implemented elsewhere: such a message first goes to a hidden queue. So are the messages that an `x-recent-history`
-//! exchange stores.
+//! implemented elsewhere: a delayed message first goes to a hidden queue. An `x-recent-history` exchange also stores
+//! its messages in a hidden queue.
 
 use std::str::FromStr;
 
@@ -117,7 +117,7 @@ const DELAY_MS_MAX: u64 = 315_360_000_000;
 /// The argument with the number of messages that a recent-history exchange stores.
 const HISTORY_LEN: &str = "x-recent-history-length";
 
-/// The number of messages that it stores without this argument.
+/// The number of messages that a recent-history exchange stores by default.
 const HISTORY_LEN_DEFAULT: u64 = 20;
 
 /// If this header is true, the message is not added to the history.
@@ -290,8 +290,8 @@ impl Matcher {
     }
 }
 
-/// Finds the targets for each routing key. The targets of the first key cost nothing extra. Those of further keys do,
-/// because a message can have thousands of keys that all match the same bindings.
+/// Finds the targets for each routing key. From the second key on, the targets that are found count towards the work
+/// limit, because a message can have thousands of keys that all match the same bindings.
 fn by_each_key(arrival: &Arrival<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
     for (number, key) in arrival.routing_keys.iter().enumerate() {
         let found = out.len();

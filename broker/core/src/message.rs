@@ -37,7 +37,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Reads the options. Fails if the expiration is not a number, or CC or BCC is not a list of routing keys.
+    /// Reads a message's properties. Fails if the expiration is not a number, or CC or BCC is not a list of routing
+    /// keys.
     #[inline]
     pub fn read(properties: &Bytes, glance: &Glance) -> Result<Self, Invalid> {
         let copies = match &glance.headers {

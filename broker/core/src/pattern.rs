@@ -22,7 +22,7 @@ pub struct Pattern(Matching);
 
 #[derive(Clone, Debug)]
 enum Matching {
-    /// `.*`, which most permissions are.
+    /// A fast path for `.*`, the expression that most permissions use.
     Everything,
     Regex(Regex),
 }
@@ -34,7 +34,7 @@ pub struct Invalid {
     offset: usize,
 }
 
-/// As RabbitMQ prints it.
+/// Formats the error as RabbitMQ prints it.
 impl fmt::Display for Invalid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{\"{}\", {}}}", self.reason, self.offset)
@@ -64,7 +64,7 @@ impl Pattern {
         self.matches_bytes(name.as_bytes())
     }
 
-    /// The same for bytes that need not be UTF-8.
+    /// Whether the expression is found in `text`, which need not be UTF-8.
     pub fn matches_bytes(&self, text: &[u8]) -> bool {
         match &self.0 {
             Matching::Everything => true,

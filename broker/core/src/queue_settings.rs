@@ -104,7 +104,7 @@ pub enum LeaderLocator {
 mod tests {
     use super::*;
 
-    /// As the first release writes them.
+    /// Queue settings in the JSON form that the first release writes.
     const STORED: &str = r#"{
         "message_ttl_ms": 1, "expires_ms": 2, "dead_letter_exchange": "x", "dead_letter_routing_key": "k",
         "dead_letter_strategy": "AtLeastOnce", "len_max": 3, "bytes_max": 4, "overflow": "RejectPublish",

@@ -56,8 +56,8 @@ fn put_header(out: &mut BytesMut, class: u16, body_size: u64, properties: &[u8])
 
 /// Appends a header frame and as many body frames as `frame_max` requires: none for an empty body.
 ///
-/// A `frame_max` below the protocol's minimum is raised to that. Properties are never split: they arrived in one frame,
-/// and there is no way to tell a client that its `frame_max` is too small for them.
+/// A `frame_max` below the protocol's minimum is raised to the minimum. Properties are never split: they arrived in one
+/// frame, and there is no way to tell a client that its `frame_max` is too small for them.
 pub fn put_content(out: &mut impl Sink, channel: u16, properties: &[u8], body: &Bytes, frame_max: u32) {
     frame::put_framed(out.buffer(), Kind::Header, channel, |out| {
         put_header(out, BASIC_CLASS, body.len() as u64, properties);

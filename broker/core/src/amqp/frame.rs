@@ -57,7 +57,7 @@ pub struct Frame {
 /// A framing error. The stream cannot be read further, and the connection is closed with 501.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Both numbers count payload bytes.
+    /// The payload is too large. `size` and `max` count payload bytes, without the frame's overhead.
     #[error("{{frame_too_large,{size},{max}}}")]
     TooLarge { size: u32, max: u32 },
     #[error("unknown_frame: type {0}")]

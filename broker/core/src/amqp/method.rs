@@ -247,7 +247,8 @@ methods! {
     BasicRecoverAsync = (60, 100, "basic.recover-async") { requeue: bool };
     BasicRecover = (60, 110, "basic.recover") { requeue: bool };
     BasicRecoverOk = (60, 111, "basic.recover-ok") {};
-    // The server sends it as a negative confirm. `requeue` is meaningless then, and is sent as its default, true.
+    // The server sends basic.nack as a negative confirm. `requeue` is meaningless then, and is sent as its default,
+    // true.
     BasicNack = (60, 120, "basic.nack") { delivery_tag: u64, multiple: bool, requeue: bool };
 
     ConfirmSelect = (85, 10, "confirm.select") { no_wait: bool };

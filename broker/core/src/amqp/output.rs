@@ -12,7 +12,8 @@ use super::method::{self, Method};
 use super::wire::Writer;
 use crate::model::encoding::put_short_bytes;
 
-/// Pieces of a body at least this long are not copied. Below it a copy is cheaper than one more slice in a write.
+/// Pieces of a body at least this long are not copied. For shorter pieces, a copy is cheaper than one more slice in a
+/// write.
 pub const SHARE_MIN: usize = 4096;
 
 /// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in a burst is freed.
@@ -39,7 +40,7 @@ impl Sink for BytesMut {
     }
 }
 
-/// Bytes in the order they are to be written. It has no bound of its own: its owner watches [`Output::len`].
+/// The bytes to write to a socket, in order. The buffer has no size limit: its owner watches [`Output::len`].
 ///
 /// ```text
 /// chunks: [small bytes, frozen] [body] [small bytes, frozen] [body] ...   tail: small bytes, still growing
@@ -125,7 +126,7 @@ impl Output {
         self.clear_tail();
     }
 
-    /// Unlike advancing, clearing makes the space of the written bytes reusable at once.
+    /// Empties the tail buffer. Unlike advancing past the written bytes, this makes their space reusable at once.
     fn clear_tail(&mut self) {
         if self.tail.capacity() > KEEP_MAX {
             self.tail = BytesMut::new();
@@ -161,7 +162,8 @@ const DELIVER: u16 = 60;
 const GET_OK: u16 = 71;
 const RETURN: u16 = 50;
 
-/// An upper bound for these method frames without their short strings: overhead, ids and fixed-size fields.
+/// An upper bound for the size of a deliver, get-ok or return frame without its short strings: overhead, ids and
+/// fixed-size fields.
 const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
 
 /// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.

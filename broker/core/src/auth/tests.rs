@@ -109,7 +109,7 @@ fn amqplain_responses() {
     let response = |fields: Vec<(&'static str, Value)>| {
         let mut out = BytesMut::new();
         Table(fields.into_iter().map(|(name, value)| (name.into(), value)).collect()).encode(&mut out);
-        // Without the length.
+        // An AMQPLAIN response is a table without its length prefix.
         out.freeze().slice(4..)
     };
     let text = |text: &'static str| Value::LongStr(text.into());

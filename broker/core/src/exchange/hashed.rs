@@ -1,7 +1,7 @@
 //! Consistent hash and modulus hash exchanges: a hash of the message selects one of the bound targets.
 //!
 //! The hash is that of the first routing key. A consistent hash exchange can instead use a header (`hash-header`) or a
-//! property (`hash-property`). Messages without it all go to the same target.
+//! property (`hash-property`). Messages without that header or property all go to the same target.
 
 use super::weighted_targets::WeightedTargets;
 use super::{Arrival, InvalidArguments, InvalidBinding, Target, term};
@@ -164,7 +164,7 @@ impl HashOn {
             Self::RoutingKey => hash(arrival.routing_keys.first().unwrap_or(&"").as_bytes()),
             Self::Header(name) => match arrival.headers.and_then(|headers| headers.get(name)) {
                 None => 0,
-                // Hashes the text, so that a number has the same hash as a string, whatever its integer type.
+                // Hash the value's text, so that the string "5" and the number 5 of any integer type hash alike.
                 Some(value) => hash(term::text(value).as_bytes()),
             },
             Self::Property(property) => {
@@ -199,7 +199,7 @@ fn jump(mut state: u64, len: u64) -> u64 {
     let mut number = 0;
     let mut next = 0_u128;
     while next < u128::from(len) {
-        // Fits, because it is below `len`.
+        // The cast loses nothing, because `next` is below `len`.
         number = next as u64;
         state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
         next = ((u128::from(number) + 1) << 31) / (u128::from(state >> 33) + 1);

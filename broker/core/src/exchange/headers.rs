@@ -14,8 +14,8 @@ use crate::model::{ShortStr, Table, Value};
 /// All distinct sets of binding arguments, each with its targets.
 #[derive(Clone, Debug, Default)]
 pub struct Headers {
-    /// By the encoded arguments. The same arguments in a different order make a separate rule, which matches the same
-    /// messages.
+    /// The rules, keyed by their encoded arguments. The same arguments in a different order make a separate rule, which
+    /// matches the same messages.
     rules: OrdMap<Arc<[u8]>, (Arc<Rule>, Targets)>,
 }
 
@@ -214,7 +214,7 @@ impl Number {
         })
     }
 
-    /// Converts a float without a fraction to an integer, so that it equals one.
+    /// Converts a float without a fraction to an integer, so that 1.0 matches 1.
     fn float(n: f64) -> Self {
         const EXACT: f64 = 9_007_199_254_740_992.0;
         #[expect(
@@ -245,7 +245,7 @@ mod tests {
         let mut expected_value = numbered(0..arguments);
         expected_value.insert("x-match", mode);
         let rule = Rule::new(&expected_value);
-        // In reverse order, which is the worst case for a linear search.
+        // The headers are in reverse order, which is the worst case for a linear search.
         let headers = numbered((0..headers).rev());
         let index = Index::new(&headers);
         let matches = rule.matches(&index);

@@ -18,7 +18,7 @@ const HEADERS_PER_COMPARISON: usize = 16;
 /// All distinct selectors, each with the targets of its bindings.
 #[derive(Clone, Debug, Default)]
 pub struct JmsTopic {
-    /// By the selector's text.
+    /// The parsed selectors with their targets, keyed by the selector's text.
     selectors: OrdMap<Arc<[u8]>, (Arc<Selector>, Targets)>,
 }
 

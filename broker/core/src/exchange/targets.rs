@@ -72,7 +72,8 @@ impl Targets {
                 Some(count) if *count > 1 => *count -= 1,
                 Some(_) => {
                     many.remove(target);
-                    // Only at half the size, so that small changes do not convert the set back and forth.
+                    // Go back to an array only at half of `FEW`, so that small changes do not convert the set back and
+                    // forth.
                     if many.len() <= FEW / 2 {
                         self.0 = Inner::Few(many.iter().map(|(own, count)| (own.clone(), *count)).collect());
                     }

@@ -127,9 +127,9 @@ struct Walk<'a> {
     /// Counts each visited node.
     work: &'a Work,
     out: &'a mut Vec<Target>,
-    /// For the node behind a pattern's second `#`, by its address: the earliest word from which it has been searched.
-    /// Every way to match the first `#` leads to this node again, but only the words that were not searched yet can
-    /// give new matches.
+    /// Avoids repeated searches. Maps the address of the trie node after a pattern's second `#` to the earliest word of
+    /// the key from which that node was searched. Every way to match the first `#` leads to this node again, but only
+    /// the words that were not searched yet can give new matches.
     second: BTreeMap<usize, usize>,
 }
 

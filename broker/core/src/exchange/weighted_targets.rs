@@ -1,5 +1,5 @@
-//! Targets with weights. Each target owns a range of the numbers from 0 to the sum of all weights, as long as its
-//! weight, so that a number selects a target.
+//! Targets with weights. Each target owns a range of the numbers from 0 to the sum of all weights. The length of the
+//! range is the target's weight. A number selects the target whose range contains it.
 //!
 //! The ranges depend only on the existing bindings, not on the order in which they were created, so every node selects
 //! the same target. Queues are sorted by their time of declaration. So a new queue gets the last range, and the others

@@ -6,8 +6,8 @@
 
 use std::cell::Cell;
 
-/// A message is refused if its routing takes more steps. A step takes about 50 ns. A key of eight words never needs so
-/// many steps, whatever the patterns.
+/// A message is refused if its routing takes more steps than this. A step takes about 50 ns. A key of eight words never
+/// needs so many steps, whatever the patterns.
 const STEPS_MAX: u32 = 100_000;
 
 /// When a connection or queue has taken this many steps, it stops routing messages and lets others have their turn.
@@ -16,8 +16,9 @@ pub const TURN_STEPS_MAX: u32 = 100_000;
 /// Copying this many targets takes as long as one step.
 const TARGETS_PER_STEP: usize = 8;
 
-/// A message is refused if it is compared with more arguments of header bindings and terms of selectors. Each message
-/// is compared with all such bindings of its exchange, so this limit is higher.
+/// A message is refused if its routing takes more comparisons than this, with arguments of header bindings or terms of
+/// selectors. The limit is higher than [`STEPS_MAX`], because each message is compared with all such bindings of its
+/// exchange.
 const COMPARISONS_MAX: u32 = 1_000_000;
 
 /// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.

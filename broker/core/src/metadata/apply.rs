@@ -423,12 +423,12 @@ struct Announcement {
 
 /// # When non-durable exchanges are deleted
 ///
-/// They must not survive a full cluster restart. The log does not record the moment when all nodes were down, but each
-/// live incarnation proves that the cluster has been up continuously from some log position on (`since`). If its node
-/// was marked down while others were alive, it has joined a running cluster and inherits their `since`. If the node's
-/// previous incarnation still counts as alive, `since` is the new one's start, because it may be the first node to
-/// return after a full stop. An exchange is deleted when no live incarnation proves that the cluster has been up ever
-/// since the declaration.
+/// Such exchanges must not survive a full cluster restart. The log does not record the moment when all nodes were down,
+/// but each live incarnation proves that the cluster has been up continuously from some log position on (`since`). If
+/// its node was marked down while others were alive, the incarnation has joined a running cluster and inherits their
+/// `since`. If the node's previous incarnation still counts as alive, `since` is the new one's start, because it may be
+/// the first node to return after a full stop. An exchange is deleted when no live incarnation proves that the cluster
+/// has been up ever since the declaration.
 fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     let Announcement {
         run,
@@ -472,7 +472,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     if !is_known {
         edit.out.push(Effect::NodesChanged);
     }
-    // A live node also counts as returned if it announces a new `sessions_from`.
+    // A node that is already live also counts as having come back up if it announces a new `sessions_from`.
     let is_as_known = |known: Arc<Node>| known.run == run && known.live && known.sessions_from == sessions_from;
     let returned = !known.is_some_and(is_as_known);
     edit.catalog.nodes.insert(

@@ -19,7 +19,7 @@ pub enum Change {
     AddVhost(DescribeVhost),
     /// Replaces a vhost's description, tags, default queue type and deletion protection.
     SetVhost(DescribeVhost),
-    /// Deletes everything in it as well.
+    /// Deletes the vhost and everything in it.
     DeleteVhost {
         name: VhostName,
     },
@@ -208,7 +208,7 @@ impl Change {
 pub struct Bootstrap {
     pub cluster_id: String,
     pub vhost: VhostName,
-    /// Gets every permission in `vhost`.
+    /// The first user, who gets every permission in `vhost`.
     pub user: AddUser,
 }
 
@@ -217,7 +217,7 @@ pub struct DescribeVhost {
     pub name: VhostName,
     pub description: String,
     pub tags: Vec<String>,
-    /// Empty: classic.
+    /// The type of queues that are declared without one; empty: classic.
     pub default_queue_type: String,
     /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
@@ -257,7 +257,7 @@ pub struct Parameter {
     pub vhost: VhostName,
     pub component: String,
     pub name: String,
-    /// JSON.
+    /// The parameter's value, as JSON text.
     pub value: String,
 }
 
@@ -288,7 +288,7 @@ pub struct DeclareQueue {
     pub vhost: VhostName,
     /// For a server-named queue, the proposer has already generated the name.
     pub name: QueueName,
-    /// As asked for; an exclusive queue is stored as not durable.
+    /// The durable flag that the client sent. An exclusive queue is stored as not durable regardless.
     pub durable: bool,
     pub auto_delete: bool,
     /// The declaring session, if the queue is exclusive.

@@ -146,7 +146,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The same for exchanges.
+    /// Checks that one more exchange fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_exchanges_max(&self, declare: &DeclareExchange, max: u64) -> Result<(), Refusal> {
         let count = || {
             self.vhosts
@@ -161,7 +161,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The same for virtual hosts.
+    /// Checks that one more virtual host fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_vhosts_max(&self, vhost: &str, max: u64) -> Result<(), Refusal> {
         if max > 0 && self.vhosts.len() as u64 >= max {
             let vhost = vhost.into();

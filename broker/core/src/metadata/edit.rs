@@ -33,7 +33,7 @@ pub fn predeclared(name: &str) -> Option<exchange::Kind> {
     known.map(|(_, kind, _)| *kind)
 }
 
-/// A change under way. Its checks have passed.
+/// Write access to the catalog, for applying one change that has passed its checks.
 pub(super) struct Edit<'a> {
     pub(super) catalog: &'a mut Catalog,
     pub(super) out: &'a mut Vec<Effect>,
@@ -452,7 +452,7 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.get_mut(&*exchange.vhost) else {
             return;
         };
-        // An exchange bound to itself comes here twice.
+        // This function is called twice for an exchange that is bound to itself. The second call does nothing.
         if space
             .exchanges
             .get(&*exchange.name)
@@ -462,7 +462,7 @@ impl Edit<'_> {
         }
         space.exchanges.remove(&*exchange.name);
         space.memory -= memory::of_exchange(exchange);
-        // Its outgoing bindings are removed without an `Unbound` effect for each.
+        // The exchange's outgoing bindings are removed without an `Unbound` effect for each.
         let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
         for binding in outgoing {
             space.remove_binding(&binding);
@@ -510,7 +510,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the transient exchanges that are older than every live node's `since`.
+    /// Removes the transient exchanges that may predate a full cluster restart: those that are older than every live
+    /// node's `since`.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
         let alive_since = self
             .catalog

@@ -76,7 +76,7 @@ pub enum Purpose {
     History,
 }
 
-/// A queue as declared. Its messages and consumers are the queue machine's.
+/// A queue as declared. Its messages and consumers are kept by the queue's state machine.
 #[derive(Clone, Debug)]
 pub struct Queue {
     /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
@@ -87,9 +87,9 @@ pub struct Queue {
     /// False for every exclusive queue, whatever was asked for.
     pub durable: bool,
     pub auto_delete: bool,
-    /// The connection that may use it, and with which it ends.
+    /// For an exclusive queue, the only connection that may use it. The queue is deleted when that connection ends.
     pub exclusive_owner: Option<SessionId>,
-    /// As the client sent them.
+    /// The declaration's arguments, as the client sent them.
     pub arguments: PackedTable,
     pub policies: EffectivePolicies,
     /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
@@ -159,7 +159,7 @@ impl Queue {
         self.purpose == Purpose::History
     }
 
-    /// Whether it belongs to an exchange.
+    /// Whether this is the hidden queue of an exchange.
     #[inline]
     pub fn is_hidden(&self) -> bool {
         self.purpose != Purpose::Clients
@@ -320,7 +320,7 @@ impl Exchange {
         }
     }
 
-    /// The same exchange with those policies.
+    /// A copy of the exchange with its policies replaced by `policies`.
     pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
         let own = super::arguments::alternate_exchange(&self.arguments.unpack());
         Self {
@@ -420,7 +420,7 @@ pub struct Binding {
     pub vhost: VhostName,
     pub source: ExchangeName,
     pub destination: Destination,
-    /// The destination as routing names it.
+    /// The destination in the form that routing uses: a queue's group id or an exchange's name.
     pub target: Target,
     pub routing_key: RoutingKey,
     pub arguments: PackedTable,
@@ -459,8 +459,7 @@ impl User {
         self.password.as_ref().filter(|_| !password.is_empty())
     }
 
-    /// Whether `password` is this user's. With some algorithms that takes long: see
-    /// the runtime's `Passwords`.
+    /// Whether `password` is this user's. Some hash algorithms are slow: see the runtime's `Passwords`.
     pub fn verify_password(&self, password: &[u8]) -> bool {
         self.hash_for(password).is_some_and(|hash| hash.verify(password))
     }
@@ -490,7 +489,7 @@ pub struct Node {
     pub first_group: GroupId,
     /// The id of the command that added the node; 0 for a founder of the cluster.
     pub joined: u64,
-    /// The highest entry version that it supports.
+    /// The highest entry version that the node supports.
     pub version: u16,
     /// This incarnation's sessions with lower numbers have ended.
     pub sessions_from: u64,
@@ -502,7 +501,7 @@ pub struct Forgotten {
     pub name: String,
     /// Data directories with ids up to this one are forgotten. The node may rejoin with a newer one.
     pub until: u64,
-    /// The command that removed it.
+    /// The id of the command that removed the node.
     pub at: u64,
 }
 

@@ -8,19 +8,20 @@ use super::{Catalog, Exchange, Queue};
 use crate::exchange::Kind;
 use crate::model::Table;
 
-/// Includes the actor, Raft state and statistics.
+/// The memory of one queue, including its actor, Raft state and statistics.
 const QUEUE_BYTES: usize = 16 << 10;
-/// Includes the actor.
+/// The memory of one exchange, including its actor.
 const EXCHANGE_BYTES: usize = 3 << 10;
-/// Includes its entries in two indexes and in a matcher.
+/// The memory of one binding, including its entries in two indexes and in a matcher.
 const BINDING_BYTES: usize = 1 << 10;
-/// Arguments are also in index keys, in matchers, in the log's cache and in snapshots that are being written.
+/// How many times the size of arguments is counted. Copies of them are in index keys, in matchers, in the log's cache
+/// and in snapshots that are being written.
 const COPIES: usize = 8;
-/// A decoded value in a matcher.
+/// The memory of one decoded argument value in a matcher.
 const VALUE_BYTES: usize = 80;
-/// A node of the topic trie.
+/// The memory of one word of a topic pattern, which is a node of the topic trie.
 const WORD_BYTES: usize = 1_280;
-/// Patterns mostly share their first words with others.
+/// This many leading words of a topic pattern are not counted, because most patterns share them with other patterns.
 const SHARED_WORDS: usize = 3;
 
 pub(super) fn of_queue(queue: &Queue) -> usize {
@@ -48,9 +49,9 @@ pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table
 /// The estimated memory use of queues, exchanges and bindings, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopologyMemory {
-    /// Of one virtual host.
+    /// The memory use of the requested virtual host.
     pub vhost: usize,
-    /// Of all virtual hosts.
+    /// The memory use of all virtual hosts together.
     pub total: usize,
     /// The number of virtual hosts.
     pub vhosts: usize,

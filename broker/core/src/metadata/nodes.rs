@@ -95,7 +95,8 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         directory,
         first_group: edit.id,
         joined: edit.id,
-        // The node announces its version only once it runs, but it must support the agreed one.
+        // The node announces its entry version only once it runs. Until then assume the agreed version, which every
+        // node must support.
         version: edit.catalog.version(),
         sessions_from: 0,
     };

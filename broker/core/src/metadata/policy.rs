@@ -165,7 +165,7 @@ impl EffectivePolicies {
         Self::of(policies, |policy| policy.matches_queue(kind, name))
     }
 
-    /// The same for an exchange.
+    /// Selects the policies that apply to an exchange. `policies` are the vhost's, sorted by name.
     pub(super) fn for_exchange<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, name: &str) -> Self {
         Self::of(policies, |policy| policy.matches_exchange(name))
     }

@@ -9,11 +9,11 @@ use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 /// What kind of refusal it is. Each protocol has its own codes for these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// The user may not do this, or nobody may.
+    /// The user lacks the permission, or the operation is forbidden for all users.
     AccessRefused,
     /// Something that was named does not exist.
     NotFound,
-    /// It belongs to another session.
+    /// The resource belongs to another session.
     Locked,
     /// The request contradicts what exists, or itself.
     PreconditionFailed,
@@ -21,7 +21,7 @@ pub enum Reason {
     NotAllowed,
     /// The broker, or this type of queue, has no such feature.
     NotSupported,
-    /// The cluster cannot do it at present.
+    /// The cluster cannot perform the request at present.
     InternalError,
 }
 
@@ -162,13 +162,13 @@ pub enum Refusal {
         node: String,
         /// One of the queues that are still placed on the node.
         queue: Resource,
-        /// How many others there are.
+        /// The number of further queues that are still placed on the node.
         more: usize,
     },
     /// The reply to a retry of a refused request: the reason and the text of the first reply.
     #[error("{text}")]
     Repeated { reason: Reason, text: String },
-    /// Written by something that is not this broker.
+    /// The command does not decode or has invalid contents, as when something other than this broker wrote it.
     #[error("malformed metadata command: {0}")]
     Malformed(&'static str),
 }

@@ -20,7 +20,8 @@ pub(super) const REFUSED_MAX: usize = 256;
 /// How many characters of a refusal's text are remembered. The text can quote a client's arguments.
 const TEXT_LEN_MAX: usize = 512;
 
-/// The applied requests of each node's latest incarnation that made any. Requests of older incarnations are ignored.
+/// The requests that were applied, by node. Only a node's latest incarnation that made a request is tracked; requests
+/// of its older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Requests {
     pub(super) nodes: OrdMap<NodeId, AppliedRequests>,

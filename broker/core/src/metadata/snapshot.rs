@@ -258,7 +258,7 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     if rows.next().is_some() {
         return Err(Error::Order);
     }
-    // Set last, because adding objects changes it.
+    // Restore the routing version last, because adding objects changes it.
     catalog.routing_version = routing_version;
     Ok(())
 }

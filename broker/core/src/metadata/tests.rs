@@ -495,7 +495,7 @@ fn request_deduplication_state_is_bounded() {
             id,
         })
     };
-    // The first one got lost.
+    // Request 1 was lost, so all later requests follow a gap.
     assert!((2..=70_000).all(&mut first));
     assert!(!(2..=70_000).any(&mut first));
     assert!(!first(1), "too far behind");

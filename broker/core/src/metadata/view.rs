@@ -120,7 +120,7 @@ pub struct Catalog {
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// Exclusive queues by owner.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
-    /// Transient queues by home.
+    /// Transient queues by the node incarnation that hosts them.
     pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
     /// The load of each node. Nodes without load have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
@@ -201,7 +201,7 @@ impl BindingKey {
     }
 }
 
-/// The same bytes for tables that are equal: fields in the order of their names.
+/// Encodes a table with its fields sorted by name, so that equal tables give the same bytes.
 fn canonical(table: &Table) -> Vec<u8> {
     fn sorted(table: &Table) -> Table {
         let mut fields: Vec<_> = table
@@ -456,14 +456,14 @@ impl Catalog {
         self.users.values()
     }
 
-    /// By user, then vhost.
+    /// All permissions, sorted by user and then by vhost.
     pub fn permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<Permission>)> {
         self.permissions
             .iter()
             .map(|((user, vhost), permission)| (user, vhost, permission))
     }
 
-    /// By user, then vhost.
+    /// All topic permissions, sorted by user and then by vhost.
     pub fn all_topic_permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<TopicPermissions>)> {
         self.topics
             .iter()
@@ -482,7 +482,7 @@ impl Catalog {
         name.as_str().map(str::to_owned)
     }
 
-    /// By vhost, component and name; vhost and component are empty for global parameters.
+    /// All runtime parameters, sorted by vhost, component and name. Global ones have an empty vhost and component.
     pub fn parameters(&self) -> impl Iterator<Item = (&VhostName, &str, &str, &str)> {
         self.parameters
             .iter()

@@ -46,16 +46,17 @@ const SILENCE_MS: u64 = 1_000;
 const ARRIVING_MS: u64 = 5_000;
 /// The shortest time between two requests to send something again.
 const REPEAT_MS: u64 = 250;
-/// If the queue has reported the same state for this long, a batch was lost.
+/// If the queue's events have shown no progress for this long, a batch was lost and must be sent again.
 const STUCK_MS: u64 = 100;
-/// If the queue has asked for commands that it had already applied for this long, it has lost the session.
+/// If the queue keeps asking for commands that it had reported as applied, the session concludes after this time that
+/// the queue has lost the session's state.
 const FORGOTTEN_MS: u64 = 2_000;
 /// The number of ended consumers that are remembered, in order to return their late deliveries.
 const ENDED_MAX: usize = 64;
-/// The same while deliveries are known to be missing.
+/// The number of ended consumers that are remembered while deliveries are known to be missing.
 const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
-// The queue forgets refusals after `REFUSED_WINDOW` commands. Each batch can have one more command, which confirms
-// received refusals.
+// The commands in flight must fit in `REFUSED_WINDOW`, after which the queue forgets refusals. Each batch can have one
+// extra command, which acknowledges received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
 
 /// Identifies a channel. Channel numbers are reused after a channel is closed; the pair is unique.
@@ -63,7 +64,7 @@ const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) 
 pub struct ChannelId {
     /// The channel's number in the protocol.
     pub number: u16,
-    /// How many channels the connection had opened before, this one included.
+    /// The number of channels that the connection has opened, up to and including this one.
     pub opening: u32,
 }
 
@@ -76,7 +77,8 @@ pub enum Asked {
     Cancel(u32),
     /// Change this consumer's allowance.
     Allow(u32),
-    /// Take back what this consumer's client was not sent. The client asks this itself, so no channel gets the answer.
+    /// Take back the deliveries that were not sent to this consumer's client. The [`QueueClient`] makes this request
+    /// itself, so no channel gets the answer.
     TakeBack(u32),
     /// Take one message (basic.get).
     Get,
@@ -126,8 +128,8 @@ pub enum Accepted {
     Got(ChannelId, u64),
     /// Ignore it: it is a duplicate, or a delivery before it is missing and was requested again.
     Drop,
-    /// Nothing: the client has as many messages as its prefetch limit permits. [`QueueClient::next_held`] returns the
-    /// delivery later.
+    /// Do nothing yet: the client already has as many messages as its prefetch limit permits.
+    /// [`QueueClient::next_held`] returns the delivery later.
     Held,
     /// Requeue the message, because its consumer has ended.
     Return,
@@ -198,7 +200,7 @@ pub struct QueueClient {
     sent_bytes: usize,
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
-    /// Requests for allowances whose replies have arrived before earlier deliveries.
+    /// Allowance requests with their replies. Each is held back until the deliveries that precede its reply arrive.
     allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
@@ -208,13 +210,13 @@ pub struct QueueClient {
     is_behind: bool,
     /// The latest resync request or stream credit that was not answered.
     pending_resync: Option<PendingResync>,
-    /// The number of these requests so far.
+    /// The number of resync requests and stream credit requests so far.
     resyncs: u64,
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
     /// Whether refusals were received that the client has not acknowledged to the queue yet.
     refusals_received: bool,
-    /// The consumers for which messages are held. May contain others.
+    /// The consumers for which messages are held. May also list consumers that have no held messages any more.
     holders: Vec<u32>,
     /// The consumers for which [`ReadAhead`] measures how many messages they settle during a commit.
     measured: Vec<u32>,
@@ -493,7 +495,8 @@ impl QueueClient {
             ));
             self.unconfirmed.pop_front();
         }
-        // Without the answer to a request of its own, the client does not know which deliveries are still valid.
+        // A take-back request never times out: without its answer, the session does not know which deliveries are still
+        // valid.
         let times_out = |request: &PendingRequest| !matches!(request.asked, Asked::TakeBack(_));
         while let Some(at) = self.requests.iter().position(times_out)
             && now_ms.saturating_sub(self.requests[at].since_ms) >= timeout_ms
@@ -575,7 +578,7 @@ impl QueueClient {
     }
 
     fn consumer_timed_out(&mut self, consumer: u32, now_ms: u64, out: &mut Vec<Notice>) {
-        // The queue may not know a consumer yet whose start it has not confirmed.
+        // Ignore the timeout if the queue has not confirmed the consumer's start: it may not know the consumer yet.
         if self
             .consumers
             .get(&consumer)
@@ -673,7 +676,8 @@ impl QueueClient {
         }
     }
 
-    /// Must be called when the queue was deleted, or has crashed before it was sent anything.
+    /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has crashed before the
+    /// session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<Notice>) {
         for range in self.unconfirmed {
             let numbers = NumberRange {

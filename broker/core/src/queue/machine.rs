@@ -79,9 +79,10 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
-/// One entry removes at most this many expired messages, and the next one follows at once. In between, other queues of the
-/// same thread have their turn. Commands that depend on the ready messages remove all of them at once, so the
-/// leader holds commands back while there are many: see [`QueueMachine::has_expiry_backlog`].
+/// One log entry removes at most this many expired messages; if more are left, another entry follows at once. In
+/// between, other queues on the same thread can run. A command that depends on the ready messages must remove all
+/// expired ones at once, so the leader holds commands back while many have expired: see
+/// [`QueueMachine::has_expiry_backlog`].
 const EXPIRED_MAX: usize = 10_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
@@ -118,7 +119,8 @@ impl Config {
         priority.map(|priority| priority.min(max))
     }
 
-    /// Whether the queue compares new messages with the ready ones. Then no expired message may be among these.
+    /// Whether the outcome of a publish depends on the ready messages, because of a length limit or deduplication. If
+    /// so, all expired messages must be removed first.
     fn depends_on_ready(&self) -> bool {
         self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.deduplicates
     }
@@ -208,7 +210,7 @@ pub enum Effect {
         /// The sequence number of the first missing command.
         expected: u64,
     },
-    /// The machine has applied the end of a session, so its node can stop repeating it.
+    /// The machine has applied the end of a session, so the session's node can stop resending that notice.
     SessionEnded {
         /// The session that ended.
         session: SessionId,
@@ -530,7 +532,8 @@ impl QueueMachine {
     /// Repeats the refusals that the session may not have received. Must precede [`Effect::Applied`] and
     /// [`Effect::Gap`], which would otherwise confirm the refused publishes.
     ///
-    /// A deleted queue says so with its refusals, because these must not fail a publish that another queue holds.
+    /// A deleted queue also sends a `Deleted` reply, because its refusals must not fail a publish that another queue
+    /// holds.
     #[inline]
     fn report_refused(&self, slot: u32, out: &mut Vec<Effect>) {
         let Session { id, refused, .. } = &self.sessions[slot];

@@ -25,7 +25,7 @@ generate_any!(bool, u8, u16, u32, u64);
 
 impl Generate for ShortStr {
     fn strategy() -> BoxedStrategy<Self> {
-        // Mostly short; sometimes multi-byte; sometimes as long as can be.
+        // Most strings are short. Some have multi-byte characters, and some have the maximum length.
         prop_oneof![
             8 => "[a-z.#*]{0,12}".prop_map(|text| ShortStr::cut(&text)),
             2 => "\\PC{0,20}".prop_map(|text| ShortStr::cut(&text)),

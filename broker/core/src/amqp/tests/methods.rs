@@ -30,8 +30,8 @@ fn the_list_has_every_method_once_and_in_order() {
         (ALL.len(), ALL.len(), ALL.len())
     );
     assert!(ALL.is_sorted());
-    // 66 with RabbitMQ's extensions: per class connection, channel, access, exchange, queue, basic,
-    // confirm, tx.
+    // There are 66 methods, including RabbitMQ's extensions. They are counted by class: connection, channel, access,
+    // exchange, queue, basic, confirm, tx.
     let of_class = |class| ALL.iter().filter(|entry| entry.0 == class).count();
     assert_eq!(
         [10, 20, 30, 40, 50, 60, 85, 90].map(of_class),

@@ -140,7 +140,7 @@ fn deliver_method() -> impl Strategy<Value = (ShortStr, u64, bool, ShortStr, Sho
 }
 
 proptest! {
-    // `any_method` seldom picks these three, and they are the hot path.
+    // `any_method` seldom picks deliver, get-ok and return. They are the hot path, so they get their own test.
     #[test]
     fn hot_path_encoders_match_method_encoding(
         (tag, delivery_tag, redelivered, exchange, routing_key) in deliver_method(), count in any::<u32>(), body in any_body(),

@@ -15,7 +15,7 @@ fn check_bytes(value: Value, expected: &[u8]) {
     assert_eq!(&out[..], expected, "{value:?}");
     let table = Table(vec![("k".into(), value.clone())]);
     assert_eq!(Table::decode(&table.to_bytes()), Ok(table));
-    // And once more with everything inside a table and an array.
+    // The value also survives a round trip when it is nested in a table inside an array.
     let nested = Table(vec![(
         "n".into(),
         Value::Array(vec![Value::Table(Table(vec![("k".into(), value)]))]),
@@ -69,7 +69,7 @@ fn any_byte_but_zero_is_true() {
     assert_eq!(table.get("k"), Some(&Value::Bool(true)));
 }
 
-/// A table inside a table and so on, or arrays in the innermost table; `depth` of them in all.
+/// A table with `depth` levels of nesting, counting itself. The inner levels are arrays if `is_array`, else tables.
 pub(super) fn nested(depth: usize, is_array: bool) -> Table {
     let mut value = Value::Void;
     for _ in 1..depth {

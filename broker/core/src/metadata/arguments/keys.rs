@@ -52,7 +52,7 @@ pub(super) static KEYS: &[Key] = &[
         .argument(Q, super::natural)
         .policy(Q, checks::natural, "maximum memory in bytes")
         .operator(i64::min),
-    // Without effect on quorum queues, which have their levels built in.
+    // This argument has no effect on quorum queues, whose priority levels are fixed.
     key("x-max-priority")
         .argument(CQ, super::max_priority)
         .read(ALL, |to, given| to.priority_max = given.argument()),
@@ -198,7 +198,7 @@ pub(crate) struct PolicyRule {
     /// Queues of other types ignore the whole policy if it has this key.
     pub(crate) kinds: Kinds,
     pub(crate) check: fn(&Json) -> bool,
-    /// What error texts call the value.
+    /// The name of the value in error texts, such as "overflow value".
     pub(crate) noun: &'static str,
 }
 
@@ -282,7 +282,7 @@ impl Arguments {
         Self::merged(kind, arguments, &Definition::new())
     }
 
-    /// The same for a queue whose policies have this definition.
+    /// Parses a queue's arguments and merges them with the `definition` of its policies. Ignores malformed values.
     pub(crate) fn merged(kind: Kind, arguments: &Table, definition: &Definition) -> Self {
         let mut settings = Self::default();
         for &Key { name, read, .. } in KEYS {

@@ -144,7 +144,7 @@ fn parse_session(word: &str) -> SessionId {
     }
 }
 
-/// `transient`, `auto-delete`, `exclusive:SESSION`, `home:RUN`.
+/// Parses a queue declaration. The flags are `transient`, `auto-delete`, `exclusive:SESSION` and `home:INCARNATION`.
 fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     let owner = flags
         .iter()

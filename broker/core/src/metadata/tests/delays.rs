@@ -42,7 +42,7 @@ fn a_delayed_exchange_holds_back_what_has_a_delay() {
     }
     assert_eq!(routed_with_delay(&node, "later", None), ["q"]);
 
-    // Reached through another exchange, which has a target of its own.
+    // The message reaches the delayed exchange through a fanout exchange, which is also bound to a queue.
     node.apply(&Change::DeclareExchange(exchange("front", "fanout")));
     node.apply(&Change::Bind(bind("front", Destination::Exchange("later".into()), "")));
     node.apply(&Change::DeclareQueue(declare("now")));

@@ -98,7 +98,7 @@ fn forgetting_a_node_bans_its_data_directory() {
     ));
     let members = [1, 2, 3];
     assert_eq!(place(node.catalog(), 1, &[1, 2], &members, 3), [1, 2]);
-    // With a new directory it is a new node. The old directory stays banned.
+    // With a new data directory, n3 joins as a new node. The old directory stays banned.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&up(3, 60, "n3", "h:3", 60));
     assert!(!node.catalog().is_gone(3) && node.catalog().is_forgotten(3, 12) && !node.catalog().is_forgotten(3, 60));
@@ -131,7 +131,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     assert!(matches!(node.refused(&place(&[3])), Refusal::Malformed(_)));
     let nowhere = Change::DeclareQueue(on(&[3]));
     assert!(matches!(node.refused(&nowhere), Refusal::Malformed(_)));
-    // With another directory it is another node.
+    // With a new data directory, n3 joins as a new node and can get replicas again.
     node.apply(&join(3, "n3", "h:3", 60));
     node.apply(&place(&[2, 3]));
     assert_eq!(node.catalog().queue("/", "312").expect("it is there").wanted(), [2, 3]);
@@ -144,7 +144,7 @@ fn a_rejoining_node_can_change_its_address() {
     node.apply(&up(3, 21, "n3", "h:3", 20));
     node.apply(&Change::NodeDown { run: run(3, 21) });
     let before = node.catalog().node(3).expect("it joined").clone();
-    // Without its disk, on another machine.
+    // n3 rejoins from another machine, with an empty disk.
     let effects = node.apply(&join(3, "n3", "h:9", 30));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
     let moved = node.catalog().node(3).expect("it joined").clone();
@@ -152,7 +152,7 @@ fn a_rejoining_node_can_change_its_address() {
         (moved.address.as_str(), moved.joined, moved.run),
         ("h:9", before.joined, before.run)
     );
-    // It cannot take another node's address.
+    // A rejoining node cannot take another node's address.
     let taken = node.refused(&join(3, "n3", "h:1", 30));
     assert!(matches!(taken, Refusal::AddressInUse(..)));
     assert_eq!(node.restored().catalog().node(3).expect("it joined").address, "h:9");

@@ -10,7 +10,7 @@ fn placement() {
     };
     // Only the first node is known to the metadata.
     check(&node, &[], 3, &[2, 1]);
-    // The others are configured, and have not begun yet.
+    // The other nodes are configured as members, but have not started yet.
     assert_eq!(place(node.catalog(), 2, &[1], &[1, 2, 3, 4], 3), [2, 1, 3]);
     for id in 2..=4 {
         node.apply(&Change::NodeUp {
@@ -26,7 +26,7 @@ fn placement() {
     check(&node, &[1, 2, 3, 4], 1, &[2]);
     check(&node, &[1, 2, 3, 4], 0, &[2]);
     check(&node, &[1, 2, 3, 4], 9, &[2, 1, 3, 4]);
-    // A node that is away is only taken where there are not enough others.
+    // A node that is down gets a replica only if there are not enough live nodes.
     check(&node, &[2, 3, 4], 3, &[2, 3, 4]);
     check(&node, &[2, 3], 3, &[2, 3, 1]);
     let placement = Placement::on(vec![1, 3], 1);
@@ -61,7 +61,7 @@ fn a_queue_moves_without_becoming_another() {
     let effects = node.apply(&place(&[3, 4, 5], 4));
     assert!(matches!(effects.as_slice(), [Effect::QueuePlaced(queue), _] if queue.group == group));
     assert!(node.catalog().routing_version() > before);
-    // Until the group has moved, its replicas are in both places.
+    // Until the group has moved, its replicas are on both the old and the new nodes.
     let moving = check(&node, &[1, 2, 3, 4, 5], &[3, 4, 5]);
     assert_eq!((moving.founders(), moving.preferred_leader()), (&[1, 2, 3][..], 4));
     let first = moving.moves().expect("it moves");

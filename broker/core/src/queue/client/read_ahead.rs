@@ -42,25 +42,25 @@ const REPEAT_MS: u64 = 1_000;
 /// What to do with a new delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// The client may have it.
+    /// Send the delivery to the client now.
     Deliver,
-    /// It was kept for later.
+    /// The session holds the delivery for later.
     Held,
-    /// It is being taken back.
+    /// Ignore the delivery, because the queue is taking it back.
     Drop,
 }
 
 /// What to tell the queue after a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// It may deliver this many messages beyond the limit.
+    /// The queue may deliver this many messages beyond the prefetch limit.
     Messages(u32),
-    /// It has to take back what the client was not sent, because the client has become slower.
+    /// The queue must take back the deliveries that were not sent to the client, because the client has slowed down.
     TakeBack,
 }
 
-/// The number of measurements of which the highest counts. A single one can end between two settlements of a client that
-/// settles many messages at once.
+/// The read-ahead is based on the highest of this many recent measurements. A single measurement can be too low: it can
+/// end between two settlements of a client that settles many messages at once.
 const MEASUREMENTS: usize = 4;
 
 /// Counts what the client settles until the queue has applied one of its settlements.
@@ -68,7 +68,7 @@ const MEASUREMENTS: usize = 4;
 struct Measurement {
     /// The sequence number of the settlement.
     seq: u64,
-    /// The value of [`ReadAhead::settled`] before it.
+    /// The value of [`ReadAhead::settled`] before that settlement.
     settled: u64,
 }
 
@@ -85,7 +85,7 @@ pub(super) struct ReadAhead {
     held_bytes: usize,
     /// How many messages beyond the limit the queue may deliver.
     messages: u64,
-    /// When the queue was last told so.
+    /// When `messages` was last sent to the queue.
     told_ms: u64,
     /// The size of the largest delivery.
     largest: u64,
@@ -109,7 +109,7 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// For a consumer with this prefetch limit; `None` if it must not read ahead.
+    /// Creates the state for a consumer with this prefetch limit; `None` if the limit does not permit reading ahead.
     pub(super) fn new(limit: u32) -> Option<Self> {
         (limit >= PREFETCH_MIN).then_some(Self {
             limit,
@@ -208,7 +208,8 @@ impl ReadAhead {
             self.per_commit.pop_front();
         }
         let per_commit = self.per_commit.iter().copied().max()?;
-        // With less than half of the limit per commit, the client always has messages.
+        // A client that settles less than half of its prefetch limit per commit never runs out of messages, so it needs
+        // no read-ahead.
         let needed_min = if self.messages > 0 {
             self.limit / 4
         } else {
@@ -227,7 +228,8 @@ impl ReadAhead {
         if wanted == 0 && self.is_holding() && !self.is_taking_back {
             return Some(Change::TakeBack);
         }
-        // A somewhat lower number is not worth a command. But the queue forgets the number when it gets another consumer.
+        // A small decrease of the read-ahead is not worth a command. But the value is resent periodically, because the
+        // queue resets it when another consumer starts.
         let is_near = wanted <= self.messages && wanted * 4 > self.messages;
         let is_told = self.messages == 0 || now_ms < self.told_ms + REPEAT_MS;
         if (is_near || wanted == self.messages) && is_told {
@@ -250,8 +252,8 @@ impl ReadAhead {
         !self.held.is_empty()
     }
 
-    /// The queue is asked to take back what the client was not sent. Until it has answered with
-    /// [`ReadAhead::taken_back`], all deliveries are held.
+    /// Records that the session asks the queue to take back the unsent deliveries. All deliveries are held until the
+    /// answer arrives: see [`ReadAhead::taken_back`].
     pub(super) fn take_back(&mut self, now_ms: u64) {
         self.is_taking_back = true;
         self.messages = 0;
@@ -281,7 +283,7 @@ impl ReadAhead {
         self.is_ending
     }
 
-    /// The consumer ends, and the queue is told to take back what the client was not sent.
+    /// Drops the held messages of a consumer that ends. The caller tells the queue to take back the unsent deliveries.
     pub(super) fn end(&mut self) {
         self.is_ending = true;
         self.held.clear();
@@ -381,7 +383,8 @@ impl QueueClient {
         }
     }
 
-    /// Must be called when the client returns a message. It may get that message again before those that it was not sent.
+    /// Must be called when the client requeues a message. Gives the unsent deliveries back to the queue, so that the
+    /// requeued message can be redelivered before them.
     pub(super) fn returned(&mut self, consumer: u32, now_ms: u64) {
         if self
             .read_ahead(consumer)

@@ -28,7 +28,7 @@ impl QueueClient {
         self.is_behind
     }
 
-    /// Whether the leader has yet to answer a request that was sent just now.
+    /// Whether the leader has yet to answer a resync or credit request that was sent less than `REPEAT_MS` ago.
     #[inline]
     pub fn is_fetching(&self, now_ms: u64) -> bool {
         self.pending_resync

@@ -185,8 +185,8 @@ impl QueueClient {
         self.consumers.get_mut(&consumer)?.reader.as_mut()
     }
 
-    /// Handles the message that no more messages come before an offset. This holds whichever leader has sent it, as
-    /// long as it refers to the delivery that is expected next.
+    /// Advances a reader past messages that its filter does not match, as the leader has reported. The report is valid
+    /// whichever leader sent it, as long as it refers to the delivery that is expected next.
     pub(super) fn reader_passed(&mut self, passed: &queue::ReaderPassed) {
         if let Some(consumer_state) = self.consumers.get_mut(&passed.consumer)
             && consumer_state.next == passed.next

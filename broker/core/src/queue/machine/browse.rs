@@ -62,8 +62,8 @@ impl QueueMachine {
         }
     }
 
-    /// At most `count` messages with this number or a higher one, ascending: ready, unacked and delayed ones. A stream has
-    /// none of them here.
+    /// Lists at most `count` ready, unacked or delayed messages from number `from` on, ascending. Returns nothing for a
+    /// stream.
     pub fn browse(&self, from: u64, count: usize) -> Vec<(u64, LogRef, MessageState, u32)> {
         let ready = self.ready.messages_from(from).map(|(number, message)| {
             let Message { log_ref, acquired, .. } = message;

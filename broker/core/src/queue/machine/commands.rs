@@ -73,7 +73,7 @@ impl QueueMachine {
     }
 
     /// Tells sessions that their consumers were cancelled. Without this, a session whose node was wrongly counted as
-    /// dead might never find out: it learns of it from replies, and it may have nothing to send.
+    /// dead might never find out: it would only notice from the reply to a command, and it may have no command to send.
     pub(super) fn report_ended_consumers(&self, slots: &[u32], out: &mut Vec<Effect>) {
         for slot in slots {
             let session = &self.sessions[*slot];
@@ -246,7 +246,7 @@ impl QueueMachine {
 
     pub(super) fn purge(&mut self) -> u64 {
         let count = self.ready_and_delayed();
-        // Visits the messages that stay or those that go, whichever are fewer.
+        // To update the live entries, iterate over either the remaining or the purged messages, whichever are fewer.
         if count > (self.unacked.len() + self.dead_letters.len()) as u64 {
             let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref.index);
             let dead_letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index);
@@ -272,7 +272,7 @@ impl QueueMachine {
         (self.ready.len() + self.delayed.len()) as u64
     }
 
-    /// The number of messages that are lost when the queue is deleted, without those that clients have.
+    /// The number of messages that are lost when the queue is deleted, excluding those already sent to clients.
     fn message_count(&self) -> u64 {
         self.ready_and_delayed() + self.consumers.ahead() + self.stream.as_ref().map_or(0, |stream| stream.len())
     }
@@ -490,8 +490,9 @@ impl QueueMachine {
 /// A delivery to repeat: the numbers of the consumer (0 for basic.get), the delivery and the message.
 type Repeated<'a> = (u32, u64, u64, &'a Unacked);
 
-/// Keeps the deliveries of the oldest messages up to about `bytes_max`, so that no consumer starves, and all for
-/// basic.get. `deliveries` must be sorted by consumer and delivery number. Returns whether any were removed.
+/// Cuts `deliveries` down to about `bytes_max`. Keeps the oldest messages, so that no consumer starves, and always
+/// keeps the replies to basic.get. `deliveries` must be sorted by consumer and delivery number. Returns whether any
+/// were removed.
 fn keep_oldest(deliveries: &mut Vec<Repeated<'_>>, bytes_max: u64) -> bool {
     let count = deliveries.len();
     let mut by_age = Vec::with_capacity(count);

@@ -25,7 +25,8 @@ impl Config {
     pub(super) fn changed_by(&self, configure: &Configure) -> Option<Self> {
         let new: Arguments = serde_json::from_slice(&configure.settings).ok()?;
         let settings = Arguments {
-            // The machine's data structures are built for these three, and no policy can set them.
+            // These three settings never change: the machine's data structures depend on them, and no policy can set
+            // them.
             single_active_consumer: self.settings.single_active_consumer,
             priority_max: self.settings.priority_max,
             deduplicates: self.settings.deduplicates,
@@ -68,8 +69,9 @@ impl QueueMachine {
         self.drop_over_limits(usize::MAX);
     }
 
-    /// Starts or stops counting the size of messages for `x-max-length-bytes`. Only a new message's body and properties
-    /// are at hand. A message that came before there was a limit counts with the size of its whole publish payload.
+    /// Starts or stops counting the size of messages for `x-max-length-bytes`. The machine sees a message's body and
+    /// properties only when it is published. So a message that was published before the limit was set counts with the
+    /// size of its whole publish payload.
     fn recount_sizes(&mut self, is_limited: bool) {
         let messages: Vec<(u64, u32)> = {
             let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.len));

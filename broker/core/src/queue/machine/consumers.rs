@@ -8,11 +8,11 @@
 //! that it has missed. It is removed when its last delivery is settled.
 //!
 //! A consumer can read ahead of its prefetch limit while no other one competes with it for messages. With several
-//! consumers, messages that one of them has ahead would be missing at the others.
+//! consumers, the messages that one of them has read ahead could not go to the others.
 //!
 //! With a single active consumer, all others are on standby and get no messages. The next active consumer is the one
 //! with the highest priority, and among these the one that was attached first. In a quorum queue, a new consumer with a
-//! higher priority replaces the active one as soon as that has settled its deliveries.
+//! higher priority replaces the active one as soon as the active one has settled its deliveries.
 
 use std::collections::VecDeque;
 
@@ -23,8 +23,8 @@ use super::slab::Slab;
 /// Limits how far the queue sends ahead of a consumer without a prefetch limit: the number of deliveries that its
 /// session has not written to the client's socket.
 pub const UNWRITTEN_MAX: u64 = 2_000;
-/// The same in bytes, for all consumers. Each delivery counts as much as the largest one, because only their number is
-/// known.
+/// The limit in bytes for a consumer's deliveries that are not written to the socket yet, with or without a prefetch
+/// limit. The queue only knows the number of these deliveries, so it counts each with the size of the largest one.
 pub const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub(super) struct Consumer {
     pub(super) unsettled: u64,
     /// The consumer was cancelled and gets no more messages.
     pub(super) cancelled: bool,
-    /// The queue has a single active consumer, and this is not it, or it is about to be replaced.
+    /// With single active consumer: this consumer is not the active one, or is the active one but about to be replaced.
     pub(super) is_standby: bool,
     /// Whether the consumer is in a rotation. True if and only if it has credit.
     in_rotation: bool,
@@ -311,7 +311,7 @@ impl Consumers {
         self.join_rotation(slot);
     }
 
-    /// Must be called before a consumer is added.
+    /// Turns off the read-ahead of the queue's only consumer. Must be called before another consumer is added.
     fn end_read_ahead(&mut self) {
         if self.attached == 1 && self.active_consumers == ActiveConsumers::All {
             for consumer in self.all.values_mut() {
@@ -361,7 +361,7 @@ impl Consumers {
         delivery <= self.all[slot].attach.overtaken_through
     }
 
-    /// Records that `count` deliveries of a consumer were taken back, and none after its last one.
+    /// Records that `count` deliveries of a consumer were taken back, up to and including its latest delivery.
     pub(super) fn taken_back(&mut self, slot: u32, count: u64) {
         if let Some(consumer) = self.all.get_mut(slot) {
             consumer.attach.taken_back += count;

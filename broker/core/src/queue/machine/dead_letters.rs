@@ -100,8 +100,8 @@ impl DeadLetters {
             .map(|(id, dead_letter)| (*id, dead_letter))
     }
 
-    /// Creates an empty collection whose next dead letter has the number `next`. [`DeadLetters::restore`] adds the
-    /// others.
+    /// Creates an empty collection whose next dead letter has the number `next`. [`DeadLetters::restore`] then adds the
+    /// dead letters from the snapshot.
     pub(super) const fn with_next(next: u64) -> Self {
         Self {
             by_number: BTreeMap::new(),

@@ -1,4 +1,5 @@
-//! Frees large trees on another thread. They are no longer part of the machine's state, so no replica can observe it.
+//! Frees large trees on another thread. They are no longer part of the machine's state, so the time at which they are
+//! freed cannot affect any replica.
 
 /// Fewer records than this are not worth a thread.
 const RECORDS_MIN: usize = 100_000;

@@ -66,8 +66,8 @@ impl LiveEntries {
         }
     }
 
-    /// Removes all messages except some, for each of which `kept` has the index of its entry. The cost depends on the kept
-    /// messages and on the entries, but not on the removed messages.
+    /// Removes all messages except the kept ones. `kept` yields the log index of each message to keep. The cost depends
+    /// on the kept messages and on the entries, but not on the removed messages.
     pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
         self.flush();
         let before = std::mem::replace(&mut self.counts, BlockMap::new());

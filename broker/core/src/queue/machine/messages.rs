@@ -115,8 +115,8 @@ impl QueueMachine {
     }
 
     /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
-    /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of them
-    /// that comes back, and could then never be delivered.
+    /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of this
+    /// queue's own that is routed back here, and would then block its own delivery forever.
     fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
         if (len_max.is_none() && bytes_max.is_none()) || self.config.settings.overflow == Overflow::DropHead {
@@ -135,7 +135,7 @@ impl QueueMachine {
     /// Removes messages from the head of the queue while it exceeds a length limit.
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
-        // Expired messages must not push others out.
+        // Wait until all expired messages are removed, or they would count towards the limit and displace valid ones.
         if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
             && !self.has_expired_left()
         {
@@ -162,7 +162,7 @@ impl QueueMachine {
         }
     }
 
-    /// Removes expired messages from any position in the queue, as many as the entry can.
+    /// Removes expired messages from any position in the queue, up to the limit for one log entry.
     #[inline]
     pub(super) fn expire(&mut self) {
         while self.expired_left > 0
@@ -181,14 +181,14 @@ impl QueueMachine {
         }
     }
 
-    /// Whether the entry with this payload may leave expired messages to the next one.
+    /// Whether the entry with this payload may remove only some expired messages, and leave the rest to the next entry.
     pub(super) fn may_expire_in_steps(&self, payload: &[u8]) -> bool {
         !self.config.depends_on_ready()
             || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
     }
 
-    /// Whether so many messages have expired by `now_ms` that no entry should remove them all. The node's clock may
-    /// be behind the group's time, so the later one counts.
+    /// Whether so many messages have expired by `now_ms` that a single entry should not remove them all. The node's
+    /// clock may be behind the group's time, so the later of the two times is used.
     #[inline]
     pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
         self.attribute_index
@@ -348,8 +348,8 @@ impl QueueMachine {
         if self.ended {
             return None;
         }
-        // The timer requests only one entry per second for the same deadline. So if expired messages are left, the deadline
-        // is a new one after each entry.
+        // The timer requests only one entry per second for the same deadline. So if expired messages are left, move the
+        // deadline forward after each entry, to get the next entry at once.
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
@@ -415,9 +415,9 @@ impl QueueMachine {
         }
     }
 
-    /// Returns the deliveries of a consumer after number `after` to their original positions. Their client was not sent
-    /// them, so they do not count as deliveries of these messages. But if another consumer has received later messages
-    /// since, they do: that consumer may get them next, and would otherwise see first deliveries out of order.
+    /// Requeues a consumer's deliveries after number `after` at their original positions. The client never received
+    /// these messages, so they do not count as delivered. The exception is when another consumer has received later
+    /// messages since: that consumer may get the requeued ones next, and would see first deliveries out of order.
     pub(super) fn take_back(&mut self, consumer: u32, after: u64) {
         let unacked = self.unacked.len();
         let was_not_sent = |unacked: &Unacked| unacked.consumer == consumer && unacked.delivery > after;
@@ -439,7 +439,8 @@ impl QueueMachine {
         self.end_deliveries(first, last, wanted, Some(outcome));
     }
 
-    /// See [`Self::settle_matching`]; without an outcome, see [`Self::take_back`].
+    /// Settles the matching deliveries with `outcome` (see [`Self::settle_matching`]), or takes them back if `outcome`
+    /// is `None` (see [`Self::take_back`]).
     fn end_deliveries(&mut self, first: u64, last: u64, wanted: impl Fn(&Unacked) -> bool, outcome: Option<Outcome>) {
         let Self {
             unacked,

@@ -1,7 +1,7 @@
 //! The ready messages, sorted by priority and then by message number.
 //!
 //! Each priority has a level, which numbers its messages from 1. A level stores its messages in two parts, because most
-//! of them need less than requeued ones:
+//! messages were never delivered and need less memory than requeued ones:
 //!
 //! ```text
 //!   sparse: requeued messages, with delivery counts  <  dense: messages that were never delivered, without gaps
@@ -190,7 +190,7 @@ impl Ready {
         }
     }
 
-    /// The highest byte of the message numbers of a level, in its position.
+    /// The byte that identifies this priority's level, shifted to the top byte of a message number.
     fn priority_byte(&self, priority: u8) -> u64 {
         u64::from(priority ^ self.default_priority) << PRIORITY_SHIFT
     }

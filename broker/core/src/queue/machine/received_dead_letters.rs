@@ -18,7 +18,7 @@ pub(super) struct ReceivedFrom {
     pub(super) floor: u64,
     /// The numbers from `floor` on that were received.
     pub(super) numbers: BTreeSet<u64>,
-    /// The index of the log entry with the latest of them.
+    /// The index of the log entry with the latest dead letter from this source queue.
     pub(super) index: u64,
 }
 

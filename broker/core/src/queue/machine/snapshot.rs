@@ -289,7 +289,7 @@ impl QueueMachine {
         }
         base.into_iter().for_each(|level| write_level(level, &mut out));
 
-        // The position in the snapshot, by slot.
+        // Maps each session's slot to its position in the snapshot.
         let mut session_at = std::collections::BTreeMap::new();
         out.count(self.session_slots.len());
         for ((id, slot), at) in self.session_slots.iter().zip(0..) {
@@ -431,7 +431,7 @@ impl QueueMachine {
                 follows_tombstone = true;
                 continue;
             }
-            // After tombstones the same entry can continue.
+            // Log indexes must increase, but an index may repeat if tombstones lie between the entry's messages.
             if last_index >= Some(index.saturating_add(u64::from(follows_tombstone))) {
                 return Err(INVALID);
             }

@@ -39,7 +39,7 @@ pub struct Totals {
     pub delivered: u64,
     /// Messages that basic.get has returned.
     pub got: u64,
-    /// Deliveries of both kinds of messages that had been delivered before.
+    /// Deliveries, to consumers or by basic.get, of messages that had been delivered before.
     pub redelivered: u64,
     /// Messages that were acknowledged, or returned by basic.get without acknowledgement.
     pub acked: u64,
@@ -74,8 +74,8 @@ pub struct LocalTotals {
     pub delivered_no_ack: u64,
     /// Deliveries that were taken back, because the client was not sent them.
     pub taken_back: u64,
-    /// How many deliveries have followed to make up for these. They are not counted in reports, so that the reported
-    /// number never falls.
+    /// Later deliveries that are offset against `taken_back`. Reports leave these out instead of subtracting
+    /// `taken_back`, so that the reported number of deliveries never decreases.
     pub delivered_again: u64,
     /// Messages that basic.get without acknowledgement has returned.
     pub got_no_ack: u64,

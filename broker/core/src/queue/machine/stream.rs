@@ -81,9 +81,9 @@ impl Chunk {
 /// The number of messages that retention has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Dropped {
-    /// Because they were too old.
+    /// Messages dropped because they were too old.
     pub(super) expired: u64,
-    /// Because the stream exceeded its size limit.
+    /// Messages dropped because the stream exceeded its size limit.
     pub(super) over_limit: u64,
 }
 

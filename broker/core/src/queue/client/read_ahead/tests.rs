@@ -33,7 +33,7 @@ struct World {
     now_ms: u64,
     /// How long a commit takes.
     commit_ms: u64,
-    /// Entries that are not committed, with the time at which they are.
+    /// The uncommitted entries, each with the time at which it will commit.
     log: VecDeque<(u64, Vec<u8>)>,
     settled: BTreeSet<u64>,
     /// Each message has a publisher of its own.
@@ -237,7 +237,7 @@ fn received_in_a_second(prefetch: u32) -> usize {
 
 #[test]
 fn a_quick_client_gets_more_than_its_limit_per_commit() {
-    // One window for each commit would be 5,000.
+    // Without read-ahead, the client would get one prefetch window per commit: 5,000 messages.
     assert!(received_in_a_second(100) > 50_000, "{}", received_in_a_second(100));
     // Clients with a low limit want to share messages evenly.
     assert!(received_in_a_second(5) <= 250);
@@ -254,7 +254,7 @@ fn what_a_client_was_not_sent_returns_when_it_pauses() {
     assert!(world.unacked() > 200, "nothing was read ahead");
     (0..300).for_each(|_| world.step());
     assert_eq!(world.unacked(), 100);
-    // It gets the same messages later, in order and as if it had not had them before.
+    // The client later gets the messages that were taken back, in order and as first deliveries.
     world.settle(0, usize::MAX, Outcome::Ack);
     (0..50).for_each(|_| world.step());
     assert!(
@@ -317,7 +317,7 @@ enum Step {
         messages: usize,
         outcome: Outcome,
     },
-    /// All batches and events of a client that are on their way are lost, and it is told.
+    /// A client's batches and events in flight are lost, and its session is told of the loss.
     Lose {
         client: usize,
     },

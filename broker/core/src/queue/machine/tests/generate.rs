@@ -35,9 +35,10 @@ pub(super) enum Step {
     ReadAhead {
         number: u32,
         messages: u32,
-        /// The queue takes back this many of the consumer's deliveries, and those that it has not made yet.
+        /// The queue takes back this many of the consumer's latest deliveries, plus any that it makes before it applies
+        /// the command.
         take_back: Option<u64>,
-        /// As for `take_back`, but only when the session has ended.
+        /// Like `take_back`, but the queue takes these deliveries back only when the session has ended.
         unsent: Option<u64>,
     },
     Cancel {
@@ -129,7 +130,7 @@ fn options() -> impl Strategy<Value = Options> {
         })
 }
 
-/// An allowance, or with the remaining probability none.
+/// Generates an allowance with probability `chance`, otherwise `None`.
 fn allowance(chance: f64) -> impl Strategy<Value = Option<u32>> {
     proptest::option::weighted(chance, 0..4u32)
 }

@@ -293,7 +293,7 @@ impl World {
             }
             Step::Configure { later, config } => {
                 self.version += later;
-                // Policies cannot change these.
+                // Keep the settings that policies cannot change.
                 let config = Config {
                     kind: self.config.kind,
                     auto_delete: self.config.auto_delete,

@@ -1,7 +1,8 @@
 //! Admission control for connections that have not authenticated yet, on any port.
 //!
 //! Anybody who can reach a port can open connections, so their number is limited. Refusing new ones at the limit would
-//! let a stranger lock everybody out. Instead a new connection evicts the oldest one of the address that has the most.
+//! let a stranger lock everybody out. Instead a new connection evicts the oldest one from the address with the most
+//! connections.
 //!
 //! A connection is not evicted in its first second, so that a burst of honest clients waits in the listener's backlog
 //! and none of them fails. That grace period is suspended during a flood, which would otherwise keep the backlog full.

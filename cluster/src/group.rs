@@ -105,8 +105,8 @@ pub struct GroupCore<M: Machine> {
     learners: Vec<NodeId>,
     /// An upper bound for the index of the last applied membership change.
     last_change_index: u64,
-    /// The index of the probe entry of [`GroupCore::is_reconfiguration_durable`], and the voters that knew before it
-    /// that the change is committed.
+    /// The index of the probe entry of [`GroupCore::is_reconfiguration_durable`], and the voters that already knew the
+    /// membership change to be committed when the probe was appended.
     durability_probe: Option<(u64, Vec<NodeId>)>,
     /// This replica was removed while it was the leader, and has not seen a new leader since.
     was_removed_as_leader: bool,
@@ -124,7 +124,7 @@ pub struct GroupCore<M: Machine> {
     version: u16,
     role: Role,
     reported_role: Option<(Role, u64, u64)>,
-    /// Messages that must wait for the write with their number.
+    /// Raft messages that may be sent only after a write is persisted, with the number of that write.
     messages_after_write: VecDeque<(u64, Vec<Message>)>,
     /// The `Ready`s whose writes are in flight: the number and the last entry index of each.
     writes_in_flight: VecDeque<(u64, Option<u64>)>,
@@ -139,7 +139,7 @@ pub struct GroupCore<M: Machine> {
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
-    /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from it.
+    /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from the leader.
     leader_doubt_ticks: Option<u32>,
     /// Ticks without a leader until this replica stands for election.
     election_in_ticks: u64,
@@ -387,7 +387,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(self.payload_with_time(index)?.map(|(_, payload)| payload))
     }
 
-    /// The same, and its time: see [`Meta::time_ms`].
+    /// The timestamp (see [`Meta::time_ms`]) and the payload of an entry that is live or recent.
     pub fn payload_with_time(&mut self, index: u64) -> Result<Option<(u64, Bytes)>, Error> {
         let entry = self.raw.mut_store().entry(index)?;
         Ok(entry.and_then(|entry| {
@@ -529,13 +529,13 @@ impl<M: Machine> GroupCore<M> {
         let last_index = self.raw.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index {
             if message.commit <= self.raw.store().state.promised_index {
-                // The heartbeat is for an earlier replica on this node. The leader may not know that it was removed.
+                // The heartbeat is for an earlier replica on this node, whose removal the leader may not know of.
                 self.report_log_to(message.from);
                 return;
             }
             if last_index == 0 {
-                // Either the queue was deleted here and this node does not know that yet, or a disk loss went
-                // unnoticed.
+                // The leader expects entries, but the log is empty. Either the queue was deleted here and this node
+                // does not know that yet, or a disk loss went unnoticed.
                 self.detect_log_loss();
                 return;
             }
@@ -548,7 +548,7 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.may_campaign() {
-            // The leader transfer times out, and the old leader continues.
+            // Ignore the request to campaign. The leader transfer then times out, and the old leader continues.
             return;
         }
         let stands = matches!(
@@ -818,7 +818,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Whether this replica may campaign. When raft-rs campaigns, it reads the committed entries after its applied
-    /// index. While an installed snapshot is not persisted yet, those would lie before the start of the log.
+    /// index. While an installed snapshot is not persisted yet, those entries would lie before the start of the log.
     ///
     /// The log must also hold all entries that an earlier replica on this node has acknowledged.
     fn may_campaign(&self) -> bool {

@@ -223,7 +223,7 @@ pub enum Error {
         /// The operating system's error.
         reason: String,
     },
-    /// Another process, or this one, has it open.
+    /// The store is already open, in another process or in this one.
     #[error("the data directory {path} is in use by another process")]
     Locked {
         /// The directory.

@@ -39,7 +39,7 @@ pub const PAYLOAD_LEN_MAX: usize = 600 << 20;
 /// This node's identity, as used in the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The same on all nodes of the cluster.
+    /// The cluster's name, which is the same on all its nodes.
     pub cluster: String,
     /// This node's name, unique in the cluster.
     pub name: String,
@@ -49,7 +49,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// Identifies this node's data directory: the first incarnation that used it. 0 if unknown.
     pub data_dir_id: u64,
-    /// Where its peers reach it, `host:port`; empty: not known.
+    /// Where peers reach this node, as `host:port`; empty if not known.
     pub address: String,
     /// This node's view of the cluster, which it sends in every handshake.
     pub membership: Membership,
@@ -58,7 +58,7 @@ pub struct Identity {
     pub versions: Versions,
     /// The shared secret with which the cluster's nodes authenticate.
     pub secret: Secret,
-    /// Its clock, in milliseconds since 1970.
+    /// Reads this node's clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
 }
 
@@ -141,8 +141,8 @@ pub trait Inbox: Send + Sync + 'static {
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
     /// Envelopes to or from that node may have been lost. Those that [`Transport::send`] accepts after this call arrive
-    /// in order, or else both ends get another call. Each end gets it when its stream ends. The receiver gets one more
-    /// when the next stream opens, because the sender may have noticed the break later.
+    /// in order, or else both ends get another call. Each end gets a call when its stream ends. The receiver gets one
+    /// more when the next stream opens, because the sender may have noticed the break later.
     fn link_reset(&self, node: NodeId);
 
     /// The link to that node has opened, or has room again after a send was refused as full.
@@ -270,10 +270,10 @@ pub enum SnapshotError {
     /// The transfer made no progress for a long time.
     #[error("node {0} took nothing for {1} s")]
     Stalled(String, u64),
-    /// The peer refused it or failed to take it.
+    /// The peer refused the snapshot or failed to store it.
     #[error("node {0} refused it: {1}")]
     Refused(String, String),
-    /// Its source failed.
+    /// The sender failed to read the snapshot's parts.
     #[error("its source failed: {0}")]
     Source(BoxError),
     /// The transport has been shut down.

@@ -159,11 +159,12 @@ impl NumberRange {
 /// Identifies a dead letter by the queue in which it died. The queue that receives it uses this to drop duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// The queue in which the message died: its group, or after a forced recovery another number.
+    /// Identifies the source queue, which dead-lettered the message: its group id, or after a forced recovery a number
+    /// that is derived from the group id.
     pub group: u64,
-    /// The dead letter's number: that queue counts its dead letters from 1.
+    /// The dead letter's number: the source queue counts its dead letters from 1.
     pub id: u64,
-    /// That queue will not send dead letters with a lower number again, so receivers need not remember them.
+    /// The source queue will not send dead letters with a lower number again, so receivers need not remember them.
     pub floor: u64,
 }
 
@@ -519,7 +520,7 @@ impl BatchWriter {
 
     /// Completes the header and returns the encoded batch.
     pub fn finish(mut self) -> Bytes {
-        // `BufMut` only for the header, which is a slice of fixed length: see `buffer` on why not for the rest.
+        // Use `BufMut` only for the header, which is a slice of fixed length. Appending with it is slow: see `buffer`.
         use bytes::BufMut as _;
 
         let len = (self.bytes.len() - BATCH_HEADER_LEN) as u32;

@@ -4,7 +4,7 @@
 //! group's time continues from that timestamp and slews: it runs one part in [`EASE`] slower than the clock until the
 //! clock has caught up. So deadlines still expire after a clock was a year ahead, or was set back.
 
-/// While the group's time is ahead, it loses one millisecond in this many.
+/// While the group's time is ahead of the node's clock, it runs slower: by 1 ms in every `EASE` ms.
 const EASE: u64 = 100;
 
 /// The time of a group on the node that leads it.
@@ -43,7 +43,7 @@ impl Clock {
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
         let wait = time_ms.saturating_sub(self.time_ms());
         let eased = wait.saturating_mul(EASE).div_ceil(EASE - 1);
-        // Once the clock has caught up, the two are the same.
+        // Once the node's clock has caught up, it equals the group's time.
         self.at_ms.saturating_add(eased).min(time_ms.max(self.at_ms))
     }
 

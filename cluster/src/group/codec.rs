@@ -108,7 +108,7 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
     })
 }
 
-/// Bytes of the fence.
+/// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.
 const FENCE_LEN: usize = 8;
 
 /// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices of the envelope.
@@ -143,7 +143,7 @@ pub(super) fn encode<E>(
     Ok(out.freeze())
 }
 
-/// None if it is malformed.
+/// Decodes a Raft message with its payloads. Returns `None` if the bytes are malformed.
 pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
     let head_len = bytes.try_get_u32_le().ok()? as usize;
     if bytes.len() < head_len {

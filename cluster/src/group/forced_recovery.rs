@@ -87,7 +87,8 @@ impl<M: Machine> GroupCore<M> {
     /// The indexes of the live entries that the log does not hold, ascending. Reads every live entry.
     ///
     /// A snapshot is sent without the entries that were freed after it was taken, because the log that follows frees
-    /// them on the receiver too. If a forced recovery loses that log, they stay live, and the machine must be told.
+    /// them on the receiver too. If a forced recovery loses that log, the entries stay live, and the machine must be
+    /// told that they are missing.
     pub fn missing_live_entries(&mut self) -> Result<Vec<u64>, Error> {
         let mut missing = Vec::new();
         for index in self.machine.live().into_iter().flatten() {
@@ -123,7 +124,7 @@ fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64
         voters,
         learners: Vec::new(),
         recovery_epoch: placement_epoch,
-        // The replicas that relied on these promises are gone.
+        // Forget what an earlier replica on this node had acknowledged: the replicas that relied on it are gone.
         promised_index: 0,
         promised_term: 0,
         ..state.clone()

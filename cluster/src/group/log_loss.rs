@@ -485,7 +485,8 @@ impl<M: Machine> GroupCore<M> {
                 .is_ok_and(|recovery_epoch| recovery_epoch >= self.recovery_epoch())
             && let Some(members) = decode_members(payload).filter(|members| !members.voters.is_empty())
         {
-            // Any membership change in between carries its own list of the previous members.
+            // This replica knows no members, so it adopts those in the entry. They are current: a membership change in
+            // between lists the previous members too, so the replica would have learnt them from that change.
             self.set_members(&members);
             self.refresh_members(out);
             self.raw.mut_store().state.voters.clone_from(&self.members);

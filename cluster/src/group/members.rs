@@ -243,7 +243,7 @@ impl<M: Machine> GroupCore<M> {
                 ?kind,
                 "changes the members of a group"
             ),
-            // It is proposed again after the next event.
+            // The change is proposed again after the next event.
             Err(error) => tracing::debug!(group = self.group, %error, "a change of members was not proposed"),
         }
     }

@@ -206,7 +206,7 @@ impl<M: Machine> GroupShell<M> {
     /// Removes everything that the store holds of the group. The shell must not be used after it.
     pub fn drop_group(&mut self) {
         let writes = vec![Write::DropGroup { group: self.group }];
-        // A stopped writer has reported why; the node is on its way down.
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.io.writer.submit(Request {
             writes,
             sync: false,
@@ -223,7 +223,7 @@ impl<M: Machine> GroupShell<M> {
             group: self.group,
             number: 0,
         };
-        // A stopped writer has reported why; the node is on its way down.
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.io.writer.submit(Request {
             writes,
             sync: true,
@@ -268,7 +268,7 @@ impl<M: Machine> GroupShell<M> {
                         group: self.group,
                         number,
                     });
-                    // A stopped writer has reported why; the node is on its way down.
+                    // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
                     let _ = self.io.writer.submit(Request { writes, sync, done });
                 }
                 Effect::Machine(effect) => out.push(Output::Machine(effect)),

@@ -34,10 +34,10 @@ pub struct SnapshotStager {
 }
 
 impl SnapshotStager {
-    /// `incarnation` is that of the node's process: milliseconds since 1970.
+    /// Creates the stager. `incarnation` is the node's incarnation, a time in milliseconds since 1970.
     ///
-    /// Generations count up from its seconds, because a process stages fewer snapshots than seconds pass until the next
-    /// process starts. So each transfer normally gets a number that no earlier process has used.
+    /// Generation numbers count up from that time in seconds. On average, a node stages less than one snapshot per
+    /// second between two starts. So each transfer normally gets a number that no earlier process has used.
     pub fn new(store: Arc<dyn LogStore>, writer: Arc<dyn Submit>, incarnation: u64) -> Self {
         let first = u32::try_from(incarnation / 1_000 % u64::from(u32::MAX)).unwrap_or(1);
         Self {
@@ -64,8 +64,8 @@ impl SnapshotStager {
             return Err(Refused(format!("a snapshot of group {group} is under way already")));
         }
         let current = generation_in_use(&*self.store, group);
-        // The numbers repeat if the clock was set back between two processes. The generation in use must not be
-        // overwritten; what else an earlier process had staged was dropped when the replica was opened.
+        // Generation numbers repeat if the clock was set back between two processes. The generation in use must not be
+        // overwritten; any other generation that an earlier process had staged was dropped when the replica was opened.
         let generation = loop {
             let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
             if Some(generation) != current {

@@ -26,7 +26,8 @@ const RECENT_READS_MAX: usize = 4;
 /// Bytes after which the read cache keeps only its newest entry.
 const READ_CACHE_BYTES: usize = 2 << 20;
 
-/// How many full caches all groups together may hold. Beyond it, each keeps only a small part of its own.
+/// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it, each group shrinks its
+/// cache to a small fraction of the normal size.
 const FULL_CACHES_MAX: usize = 32;
 const SMALL_CACHE_PART: usize = 16;
 
@@ -38,7 +39,7 @@ pub struct CachesSize(AtomicUsize);
 pub(super) struct LogView {
     store: Arc<dyn LogStore>,
     group: GroupId,
-    /// Persisted beside the entries; `commit` lags behind raft's.
+    /// The replica state that is persisted beside the entries. Its `commit` lags behind the commit index in raft-rs.
     pub(super) state: ReplicaState,
     /// The contiguous end of the log, up to `last_index`.
     cache: VecDeque<LogEntry>,

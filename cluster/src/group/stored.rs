@@ -26,7 +26,7 @@ impl Io {
 
     /// Deletes everything that the store holds of the group. Its replica must not run.
     pub fn delete_stored(&self, group: GroupId) {
-        // A stopped writer has reported why; the node is on its way down.
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.writer.submit(Request {
             writes: vec![Write::DropGroup { group }],
             sync: false,
@@ -41,7 +41,7 @@ impl Io {
             group,
             number,
         };
-        // As above.
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.writer.submit(Request {
             writes: Vec::new(),
             sync: false,
@@ -58,7 +58,7 @@ impl Io {
             group,
             number: 0,
         };
-        // As above.
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.writer.submit(Request {
             sync: !writes.is_empty(),
             writes,

@@ -477,7 +477,7 @@ proptest! {
                     world.lose(lost);
                 }
                 2 => {
-                    // A false alarm.
+                    // The failure detector briefly reports a peer as down by mistake.
                     let (node, peer) = (NODES[world.pick(3)], NODES[world.pick(3)]);
                     world.event(node, Event::PeerDown(peer));
                     world.event(node, Event::PeerUp(peer));

@@ -36,16 +36,16 @@ pub struct Options {
     /// How many ticks an empty replica in the log-loss state waits before it bootstraps, even if its peers are empty
     /// too. Other nodes may still report that the group exists: see [`super::GroupCore::await_existing_group`].
     pub bootstrap_after_ticks: u64,
-    /// Kept with a new replica: see [`ReplicaState::placement_epoch`].
+    /// The placement epoch to store if the replica is new: see [`ReplicaState::placement_epoch`].
     pub placement_epoch: u64,
     /// The earliest placement epoch that can have added this replica. Additions with an older epoch were for an earlier
     /// replica on this node, and do not end the log-loss state.
     pub added_since_epoch: u64,
-    /// Kept with a new replica: see [`ReplicaState::recovery_epoch`].
+    /// The recovery epoch to store if the replica is new: see [`ReplicaState::recovery_epoch`].
     pub recovery_epoch: u64,
     /// The supported and the agreed entry version.
     pub versions: Versions,
-    /// Entries that no replica of the group applies, because the machine cannot. Every replica must be given the same.
+    /// The indexes of entries to skip, because the machine cannot apply them. Every replica must get the same list.
     pub skipped_entries: Vec<u64>,
     /// For tests: the machine panics when it applies an entry that contains these bytes.
     pub panics_on: Option<Bytes>,
@@ -126,7 +126,7 @@ pub enum Event {
     SnapshotSent {
         /// The receiver.
         to: NodeId,
-        /// Whether it arrived whole.
+        /// Whether the whole snapshot arrived.
         ok: bool,
     },
     /// Hand leadership to a voter. See [`super::GroupCore::transfer_leadership`].
@@ -150,11 +150,12 @@ pub enum Effect<E> {
         /// Encoded, opaque to the transport.
         message: Bytes,
     },
-    /// Work for the writer. `number` comes back as [`Event::Persisted`] when it and all before it are stored.
+    /// Work for the writer. `number` comes back as [`Event::Persisted`] when this write and all earlier ones are
+    /// stored.
     Write {
-        /// All or nothing.
+        /// The changes to the store, which are written atomically.
         writes: Vec<Write>,
-        /// Whether it must be on disk before it is reported.
+        /// Whether the writes must be synced to disk before they are reported as persisted.
         sync: bool,
         /// `None` if no [`Event::Persisted`] is needed.
         number: Option<u64>,

@@ -27,7 +27,7 @@ use crate::GroupId;
 
 mod upkeep;
 
-/// Grows when an older build could no longer read what this one writes.
+/// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
 pub const FORMAT_VERSION: u32 = 2;
 /// The oldest format that this build reads. Unreleased builds wrote format 1, whose entries have other encodings.
 const FORMAT_VERSION_MIN: u32 = 2;
@@ -51,7 +51,8 @@ const BLOB_MIN: u64 = 512;
 /// The size of a blob file. Kept small, because a file system with online discard blocks all syncs while it discards a
 /// deleted file's blocks.
 const BLOB_FILE: u64 = 6 * MIB as u64;
-/// Larger than the memtables, so that they trigger flushes and the write-ahead log does not.
+/// The size limit for the write-ahead log. It is larger than the memtables, so that flushes are triggered by full
+/// memtables and not by this limit.
 const WAL_BYTES_MAX: u64 = 128 * MIB as u64;
 const OPEN_FILES_MAX: i32 = 512;
 /// An alignment that is sufficient for direct IO on every file system.

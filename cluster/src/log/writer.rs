@@ -51,9 +51,9 @@ impl Request {
 pub struct Done {
     /// Called on the writer's thread.
     pub listener: Arc<dyn Persisted>,
-    /// Passed through.
+    /// The group to pass to `listener`.
     pub group: GroupId,
-    /// Passed through.
+    /// The number to pass to `listener`; opaque to the writer.
     pub number: u64,
 }
 

@@ -115,7 +115,7 @@ pub(super) fn accept(
             };
             let (ticket, eviction) = unproven.admit(peer.ip()).await;
             if stream.set_nodelay(true).is_err() {
-                // It is closed already.
+                // The connection is closed already.
                 continue;
             }
             let meter = Arc::new(Meter {

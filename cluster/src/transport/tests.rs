@@ -424,7 +424,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The child process may have exited already.
         let _ended = self.0.kill();
         let _status = self.0.wait();
     }
@@ -495,7 +495,7 @@ fn adding_and_removing_a_peer_leaves_other_links_open() {
     let seen = r2.wait_for(&Seen::Envelope(1, envelope(9, 10)));
     assert_eq!(seen.iter().filter(|seen| **seen == Seen::Writable(1)).count(), 1);
     assert!(!seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_))));
-    // With another data directory it is another node.
+    // With a new data directory, n3 counts as a new node.
     let at3 = free();
     let anew = Identity {
         data_dir_id: 2,

@@ -73,7 +73,7 @@ fn a_deadline_approaches_while_the_leader_is_idle() {
     let mut alone = Single::open(&store, &Versions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
-    // The next leader's clock is an hour behind, and is asked every ten seconds.
+    // The next leader's clock is an hour behind. The test converts the deadline to its local time every ten seconds.
     let mut alone = Single::open(&store, &Versions::default());
     alone.lead();
     let due = 10 * HOUR + 60_000;

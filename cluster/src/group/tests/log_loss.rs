@@ -259,7 +259,7 @@ fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
         world.write(3);
     }
     world.crash(3);
-    // Its reports were lost.
+    // Node 3's log reports are lost.
     world.packets.clear();
     world.open(3);
     assert!(world.members_of(3).is_empty());
@@ -338,14 +338,14 @@ fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
         world.event(1, Event::Campaign);
         world.heal();
         assert!(world.propose(4));
-        // With placement epoch 1.
+        // Node 4 is added with placement epoch 1.
         world.become_of(&[1, 2, 3, 4]);
         world.may_have_lost_log = true;
         world.added_since_epoch = added_since_epoch;
         world.lose_disk(4);
         world.open(4);
         let leader = world.leader();
-        // Its readmission entry is not committed.
+        // Only the leader and node 4 communicate, so node 4's readmission entry is not committed.
         for _ in 0..4 {
             for node in [leader, 4] {
                 world.event(node, Event::Tick);
@@ -506,7 +506,7 @@ fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
         world.settle_between(1, 3);
     }
     assert!(world.core(3).status().last_index >= world.core(2).status().commit);
-    // Then it hears from node 2, which assumes that it still has its log.
+    // Then node 3 hears from node 2, which assumes that node 3 still has its log.
     world.event(2, Event::LinkReset(3));
     world.packets.retain(|(from, to, _)| (*from, *to) == (2, 3));
     while !world.packets.is_empty() {

@@ -365,7 +365,7 @@ fn a_candidate_with_possible_log_loss_gets_no_vote() {
     for node in [4, 5] {
         world.join(node);
     }
-    // They send no log reports either, as long as they get no tick.
+    // The new replicas get no ticks, so they send no log reports either.
     for _ in 0..20 {
         world.settle();
         for node in NODES {
@@ -411,7 +411,7 @@ proptest! {
                     world.lose(lost);
                 }
                 2 => {
-                    // A false alarm.
+                    // The failure detector briefly reports a peer as down by mistake.
                     let (node, peer) = (world.any(), world.any());
                     world.event(node, Event::PeerDown(peer));
                     world.event(node, Event::PeerUp(peer));

@@ -174,7 +174,7 @@ impl World {
         world
     }
 
-    /// Three new stores, and a replica on each.
+    /// Creates three stores, and opens a replica on each.
     pub(super) fn begin(&mut self) {
         for node in NODES {
             let store = Arc::new(MemoryStore::new());
@@ -309,7 +309,7 @@ impl World {
                         .map(|n| store.snapshot_chunk(GROUP, state.generation, state.snapshot_index, n))
                         .collect::<Result<Option<Vec<_>>, _>>()
                         .expect("a healthy store");
-                    // Not yet written: the transfer fails and is tried again.
+                    // If the snapshot is not written yet, the transfer fails and is tried again.
                     let Some(chunks) = chunks else {
                         self.event(node, Event::SnapshotSent { to, ok: false });
                         continue;

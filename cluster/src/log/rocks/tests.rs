@@ -136,7 +136,7 @@ fn a_killed_process_leaves_every_write() {
         Ok(expected.clone())
     );
     assert_eq!(reopened.state(1), Ok(Some(state(90))));
-    // The same after a clean shutdown.
+    // The entries also survive a clean shutdown.
     drop(reopened);
     let again = copy.open().expect("the closed store");
     assert_eq!(LogStore::entries(&again, 1, 1, 0..u64::MAX, usize::MAX), Ok(expected));

@@ -18,10 +18,12 @@
 
 use std::time::Duration;
 
-/// A sync this short is not worth waiting for: the thread would sleep longer than intended.
+/// If syncs are faster than this, the writer does not wait for more requests: the thread would oversleep so short a
+/// wait.
 const SYNC_MIN: Duration = Duration::from_micros(200);
 
-/// The longest wait. A write can also take long because the store is busy.
+/// The longest wait for more requests. The wait follows the duration of the last sync, which can be long just because
+/// the store was busy.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 /// How long a large batch should take.
 const BATCH_TIME: Duration = Duration::from_millis(10);
@@ -164,7 +166,7 @@ mod tests {
         for (speed, latency, expected_ms) in [
             (100e6, 1e-3, 9..12),
             (300e6, 10e-3, 30..42),
-            // Even the smallest batch takes longer.
+            // On this slow disk, even a batch of the minimum size takes longer than `BATCH_TIME`.
             (20e6, 0.0, 13..60),
             (1e9, 0.0, 8..9),
         ] {

@@ -116,9 +116,9 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
         prove(&n1.secret, Role::Caller, Purpose::Link, &ours, &theirs),
         // The callee's proof instead of the caller's.
         prove(&n2.secret, Role::Callee, Purpose::Link, &ours, &theirs),
-        // For another purpose.
+        // A proof for a stream with another purpose.
         prove(&n2.secret, Role::Caller, Purpose::Snapshot, &ours, &theirs),
-        // For another hello.
+        // A proof that covers another hello.
         prove(&n2.secret, Role::Caller, Purpose::Link, &more, &theirs),
         Bytes::new(),
         prove(&n2.secret, Role::Caller, Purpose::Link, &ours, &theirs).slice(..31),
@@ -146,7 +146,7 @@ fn a_forgotten_node_is_told_only_after_it_has_authenticated() {
     assert_eq!(both(&old, &n2), Err(Refusal::Forgotten("n4".to_owned())));
     let stranger = identity("n4", 4, "guess");
     assert_eq!(both(&stranger, &n2), Err(Refusal::Secret("n4".to_owned())));
-    // With a new data directory it counts as a new, unknown node.
+    // With a new data directory, n4 counts as a new, unknown node.
     let new = Identity {
         data_dir_id: 6,
         ..identity("n4", 4, "s")
@@ -187,16 +187,16 @@ fn a_callee_in_the_middle_is_refused() {
     let (at, answer) = Callee::new(&mallory, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
-    // It reflects the caller's proof.
+    // The attacker reflects the caller's proof.
     assert_eq!(from.proof(&proof), secret());
-    // It passes the hello on to another node, and that node's hello back.
+    // The attacker relays the caller's hello to another node, and that node's hello back to the caller.
     let from = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (_, answer) = Callee::new(&n3, Purpose::Link, from.hello(), &Three).expect("a good hello");
     assert_eq!(
         from.answer(answer).map(drop),
         Err(Refusal::Other("n2".to_owned(), "n3".to_owned(), 3))
     );
-    // The same, with the name changed on the way: the other node does not accept the proof.
+    // The attacker relays the hellos and changes the callee's name on the way: the callee does not accept the proof.
     let from = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n3, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| {
@@ -205,13 +205,13 @@ fn a_callee_in_the_middle_is_refused() {
     });
     let (_, proof) = from.answer(answer).expect("it looks like n2");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
-    // It tampers with the real n2's hello, for example with its view of the cluster.
+    // The attacker tampers with the real n2's hello, for example with its view of the cluster.
     let from = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n2, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| hello.lists_you = Some(false));
     let (_, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
-    // It replays what the real n2 has said in an earlier handshake.
+    // The attacker replays what the real n2 has said in an earlier handshake.
     let earlier = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n2, Purpose::Link, earlier.hello(), &Three).expect("a good hello");
     let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");

@@ -17,7 +17,7 @@ impl Proxy {
         let address = listener.local_addr().expect("bound");
         let open = Arc::new(Mutex::new(Vec::new()));
         let kept = Arc::clone(&open);
-        // Ends with the test's process.
+        // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for from in listener.incoming().flatten() {
                 let Ok(to) = TcpStream::connect(to) else { continue };
@@ -32,7 +32,7 @@ impl Proxy {
                                 break;
                             }
                         }
-                        // The other end may have closed it.
+                        // Ignore errors: the other end may have closed the connection already.
                         let _closed = (sink.shutdown(Shutdown::Both), source.shutdown(Shutdown::Both));
                     });
                 }

@@ -15,7 +15,7 @@ use warren_core::amqp::{Header, Method, Output, output};
 use warren_core::queue::machine::{Arguments, Config, QueueMachine};
 use warren_proto::queue::Attach;
 use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system};
-// The harness names this crate's modules by `crate::`.
+// The included harness refers to these modules as `crate::...`, so they are imported here.
 use warren_runtime::{alarms, connection, direct_reply, directory, queue, session};
 
 #[path = "../src/connection/tests/harness.rs"]
@@ -115,7 +115,7 @@ fn records(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Publishes, deliveries to a consumer and their acknowledgement, in entries of their own.
+/// Measures the queue machine: publishes, their delivery to a consumer, and their acknowledgement in a separate entry.
 fn queues(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("queue");
     group.throughput(Throughput::Elements(COUNT as u64));

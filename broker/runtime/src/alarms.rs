@@ -1,11 +1,11 @@
 //! Memory and disk alarms, as in RabbitMQ: while any node of the cluster has an alarm, connections that publish are
 //! blocked.
 //!
-//! Each node measures its memory and free disk space once a second, and more often the less is left. It reports to the
-//! other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
+//! Each node measures its memory and free disk space once a second, and more often as it nears a limit. It reports to
+//! the other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
 //!
-//! What was accepted before an alarm still has to be written. So the faster a node writes, the earlier its disk alarm
-//! comes: see [`WriteRate`]. A node that runs out of space all the same starts again when there is some: see
+//! Messages that were accepted before an alarm still have to be written. So the faster a node writes, the earlier it
+//! raises its disk alarm: see [`WriteRate`]. A node whose disk fills up anyway restarts once space is free: see
 //! `reserve.rs`.
 //!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
@@ -116,7 +116,7 @@ pub enum Watermark {
 }
 
 impl Watermark {
-    /// In bytes, if `total` is known or not needed.
+    /// The limit in bytes. `None` if the limit is relative and the `total` memory is unknown.
     pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
         match self {
             Self::Part(part) => Some(total()? / 1_000 * u64::from(part)),
@@ -125,7 +125,7 @@ impl Watermark {
     }
 }
 
-/// A node's resources, in bytes. `None` if the operating system does not tell; that triggers no alarm.
+/// A node's resources, in bytes. A value that the operating system does not report is `None`, and triggers no alarm.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub memory: Option<u64>,
@@ -152,8 +152,8 @@ impl Usage {
     }
 }
 
-/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`]. The alarm would end
-/// at once if it only depended on the current rate.
+/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`]. A disk alarm based
+/// on the current rate would end as soon as it had blocked the publishers.
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteRate {
     /// At the last measurement: the number of bytes that were written since the start, and the time in milliseconds.
@@ -163,10 +163,10 @@ struct WriteRate {
 
 impl WriteRate {
     const HALF_LIFE_MS: u64 = 5_000;
-    /// Over a shorter time, a single flush would count as a high rate.
+    /// The shortest measuring interval. Over a shorter one, a single flush would count as a high rate.
     const INTERVAL_MS: u64 = 1_000;
 
-    /// Takes the number of bytes that were written since the start.
+    /// Updates the rate. `written` is the number of bytes written since the process started.
     fn measure(&mut self, written: u64, now_ms: u64) {
         let Some((before, since_ms)) = self.last else {
             self.last = Some((written, now_ms));
@@ -313,7 +313,7 @@ impl Alarms {
             state.write_rate.measure(written, now_ms);
         }
         state.disk_margin = match state.disk_free {
-            // The operator wants no alarm.
+            // A limit of 0 disables the disk alarm, so no margin is added.
             0 => 0,
             _ => state.write_rate.rate.saturating_mul(WRITE_MARGIN_S).min(margin_max),
         };

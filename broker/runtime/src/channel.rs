@@ -103,7 +103,7 @@ pub(crate) struct Channel {
     waiting: Option<Waiting>,
     /// Frames that were received while the channel was waiting.
     held: VecDeque<Frame>,
-    /// Its last message is too large to be sent to all its queues at once, and some are still missing.
+    /// The last published message is too large to send to all its queues at once, and some have not got it yet.
     is_fanning_out: bool,
     /// Class and method id of the method being handled or waited for, for channel.close or connection.close.
     method: (u16, u16),
@@ -121,7 +121,7 @@ pub(crate) struct Channel {
     is_rebalancing: bool,
     /// Consumer ids by consumer tag.
     consumers: BTreeMap<ShortStr, u32>,
-    /// Its consumer of direct replies.
+    /// The channel's consumer of direct replies.
     replies: Option<Replies>,
     /// The queue that was declared last: an empty queue name stands for it.
     last_queue: Option<QueueName>,
@@ -184,7 +184,7 @@ impl Channel {
         self.waiting.is_some() || self.is_fanning_out || self.is_committing()
     }
 
-    /// Its last message was sent to all its queues.
+    /// Records that the channel's last published message has been sent to all its queues.
     pub(crate) fn fanned_out(&mut self) {
         self.is_fanning_out = false;
     }
@@ -520,12 +520,12 @@ impl Channel {
         self.ledger.close(&mut client.session, consumers, Settlement::Reject);
     }
 
-    /// Its counters since it was opened.
+    /// The channel's counters since it was opened.
     pub(crate) fn tally(&self) -> &ChannelTally {
         self.ledger.tally()
     }
 
-    /// Its counters and gauges, for the node's statistics.
+    /// The channel's counters and gauges, for the node's statistics.
     pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
         let info = self.describe();
         let (messages_uncommitted, acks_uncommitted) = info.transaction.unwrap_or_default();
@@ -540,7 +540,7 @@ impl Channel {
         self.ledger.report(quota, gauges)
     }
 
-    /// Its state, for listings.
+    /// The channel's state, for listings.
     pub(crate) fn describe(&self) -> ChannelInfo {
         ChannelInfo {
             number: self.id.number,

@@ -1,11 +1,11 @@
 //! The node's clock: the wall-clock time at process start plus the elapsed time, including system suspend.
 //!
-//! It does not jump when the wall clock is set, so that cannot trigger deadlines. Instead it slews towards the wall
+//! Setting the wall clock causes no jump, and so triggers no deadlines. Instead the node's clock slews towards the wall
 //! clock by at most one part in [`SLEW_DIVISOR`].
 //!
-//! A node that was started with a wrong wall clock uses the time of the other nodes. They tell it theirs before it can
-//! lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it leads to
-//! other replicas, see `queue/placement.rs`.
+//! A node that was started with a wrong wall clock uses the time of the other nodes. They report their time before it
+//! can lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it
+//! leads to other replicas, see `queue/placement.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::time::{ClockId, clock_gettime};
 use warren_cluster::NodeId;
 
-/// The clock is slewed by at most 1 ms in this many.
+/// The clock is slewed by at most 1 ms per this many elapsed milliseconds.
 const SLEW_DIVISOR: i64 = 100;
 /// How often the wall clock is sampled, in milliseconds.
 const SAMPLE_MS: u64 = 100;
@@ -39,13 +39,14 @@ pub(crate) fn now_ms() -> u64 {
     own_ms().saturating_add_signed(CORRECTION_MS.load(Ordering::Relaxed))
 }
 
-/// What this node's clock says, even if it is wrong.
+/// This node's own time, without the correction towards the other nodes' clocks.
 pub fn own_ms() -> u64 {
     let (start_ms, clock) = &*CLOCK;
     let passed_ms = up_ms().saturating_sub(*start_ms);
     match CORRECTION_MS.load(Ordering::Relaxed) {
         0 => clock.read(passed_ms, wall_ms),
-        // Once the wall clock is repaired, slewing towards it would move the corrected time away from the others'.
+        // Do not slew while a correction applies: if the wall clock were repaired, slewing towards it would move the
+        // corrected time away from the other nodes' time.
         _ => clock.time(passed_ms),
     }
 }
@@ -54,7 +55,8 @@ pub fn own_ms() -> u64 {
 pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
-    // Two nodes cannot tell whose clock is right. A correction from before the others were forgotten stays.
+    // Two nodes cannot tell whose clock is right. If the cluster was larger before, the correction from that time stays
+    // in force.
     if others.len() < 2 {
         return BTreeSet::new();
     }
@@ -109,7 +111,7 @@ fn correction(others: &BTreeMap<NodeId, i64>) -> i64 {
 /// The system's uptime, including suspend.
 fn up_ms() -> u64 {
     let up = clock_gettime(ClockId::Boottime);
-    // Neither is ever negative.
+    // The casts are safe: the uptime's seconds and nanoseconds are never negative.
     up.tv_sec.cast_unsigned() * 1_000 + up.tv_nsec.cast_unsigned() / 1_000_000
 }
 

@@ -63,7 +63,7 @@ mod tls;
 const REFUSED_MS: u64 = 3_000;
 /// Maximum wait for connection.close-ok, and for the client to read the last output.
 const CLOSE_OK_MS: u64 = 10_000;
-/// What opening a channel counts towards [`TURN_STEPS_MAX`].
+/// The cost of opening a channel, in steps that count towards [`TURN_STEPS_MAX`].
 const CHANNEL_OPEN_STEPS: u32 = 200;
 /// Maximum frame size before tuning. connection.start-ok with many client properties must fit.
 const FRAME_MAX_UNTUNED: u32 = 64 << 10;
@@ -151,7 +151,7 @@ pub struct Connection {
     unread: HeldMemory,
     /// When the output was last empty.
     unread_since_ms: u64,
-    /// The memory of its channels and consumers after the last turn.
+    /// The memory of the connection's channels and consumers after the last turn.
     opened_bytes: usize,
     requests: requests::Requests,
     /// The channel of the last frame.
@@ -173,7 +173,7 @@ pub struct Connection {
     /// The negotiated heartbeat interval; 0: no heartbeats.
     heartbeat_ms: u64,
     channel_max: u16,
-    /// Whom the client says it is, while its password is being checked.
+    /// The identity that the client claims, kept while its password is being checked.
     identity: Option<handshake::Identity>,
     /// The SASL mechanism of the login; empty until it has succeeded.
     mechanism: &'static str,
@@ -658,7 +658,7 @@ impl Connection {
             Ending::No | Ending::Done => None,
         };
         let report = self.client.session.tally.pace.next_check_ms();
-        // Other connections can free or use up the node's memory, and this one is not told.
+        // Poll the node's memory usage, because other connections change it without notifying this one.
         let depends_on_node = !self.client.output.is_empty() || self.buffers.exceeded_limit().is_some();
         let memory = depends_on_node.then_some(now_ms + TICK_MS);
         [

@@ -54,7 +54,7 @@ pub fn contain<T>(part: impl FnOnce() -> T) -> Result<T, Panic> {
     result.map_err(|payload| Panic::new(&*payload))
 }
 
-/// The same for a future.
+/// Awaits `part`. If it panics, the process continues and the panic is returned.
 pub async fn contain_future<F: Future>(part: F) -> Result<F::Output, Panic> {
     let mut part = pin!(part);
     std::future::poll_fn(|context| match contain(|| part.as_mut().poll(context)) {

@@ -1,6 +1,6 @@
 //! Direct reply-to: a requester consumes from `amq.rabbitmq.reply-to`. Replies are published to a generated name that
-//! stands in its requests, and go straight to its channel. There is no queue behind that name, nothing is stored, and a
-//! reply is delivered at most once.
+//! the requests carry, and go straight to the requester's channel. There is no queue behind that name, nothing is
+//! stored, and a reply is delivered at most once.
 //!
 //! ```text
 //! publish, reply_to: amq.rabbitmq.reply-to ──▶ rewritten to amq.rabbitmq.reply-to.<token> ──▶ replier
@@ -10,8 +10,9 @@
 //! The token says where the requester is and contains a secret, so only those who have received a request can reply.
 //! The name becomes invalid when the consumer is cancelled or its channel or connection closes.
 //!
-//! A reply is *in transit* until a link has sent it or the requester's connection has taken it from its mailbox. A replier
-//! with too much in transit is not read. Otherwise it would fill the link, and Raft messages would wait behind its replies.
+//! A reply is *in transit* until a link has sent it or the requester's connection has taken it from its mailbox. The
+//! node stops reading the socket of a replier with too many bytes in transit. Otherwise the replier would fill the
+//! link, and Raft messages would wait behind its replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -94,7 +95,7 @@ pub struct Reply {
     pub properties: Bytes,
     /// The message's body.
     pub body: Bytes,
-    /// Counts it as in transit for its replier; `None` if that is on another node.
+    /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another node.
     pub in_transit: Option<CountGuard>,
 }
 
@@ -105,11 +106,11 @@ pub struct AcceptedReply {
     pub channel: ChannelId,
     /// The message.
     pub reply: Reply,
-    /// Counts it towards [`UNREAD_MAX`] until it was written to the socket.
+    /// Counts the reply towards [`UNREAD_MAX`] until it was written to the socket.
     pub guard: CountGuard,
 }
 
-/// Counts a reply's bytes until it is dropped.
+/// Keeps a reply's bytes in a counter until the guard is dropped.
 #[derive(Debug)]
 pub struct CountGuard {
     count: Arc<AtomicUsize>,

@@ -49,7 +49,7 @@ pub enum SessionEvent {
     Leader {
         /// The queue's group.
         group: GroupId,
-        /// Where it is now.
+        /// The queue's current leader.
         leader: Leader,
     },
     /// Most replicas of a watched queue have crashed, and stay down.
@@ -64,7 +64,7 @@ pub enum SessionEvent {
     },
     /// A user or a vhost was deleted: its connections must be closed.
     Deleted(Deleted),
-    /// A direct reply for one of its channels.
+    /// A direct reply for one of the connection's channels.
     Reply(Box<AcceptedReply>),
     /// Another node's answer to a channel's query whether a direct reply-to requester exists.
     ReplyQueueIs {
@@ -93,7 +93,7 @@ pub enum Deleted {
     Vhost(VhostName),
 }
 
-/// The limit for session ends that are resent until their queues acknowledge them.
+/// The maximum number of pending "session ended" notices. Each is resent until its queue acknowledges it.
 const ENDING_MAX: usize = 65_536;
 
 /// Where a queue's commands go.
@@ -147,7 +147,7 @@ struct Ended {
     certain: u64,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
-    /// The latest incarnation that was marked alive, and the number below which its sessions have ended.
+    /// The latest incarnation that was marked alive, and the session number below which its sessions have ended.
     returned: (u64, u64),
 }
 
@@ -395,10 +395,10 @@ impl Directory {
         }
     }
 
-    /// Tells a queue that a session of this node has ended, and forgets that it watched.
+    /// Tells a queue that a session of this node has ended, and unsubscribes the session from its leader changes.
     ///
-    /// This is repeated until the queue acknowledges it. If too many ends are pending already, the queue's leader finds
-    /// out when it next compares its sessions with this node.
+    /// The notice is resent until the queue acknowledges it. If too many notices are pending already, the queue's
+    /// leader finds the ended session when it next compares its sessions with this node.
     pub fn end_session_in(&self, group: GroupId, session: SessionId) {
         {
             let mut ending = self.ending();
@@ -508,7 +508,7 @@ impl Directory {
             .collect()
     }
 
-    /// Hands something to the group's actor on this node; dropped if there is none or its mailbox is full.
+    /// Sends a message to the group's actor on this node. Drops it if there is no actor or its mailbox is full.
     pub fn deliver(&self, group: GroupId, message: Inbound) {
         if let Some(mailbox) = self.mailbox(group)
             && mailbox.offer(message).is_err()
@@ -551,7 +551,7 @@ impl Directory {
         let Some(entry) = groups.get_mut(&group) else { return };
         entry.crashed.insert(node);
         if entry.leader == Some(node) {
-            // The sessions ask for another leader, and every replica answers.
+            // Clearing the leader makes the sessions ask who leads now, and every replica answers that query.
             entry.leader = None;
             self.notify(group, entry);
         }
@@ -568,8 +568,8 @@ impl Directory {
         }
     }
 
-    /// This node's replica of the group has crashed and stays down, or has started again after that (`is_over`): tells
-    /// `to`, or all nodes.
+    /// Tells the node `to`, or all nodes, that this node's replica of the group has crashed and stays down, or that it
+    /// has restarted after such a crash (`is_over`).
     pub fn announce_crash(&self, group: GroupId, is_over: bool, to: Option<NodeId>) {
         let nodes = match to {
             Some(node) => vec![node],
@@ -584,7 +584,7 @@ impl Directory {
         }
     }
 
-    /// A node that led groups is not reachable: its queues' sessions wait for the next leader.
+    /// Clears the leader of the groups that an unreachable node led. Their sessions wait for the next leader.
     pub fn node_down(&self, node: NodeId) {
         let mut groups = self.groups();
         for (group, entry) in groups.iter_mut() {
@@ -595,7 +595,7 @@ impl Directory {
         }
     }
 
-    /// What was sent to or by that node may be lost: its queues' sessions send again.
+    /// Tells the sessions of the queues that `node` leads to resend, because messages on its link may have been lost.
     pub fn link_reset(&self, node: NodeId) {
         let groups = self.groups();
         for (group, entry) in groups.iter() {
@@ -662,7 +662,8 @@ impl Directory {
         }
     }
 
-    /// A node has no replica of that group, and cannot lead it: asks the others who does.
+    /// Handles a node's report that it has no replica of the group. If that node was recorded as the leader, asks the
+    /// other nodes who leads.
     pub fn no_replica(&self, node: NodeId, group: GroupId) {
         {
             let mut groups = self.groups();
@@ -729,14 +730,14 @@ impl Directory {
         }
     }
 
-    /// Queues an envelope, or hands it back where the link is full.
+    /// Queues an envelope on the link to `node`. Returns the envelope if the link is full.
     pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
         self.transport
             .send(node, envelope)
             .map_err(|error| error.into_envelope())
     }
 
-    /// Builds an envelope and queues it in the same way.
+    /// Builds an envelope and queues it with [`Directory::post_envelope`].
     pub fn post(&self, node: NodeId, port: Port, to: u64, payload: Bytes) -> Result<(), Envelope> {
         self.post_envelope(node, Envelope { port, to, payload })
     }

@@ -10,18 +10,18 @@ use std::path::Path;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
-/// 512 for the store, 64 for unauthenticated connections to the cluster port, and the rest for the links to other nodes
-/// and the node's own files.
+/// File descriptors that clients cannot use: 512 for the store, 64 for unauthenticated connections to the cluster port,
+/// and the rest for the links to other nodes and the node's own files.
 const RESERVED: u64 = 672;
-/// Clients get at least this many, even if the limit is too low.
+/// Clients get at least this many file descriptors, even if the process's limit is too low for that.
 const FOR_CLIENTS_MIN: u64 = 128;
 
-/// How many sockets of each kind may be open, so that all together leave the reserved files alone.
+/// How many sockets of each kind may be open, so that together they never use the reserved file descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sockets {
     /// AMQP connections.
     pub amqp: usize,
-    /// AMQP connections beyond their limit, which are only accepted to be told so.
+    /// AMQP connections beyond the connection limit, which are accepted only to send them an error.
     pub refused: usize,
     /// Closed AMQP connections whose clients have not closed their sockets yet.
     pub lingering: usize,
@@ -29,12 +29,12 @@ pub struct Sockets {
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
     pub http: usize,
-    /// Sessions of the HTTP API. They have no sockets, so the two files that are set aside for each are a margin.
+    /// Sessions of the HTTP API. They have no sockets, so the two descriptors set aside for each are spare.
     pub internal: usize,
 }
 
 impl Sockets {
-    /// For the file limit of this process.
+    /// Derives the socket limits from this process's file descriptor limit.
     pub fn of_process() -> Self {
         Self::within(limit_now())
     }
@@ -86,8 +86,8 @@ fn limit_now() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// From now on, files that this process creates can only be read by its user. The same for what is in `directory`, which
-/// holds messages and password hashes.
+/// From now on, files that this process creates can only be read by its user. Also denies other users access to
+/// `directory`, which holds messages and password hashes.
 pub fn keep_private(directory: &Path) -> io::Result<()> {
     umask(Mode::RWXG | Mode::RWXO);
     let mode = fs::metadata(directory)?.permissions().mode();

@@ -77,12 +77,12 @@ impl Service {
 #[derive(Clone)]
 pub struct Inside {
     shared: Shared,
-    /// One for each session.
+    /// Limits the number of sessions: each holds one permit.
     permits: Arc<Semaphore>,
 }
 
 impl Inside {
-    /// For sessions with the same limits as the service's connections.
+    /// Creates the admission for sessions that share the limits of `service`'s connections.
     pub fn new(service: &Service) -> Self {
         Self {
             shared: service.clone().shared(None),

@@ -60,7 +60,7 @@ impl NodeInbox {
                 self.directory.deliver(is.group, message);
             }
             Kind::ReplicaCrashed(crashed) => {
-                // For the group it is as if the replica's node had ended, or come back.
+                // The Raft group treats a crashed replica as a peer that is down, and a restarted one as up again.
                 let event = match crashed.is_over {
                     true => Event::PeerUp(from),
                     false => Event::PeerDown(from),
@@ -93,8 +93,8 @@ impl NodeInbox {
                     };
                     if !self.directory.has_session(session) {
                         self.directory.session_gone(check.group, session, from);
-                        // Repeated until the queue acknowledges it. Earlier notices may have reached only replicas that
-                        // a forced recovery has abandoned.
+                        // This call resends the session's end until the queue acknowledges it. Earlier notices may have
+                        // reached only replicas that a forced recovery has abandoned.
                         self.directory.end_session_in(check.group, session);
                     }
                 }
@@ -233,7 +233,7 @@ impl Inbox for NodeInbox {
         let Some(replica) = self.directory.mailbox(group) else {
             return Err(Refused(format!("group {group} has no replica here")));
         };
-        // At most one snapshot of a group is received at a time.
+        // The mailbox bound can be ignored: at most one snapshot of a group is received at a time.
         self.stager
             .begin(from, offer, move |event| replica.always(Inbound::Group(event)))
     }

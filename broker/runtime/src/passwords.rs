@@ -1,7 +1,7 @@
 //! Verifies and creates deliberately slow password hashes, off the threads that serve clients.
 //!
-//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time. Three things keep that from hurting anybody
-//! but those who guess:
+//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time. Three things ensure that this cost only slows
+//! down clients that guess passwords:
 //! - A password that was right is remembered, so that only the first login of a client on each node takes that long.
 //! - At most half of the processors, rounded up, check passwords at a time. For each client address and user, only one
 //!   login at a time is checked or waits for a processor.
@@ -27,13 +27,13 @@ const KNOWN_MAX: usize = 10_000;
 const REFUSAL_FACTOR: u32 = 3;
 /// The assumed duration of a check until one has been measured.
 const CHECK_TIME: Duration = Duration::from_millis(20);
-/// When there are this many waiting lines, empty ones are removed.
+/// Logins wait in one line per address and user. When there are this many lines, the empty ones are removed.
 const LINES_KEPT: usize = 1_024;
 
 /// Verifies and creates slow password hashes. All logins of a node share one.
 #[derive(Debug)]
 pub struct Passwords {
-    /// Random, so that nothing can be learned from the digests alone.
+    /// A random salt for the cache of verified passwords, so that its digests alone reveal nothing.
     salt: [u8; 16],
     state: Mutex<State>,
     checks: Arc<Semaphore>,
@@ -97,7 +97,7 @@ impl Passwords {
             return true;
         }
         let turn = self.line(attempt.peer, attempt.user.clone()).lock_owned().await;
-        // Others may have logged in with it meanwhile.
+        // Another login may have verified the same password while this one waited.
         if self.is_known(&attempt) {
             return true;
         }

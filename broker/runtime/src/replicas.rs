@@ -56,8 +56,8 @@ pub enum State {
         /// What to do once the data is deleted.
         next: Next,
     },
-    /// The queue was deleted, and its actor deletes the data. Only remembered until this incarnation has joined its
-    /// cluster, because the store is searched for leftovers then.
+    /// The queue was deleted, and its actor deletes the data. This state is only kept until this incarnation has joined
+    /// its cluster, because the store is searched for leftovers then.
     Deleting,
 }
 
@@ -88,7 +88,7 @@ pub enum Event {
     Placed {
         /// The queue.
         queue: Arc<Queue>,
-        /// What this node has stored of it.
+        /// The state of the queue's replica in this node's store, if there is one.
         stored: Option<Stored>,
     },
     /// The queue's settings have changed.
@@ -104,7 +104,7 @@ pub enum Event {
     Retired(GroupId),
 }
 
-/// What is to be done for a group, in this order.
+/// An action for a group. The owner performs the effects in the order in which they are returned.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Start the actor of the queue.
@@ -115,9 +115,9 @@ pub enum Effect {
     Configure(Arc<Queue>),
     /// The actor ends and deletes the replica's data. [`Event::Retired`] must follow.
     Retire(GroupId),
-    /// The same for a replica that has no actor.
+    /// Like [`Effect::Retire`], for a stored replica that has no actor.
     RetireStored(GroupId),
-    /// The queue was deleted: tell its users, and have the actor delete everything, if there is one.
+    /// The queue was deleted: tell its sessions, and have its actor, if there is one, delete all data.
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
@@ -255,10 +255,10 @@ impl Replicas {
                 continue;
             }
             match queue {
-                // Deleted while this node was away.
+                // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
                 Some(queue) if queue.replicas().contains(&self.run.node) => {}
-                // Moved elsewhere meanwhile.
+                // The replica was moved to another node while this one was away.
                 Some(_) => {
                     let next = Next::Nothing;
                     self.groups.insert(group, State::Retiring { next });

@@ -71,7 +71,7 @@ pub fn is_blank(data_dir: &Path) -> bool {
     data_dir.join(BLANK).exists()
 }
 
-/// The node is a member of a cluster.
+/// Records that the node is a member of a cluster, by removing the marker file that a reset leaves.
 pub fn belongs(data_dir: &Path) {
     // Usually there is no such file. If it stays, it has no effect, because the node has data.
     let _ = std::fs::remove_file(data_dir.join(BLANK));
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_reset_goes_on_where_it_was_interrupted() {
         let path = std::env::temp_dir().join(format!("warren-reset.{}", std::process::id()));
-        // What an earlier run may have left.
+        // Remove the files that an earlier test run may have left.
         let _ = std::fs::remove_dir_all(&path);
         let fill = || {
             std::fs::create_dir_all(path.join(LOG).join("deep")).expect("a temporary directory can be made");
@@ -124,7 +124,7 @@ mod tests {
         finish(&path).expect("there is nothing to do");
         assert!(path.join(LOG).exists());
         mark(&path).expect("it can be written");
-        // As if the process had ended in between.
+        // Simulate a process that ended in the middle of the reset.
         std::fs::remove_file(path.join(JOINED)).expect("it is there");
         finish(&path).expect("it goes on");
         assert_eq!(left(), [BLANK, "foreign", INCARNATION]);

@@ -158,12 +158,13 @@ impl Consumer {
         }
     }
 
-    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to it.
+    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
     pub(crate) fn is_limited(&self) -> bool {
         !self.no_ack && self.kind != Kind::Stream
     }
 
-    /// Whether the queue must be told now how many deliveries were written. It counts them as [`UNWRITTEN_BYTES_MAX`] says.
+    /// Whether the queue must be told now how many deliveries were written. The queue counts each unreported delivery
+    /// towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
     fn must_report(&self) -> bool {
         let unreported = self.sent - self.reported;
         let is_unlimited = self.no_ack || self.prefetch == 0;
@@ -187,7 +188,7 @@ impl Consumers {
         self.by_id.iter()
     }
 
-    /// The estimated memory of all of them.
+    /// The estimated memory of all the session's consumers.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

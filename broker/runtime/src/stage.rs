@@ -74,7 +74,7 @@ impl Stage {
     pub(crate) fn start_again(free: u64) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {
-            // No operator waits for a result.
+            // Without the variable, the new process knows that no operator's command waits for its result.
             process.env_remove(VARIABLE);
         }
         process.env(DISK_FREE, free.to_string()).exec()
@@ -104,7 +104,7 @@ fn program() -> PathBuf {
         let other = std::fs::metadata(path).ok()?;
         Some((own.dev(), own.ino()) == (other.dev(), other.ino()))
     };
-    // The system takes the process's name from the path.
+    // Prefer the program's own path, because the operating system derives the process's name from it.
     let named = std::env::current_exe().ok();
     named.filter(|path| same_file(path).unwrap_or(false)).unwrap_or(running)
 }

@@ -111,7 +111,7 @@ impl Statistics {
         self.clients().logins.clear();
     }
 
-    /// Takes a sample of everything.
+    /// Adds a sample of the client, queue and host statistics to their histories.
     pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
         let tick = clock.tick;
         self.clients().sample(tick, catalog);

@@ -4,7 +4,7 @@
 
 use allocation_counter::measure;
 use bytes::BytesMut;
-// The harness names this crate's modules by `crate::`.
+// The included harness refers to these modules as `crate::...`, so they are imported here.
 use warren_runtime::{alarms, connection, direct_reply, directory, queue, session};
 
 #[path = "../src/connection/tests/harness.rs"]

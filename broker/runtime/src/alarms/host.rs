@@ -14,7 +14,7 @@ pub(crate) fn descriptors() -> (u64, u64) {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
     let most = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    // Reading the directory takes one itself.
+    // Do not count the descriptor that was opened to list `/proc/self/fd`.
     (open.saturating_sub(1), most.unwrap_or(open))
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A full store has to write before it can delete: it recovers its log, flushes its memory and compacts its files. The
 //! node deletes the reserve when almost no space is left, also at its start, and makes it again once there is enough.
-//! While it does not exist, its size does not count as free space. So the disk alarm does not end because the reserve
-//! was deleted.
+//! While the reserve is missing, its size is subtracted from the free space, so that deleting it does not end the disk
+//! alarm.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Reserve {
     data_dir: PathBuf,
     file: PathBuf,
-    /// Its size when it exists; 0: the file system cannot hold one.
+    /// The file's size when it exists; 0 if the file system cannot hold a reserve.
     bytes: u64,
 }
 
@@ -47,7 +47,7 @@ enum Step {
     Make,
 }
 
-/// What to do about a reserve of this size while `free` bytes are left.
+/// Whether to create or delete a reserve of size `bytes` when the disk has `free` bytes left.
 fn step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
     if exists {
         (free < bytes / 2).then_some(Step::Delete)
@@ -59,7 +59,7 @@ fn step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
 impl Reserve {
     /// The reserve in this directory, which must exist.
     pub fn of(data_dir: &Path) -> Self {
-        // In a file system in memory, the reserve would take memory.
+        // An in-memory file system gets no reserve, because the file would use up memory.
         let bytes = match host::disk_bytes(data_dir) {
             Some(bytes) if !host::is_in_memory(data_dir) => (bytes / PART).min(BYTES_MAX),
             _ => 0,
@@ -86,7 +86,7 @@ impl Reserve {
             return;
         };
         let (file, bytes) = (self.file.clone(), self.bytes);
-        // On a busy disk, both can take a while.
+        // On a busy disk, creating or deleting the file can block for a while.
         let done = tokio::task::spawn_blocking(move || match step {
             Step::Delete => delete(&file),
             Step::Make => make(&file, bytes),
@@ -140,7 +140,7 @@ fn make(path: &Path, bytes: u64) -> io::Result<()> {
         Ok(()) => Ok(()),
         Err(error) => {
             fs::remove_file(path)?;
-            // Somebody else has taken the space, so there will be another attempt.
+            // Another writer has used the space meanwhile. This is no error: the next adjustment tries again.
             if error == Errno::NOSPC {
                 Ok(())
             } else {
@@ -193,7 +193,7 @@ mod tests {
             assert!(!reserve.file.exists());
             assert_eq!(reserve.free_bytes(), Some(0));
         }
-        // Returns, since there is space.
+        // The disk has free space, so this call does not wait.
         reserve.await_space(None).await;
         fs::remove_dir_all(data_dir).expect("it exists");
     }

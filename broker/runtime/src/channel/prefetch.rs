@@ -72,8 +72,8 @@ impl Channel {
     pub(crate) fn end_turn(&mut self, client: &mut Client) {
         self.is_rebalancing = false;
         self.rebalance(client);
-        // A queue does not report that it has become empty, so the division is checked with every event while a
-        // consumer wants more.
+        // A queue does not report that it has become empty, so the allowances are rebalanced after every event while a
+        // consumer has a backlog.
         self.schedule_rebalance(client);
     }
 

@@ -27,7 +27,7 @@ const OVERHEAD: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     messages: Vec<Routed>,
-    /// In the order of their arrival, with their delivery tags.
+    /// The uncommitted settlements with their delivery tags, in order of arrival.
     settlements: Vec<(Settlement, u64, UnackedMessage)>,
     /// The messages' part of [`Client::transaction_bytes`].
     bytes: usize,

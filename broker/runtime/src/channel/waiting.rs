@@ -26,21 +26,21 @@ pub(crate) enum Waiting {
 /// How to answer the client once a request is done.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// Not at all, because the client has set no-wait.
+    /// Send no reply, because the client has set no-wait.
     None,
-    /// With this method.
+    /// Reply with this method.
     Method(Method),
-    /// With the method that belongs to the [`Answer`].
+    /// Reply with the method that belongs to the [`Answer`].
     ByAnswer,
 }
 
 impl Reply {
-    /// The answer's own method, unless the client has set no-wait.
+    /// Replies with the method that belongs to the [`Answer`], unless the client has set no-wait.
     pub(super) fn unless(no_wait: bool) -> Self {
         if no_wait { Self::None } else { Self::ByAnswer }
     }
 
-    /// This method, unless the client has set no-wait.
+    /// Replies with `method`, unless the client has set no-wait.
     pub(super) fn with(method: Method, no_wait: bool) -> Self {
         if no_wait { Self::None } else { Self::Method(method) }
     }

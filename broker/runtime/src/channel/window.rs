@@ -16,13 +16,13 @@
 
 use std::collections::BTreeMap;
 
-/// What applies to a consumer before its channel has a limit.
+/// The allowance of a consumer whose channel has no limit yet.
 const UNLIMITED: u32 = u32::MAX;
 
 /// The share that one consumer has of the limit.
 #[derive(Debug)]
 struct Share {
-    /// Group id of its queue.
+    /// Group id of the consumer's queue.
     group: u64,
     /// The last allowance that was sent to the queue.
     allowance: u32,
@@ -30,11 +30,11 @@ struct Share {
     in_force_max: u32,
     /// Number of allowances that the queue has not confirmed yet.
     unanswered: u32,
-    /// Number of its messages that the client has not settled.
+    /// Number of the consumer's messages that the client has not settled.
     unacked: u32,
-    /// Whether the queue has more messages for it than its allowance permits, as far as is known.
+    /// Whether the queue has more messages for the consumer than its allowance permits, as far as is known.
     has_backlog: bool,
-    /// The value of [`Window::delivered_count`] when it got its last message.
+    /// The value of [`Window::delivered_count`] when the consumer got its last message.
     last_delivered: u64,
 }
 
@@ -110,7 +110,7 @@ impl Window {
     pub(super) fn add_consumer(&mut self, id: u32, group: u64) -> u32 {
         let allowance = if self.shares.is_empty() { self.unreserved() } else { 0 };
         let mut share = Share::new(group, allowance);
-        // Treated as if it had a backlog, so that it gets its fair share without asking for it.
+        // Assume that the new consumer has a backlog, so that it gets its fair share before its queue asks for more.
         share.has_backlog = self.capacity() > self.shares.len() as u32;
         self.shares.insert(id, share);
         self.has_changed = true;
@@ -254,7 +254,8 @@ impl Window {
                     wanted(share)
                 };
                 let reserved = share.reserved();
-                // A consumer keeps what it has of its fair share, even if that was being moved to others.
+                // A consumer keeps its reserved allowance up to its fair share, even if that allowance was being moved
+                // to other consumers.
                 let granted = (share.allowance + unreserved).max(reserved.min(fair_share)).min(wanted);
                 unreserved = unreserved.saturating_sub(granted.saturating_sub(reserved));
                 share.allowance = share.allowance.max(granted);
@@ -275,7 +276,7 @@ impl Window {
                 true => share.allowance,
                 false => share.unacked,
             });
-            // Consumers give up allowance that they use only for one that has less than its fair share.
+            // Allowance that is in use is only reclaimed for a consumer that has less than its fair share.
             let owed = owed.saturating_sub(expected + taken);
             let expected = owed.min(later);
             later -= expected;

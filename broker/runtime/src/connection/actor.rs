@@ -46,7 +46,7 @@ const READ_MAX: usize = 256 << 10;
 const READ_BULK: usize = 64 << 10;
 /// Maximum wait for another node's answer whether a requester of direct replies still exists.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A timer that is set at most this much too late is not replaced.
+/// A running timer is kept if it fires at most this long after the wanted time.
 const TIMER_SLACK_MS: u64 = 2;
 
 /// What all connections of a node have in common.
@@ -177,7 +177,7 @@ impl ConnectionActor {
         // The connection's time starts at 1, so that 0 can mean never.
         let leaders = Leaders::new(Arc::clone(&shared.directory), view.clone(), id);
         let mut core = Connection::new(limits, id, addresses, view, StdRng::from_os_rng(), 1, unix_ms);
-        // The connection is in the registry already, so it hears of all later changes.
+        // The connection is in the registry already, so it hears of all later changes of the alarms.
         core.set_alarms(shared.alarms.active());
         core.share_counts(Arc::clone(&shared.counts));
         core.share_replies(Arc::clone(shared.directory.replies()));
@@ -210,8 +210,8 @@ impl ConnectionActor {
         }
     }
 
-    /// The core may be half-changed, so it is not asked for anything any more. The session's exclusive queues are found and
-    /// deleted by the periodic search for orphans.
+    /// Closes the connection after a panic, without using the core's state, which may be inconsistent. The session's
+    /// exclusive queues are found and deleted by the periodic search for orphans.
     fn crashed(&mut self, panic: &Panic, context: &mut Context<Self>) {
         let peer = self.socket.as_ref().and_then(|socket| socket.peer_addr().ok());
         tracing::error!(?peer, %panic, "a connection has crashed and is closed");
@@ -331,7 +331,7 @@ impl ConnectionActor {
         if total > 0 {
             self.core.on_input(&mut self.input, total);
         }
-        // What the client sent before is handled first. The next read finds the socket closed again.
+        // Report a closed socket only after all buffered input is handled. The next read detects the close again.
         if is_lost && !self.core.has_input_left {
             self.core.on_lost();
         }

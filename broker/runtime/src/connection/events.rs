@@ -59,7 +59,8 @@ impl Connection {
         }
     }
 
-    /// A queue has a new leader, or messages to or from the old one may be lost: sends again what it has not applied.
+    /// Resends the commands that a queue has not applied, because it has a new leader or messages to or from its leader
+    /// may have been lost.
     pub fn on_leader(&mut self, group: u64) {
         self.client.session.on_leader(group);
     }
@@ -138,7 +139,8 @@ impl Connection {
 
     /// A direct reply for one of the channels.
     pub fn on_reply(&mut self, accepted: AcceptedReply) {
-        // Direct replies are delivered at most once, and have no log to wait in.
+        // Drop the reply if the node is over its memory limit and the client's output is full. Direct replies are
+        // delivered at most once, and cannot be fetched from a log later.
         if self.unread.is_node_above(1) && self.client.output.len() >= self.unread_max() {
             return;
         }

@@ -86,7 +86,7 @@ pub(super) struct Identity {
     pub(super) password: Option<Bytes>,
 }
 
-/// Reads a login.
+/// Extracts the identity that the client claims, according to its SASL mechanism.
 pub(super) fn identify(login: &Login<'_>, limits: &Limits) -> Result<Identity, Refused> {
     let mut offered = Mechanism::offer(login.certificate.is_some(), limits.anonymous.is_some());
     let Some(mechanism) = offered.find(|mechanism| mechanism.name() == login.mechanism) else {

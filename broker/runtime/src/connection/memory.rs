@@ -30,7 +30,7 @@ impl Connection {
             self.back_pressure.on_large_message(size, now_ms);
         }
         self.back_pressure.update(queues.unapplied_bytes(), unfinished, now_ms);
-        // Only more input can free these.
+        // Partly received messages and open transactions are only freed by further input from the client.
         let needs_input = self.client.unfinished_bytes + self.client.transaction_bytes;
         self.buffers
             .set(needs_input + self.held_bytes + queues.unapplied_bytes() + queues.held_bytes());
@@ -65,7 +65,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Counts the output. Disconnects a client that does not read it if the node needs the memory.
+    /// Updates the count of unread output. If the node needs the memory, disconnects a client that does not read.
     pub(super) fn count_unread(&mut self) {
         let (bytes, now_ms) = (self.client.output.len(), self.client.session.now_ms);
         if self.unread.bytes() == 0 {

@@ -15,14 +15,16 @@ use crate::session::limits::REQUESTS_MAX;
 
 /// Class and method ids of exchange.declare, exchange.bind, queue.declare, queue.bind, basic.consume and basic.get.
 const LIMITED: [(u16, u16); 6] = [(40, 10), (40, 30), (50, 10), (50, 20), (60, 20), (60, 70)];
-/// A request counts for this long at most, so that a queue without a leader does not block the other channels.
+/// A request counts as in flight for this long at most, so that a queue without a leader does not block the other
+/// channels.
 const COUNTED_MS: u64 = 1_000;
-/// A request counts once more for each this many bytes, because its arguments are written to the logs.
+/// A large request counts as one extra request per this many bytes, because its arguments are written to the logs.
 const WEIGHT_BYTES: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The channels that have started a request, and when; several times for a large one. Some may have their answer already.
+    /// The channel and start time of each started request. A large request is listed several times. Some requests may
+    /// have been answered already.
     started: Vec<(u16, u64)>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,

@@ -43,7 +43,7 @@ impl Gate {
         }
     }
 
-    /// Sets whether the connection needs another turn without new input. It comes after the turns of others.
+    /// Sets whether the connection needs another turn without new input. Other connections get their turns first.
     pub(super) fn set_has_work(&self, has_work: bool) {
         if self.has_work.replace(has_work) != has_work
             && let Some(waker) = self.waker.take()
@@ -101,7 +101,7 @@ impl FairYield {
     /// Arranges to be woken after all runnable tasks have run and the runtime has checked the sockets.
     fn start(self: &Arc<Self>) {
         let waker = Waker::from(Arc::clone(self));
-        // Polling it once is enough to register the waker.
+        // Polling the yield future once is enough to register the waker.
         let _yields = std::pin::pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
     }
 

@@ -39,7 +39,7 @@ pub struct Description {
     pub utilisation: f64,
     /// Log entries that were read from disk.
     pub reads: u64,
-    /// Only if requested.
+    /// The statistics that are expensive to compute; `None` unless they were requested.
     pub details: Option<Details>,
     /// Why the replica is down.
     pub crash: Option<Crash>,
@@ -54,7 +54,7 @@ pub struct Crash {
     pub entry: Option<u64>,
 }
 
-/// Figures that take a pass over the queue's messages.
+/// Statistics that require a scan of the queue's messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Details {
     /// The timestamp property of the oldest message, in seconds.
@@ -70,11 +70,11 @@ pub struct Details {
 pub struct ConsumerDescription {
     /// The consumer's session.
     pub session: SessionId,
-    /// How it was started.
+    /// The command that started the consumer.
     pub attach: queue::Attach,
     /// Unsettled deliveries.
     pub unsettled: u64,
-    /// Whether it is served, and does not wait behind a single active consumer.
+    /// Whether the consumer gets deliveries. False while another one is the single active consumer.
     pub is_active: bool,
 }
 

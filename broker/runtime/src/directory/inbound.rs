@@ -23,25 +23,25 @@ pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum Inbound {
-    /// For its Raft group.
+    /// An event for the actor's Raft group.
     Group(Event),
-    /// Commands for its machine.
+    /// Commands for the actor's state machine.
     Batch {
         /// The sender's node, which is redirected if this replica is not the leader.
         from: NodeId,
         /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata group.
         bytes: Bytes,
-        /// Its reservation in the mailbox's byte budget.
+        /// This message's reservation in the mailbox's byte budget.
         room: Room,
     },
-    /// A Raft message for its group.
+    /// A Raft message for the actor's group.
     Raft {
-        /// Opaque.
+        /// The encoded Raft message, which the broker does not interpret.
         bytes: Bytes,
-        /// Its reservation in the mailbox's byte budget.
+        /// This message's reservation in the mailbox's byte budget.
         room: Room,
     },
-    /// A session asks what is checked out to it.
+    /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
     /// A node's incarnation has certainly ended.
     RunEnded {
@@ -60,9 +60,10 @@ pub enum Inbound {
     Configured(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
-    /// A node started or stopped handing its queues over, because of maintenance or its clock.
+    /// A node started or stopped handing its queues over, because of maintenance or clock skew.
     Drains(NodeId),
-    /// A node is about to leave the cluster. The metadata's leader removes it from the group. Expires unless repeated.
+    /// A node is about to leave the cluster. The metadata's leader removes it from the group. This notice expires
+    /// unless it is repeated.
     Leaves(NodeId),
     /// The queue's leader asks which placement epoch this replica knows.
     ReplicaQuery(NodeId),
@@ -74,14 +75,14 @@ pub enum Inbound {
         placement_epoch: u64,
     },
     /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
-    /// this node must honour. The listener is notified when that is on disk.
+    /// this node must honour. The listener is notified when the deletion is on disk.
     Retire(Arc<dyn Persisted>),
-    /// Everything that a crashed replica had submitted to the log is written, so that it can be opened again. The
+    /// Everything that a crashed replica had submitted to the log is written, so the replica can be opened again. The
     /// number identifies the request for this notification.
     Restart(u64),
     /// An operator wants a crashed replica to start again.
     Resume,
-    /// Describe yourself for operators.
+    /// Describe the replica for operators.
     Describe {
         /// Whether to include [`Details`](super::Details).
         in_detail: bool,
@@ -110,13 +111,13 @@ pub enum Inbound {
 }
 
 impl Inbound {
-    /// Commands for its machine.
+    /// Wraps commands for the actor's state machine.
     pub fn batch(from: NodeId, bytes: Bytes) -> Self {
         let room = Room::default();
         Self::Batch { from, bytes, room }
     }
 
-    /// A Raft message for its group.
+    /// Wraps a Raft message for the actor's group.
     pub fn raft(bytes: Bytes) -> Self {
         let room = Room::default();
         Self::Raft { bytes, room }

@@ -1,4 +1,4 @@
-//! How everything else on this node changes the metadata.
+//! The handle through which all other parts of this node submit metadata changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

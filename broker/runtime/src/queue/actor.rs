@@ -29,7 +29,7 @@ pub struct QueueActor {
 }
 
 impl QueueActor {
-    /// Starts the actor of a replica on `arbiter`. `register` gets its mailbox before that.
+    /// Starts the actor of a replica on `arbiter`. `register` gets its mailbox before the actor runs.
     pub fn start(
         arbiter: &ArbiterHandle,
         queue: Arc<Queue>,

@@ -34,7 +34,7 @@ use crate::session::{Queues, Unwritten};
 mod outgoing;
 
 /// The limits for unconfirmed dead letters, in number and in bytes. The number also limits how many are processed in
-/// one call.
+/// one call of [`DeadLetterPublisher::work`].
 const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
 /// When to send a dead letter again that a target has refused, or that had no target.
@@ -47,7 +47,7 @@ const TICK_MS: u64 = 300;
 const RESEND_MS: u64 = 10;
 /// How long to wait for a target's confirm before the dead letter counts as refused.
 const TIMEOUT_MS: u64 = 30_000;
-/// The clients of queues expect a channel, but there is none here.
+/// A placeholder: `QueueClient` expects a channel id, but dead letters are not published on a channel.
 const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
 
 /// Read access to the queue's state machine and messages.
@@ -66,7 +66,8 @@ pub(super) struct DeadLetterPublisher {
     session: Option<Box<PublisherSession>>,
 }
 
-/// Exists once this replica has had to send a dead letter, until it stops leading.
+/// The session through which dead letters are sent. It exists from the first dead letter until this replica stops
+/// leading.
 struct PublisherSession {
     id: SessionId,
     clients: Queues,
@@ -77,9 +78,9 @@ struct PublisherSession {
     next_id: u64,
     /// The targets that have not confirmed yet, by dead letter.
     undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
-    /// Whether the last call stopped before all dead letters were processed.
+    /// Whether the last call of [`DeadLetterPublisher::work`] stopped before all dead letters were processed.
     has_more: bool,
-    /// The cost of routing in this call, in steps.
+    /// The cost of routing in the current call of [`DeadLetterPublisher::work`], in steps.
     steps: u32,
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,

@@ -8,7 +8,8 @@
 //! when the link has room.
 //!
 //! Sessions of this node have no link that could be full. Their deliveries are deferred in the same way after a burst,
-//! until the queue's timer fires, so that they can write or skip what they got before more is read from the log.
+//! until the queue's timer fires, so that the sessions can write or skip the burst's deliveries before more is read
+//! from the log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub(super) struct Outbox {
     buffers: FxHashMap<SessionId, Buffer>,
     /// Encoded messages that a full link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
-    /// Effects that have to wait until these are sent. No list is empty.
+    /// Effects that wait until the node's `stalled` messages are sent, by node. No list is empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
@@ -50,8 +51,8 @@ pub(super) struct Outbox {
 struct Deferred {
     effect: Effect,
     term: u64,
-    /// The publish payload, if it could not be read from the log later: basic.get without acknowledgement removes the
-    /// message.
+    /// The publish payload, kept only if the log may no longer have it later: basic.get without acknowledgement removes
+    /// the message.
     payload: Option<Bytes>,
 }
 
@@ -192,7 +193,7 @@ impl Outbox {
         self.local_bytes = 0;
     }
 
-    /// Whether a link has room again for which effects were deferred.
+    /// Whether the link to any node with deferred effects has room again.
     pub(super) fn can_send_deferred(&self) -> bool {
         self.deferred.keys().any(|node| !self.is_full(*node))
     }

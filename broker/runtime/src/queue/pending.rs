@@ -16,8 +16,8 @@ mod throttle;
 
 pub(super) use throttle::Demand;
 
-/// A larger batch can take so long to commit that its session sends it again. Logging the copy would delay the next batch,
-/// which would then be sent again too.
+/// Resends of batches above this size are detected and dropped. Such a batch can take so long to commit that its
+/// session sends it again. Logging the copy would delay the next batch, which would then be sent again too.
 const LARGE_BYTES: usize = 512 << 10;
 
 /// A batch's session and the sequence number of its first command.
@@ -108,7 +108,8 @@ impl PendingBatches {
         self.bulk_of.iter().any(|(other, _)| *other == session)
     }
 
-    /// Removes and returns the batches for the next entry: at most `bytes_max` bytes, but at least one batch that may go.
+    /// Removes and returns the batches for the next entry: at most `bytes_max` bytes, but at least one batch if any is
+    /// not throttled.
     ///
     /// Returns nothing, although batches wait, if all of them are throttled publishes. Call it again after
     /// [`PendingBatches::throttle_ms`].

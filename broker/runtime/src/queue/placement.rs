@@ -18,7 +18,7 @@ const REQUESTED_SPREAD_MS: u64 = 300;
 const ASK_INTERVAL_MS: u64 = 200;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
-/// A skewed node keeps a queue that returns to it within this time.
+/// A node with clock skew keeps leading a queue if leadership returns within this time after it was transferred away.
 const HANDED_BACK_MS: u64 = 60_000;
 
 /// A voter of the group, as its leader sees it.
@@ -65,7 +65,7 @@ impl PlacementPlan {
         if !drains && [0, own].contains(&queue.preferred_leader()) {
             return;
         }
-        // Depends on the queue, so that not all queues elect a leader at the same time.
+        // The delay depends on the queue, so that not all queues elect a leader at the same time.
         let spread = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let at_ms = match reason {
             TransferReason::Requested => now_ms + spread % REQUESTED_SPREAD_MS,
@@ -155,7 +155,7 @@ impl PlacementPlan {
             // retry: its return triggers a check.
             self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
         }
-        // Queues start with different replicas, so that leadership is spread over the nodes.
+        // The first candidate depends on the queue, so that leadership is spread over the nodes.
         let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
         let mut caught_up = candidates
             .iter()

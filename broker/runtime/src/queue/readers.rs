@@ -1,8 +1,8 @@
 //! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's position and credit.
 //!
 //! This state is not replicated and needs no log entries. Each session knows the position of its consumers and tells it
-//! to a new leader. Every delivery says from which offset on it is the next one. So a session notices if it has missed
-//! something, and asks the leader to go back.
+//! to a new leader. Every delivery carries the offset at which the previous one left off. So a session notices if it
+//! has missed a delivery, and asks the leader to go back.
 //!
 //! The consumers get messages in turn. The amount that is read per millisecond is limited for all of them together, so
 //! that they do not starve other queues on the same thread.
@@ -31,8 +31,8 @@ const SPAN_COST: usize = 16;
 /// entry always stays in the cache.
 const DECODED_BYTES_MAX: usize = 4 << 20;
 
-/// After a filter has skipped this many messages, the session is told, so that it need not start before them after a
-/// leader change.
+/// After a filter has skipped this many messages, the session is told the new position, so that a new leader need not
+/// scan them again.
 const SKIPPED_MIN: u64 = if cfg!(test) { 10 } else { 1_000 };
 
 /// Read access to the log of the stream's group.
@@ -398,8 +398,8 @@ impl Reader {
         self.has_credit() && self.position < next
     }
 
-    /// Finds the log entry with the message at the reader's position. If this is another entry than before, its `end`
-    /// is not known yet.
+    /// Finds the log entry with the message at the reader's position. If the reader has moved to another entry, the
+    /// cursor's `end` is not known yet.
     fn find(&mut self, stream: &Stream) -> Option<Cursor> {
         if self.position < stream.first() {
             self.position = stream.first();

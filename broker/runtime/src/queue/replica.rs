@@ -41,14 +41,14 @@ mod members;
 
 /// While fewer entries than this are uncommitted, the leader proposes the next one at once.
 const ENTRIES_AT_ONCE: u64 = 2;
-/// While more are uncommitted, it proposes an entry at this interval. So the slower the disks are, the more entries are
-/// on their way, and each sync writes all that has arrived since the one before.
+/// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
+/// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
 /// The size limit for uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// The size limit for one log entry. A single batch that is larger still gets an entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// The same for a stream. Entries are smaller, because reading a single message requires the whole entry.
+/// The size limit for a stream's log entry. It is lower, because reading a single message requires the whole entry.
 const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
 /// This many ready messages are enough to keep the consumers busy.
 const BACKLOG_MIN: u64 = 1_000;
@@ -216,8 +216,8 @@ impl QueueReplica {
                 self.directory
                     .tell(from, Kind::ReplicaIs(ReplicaIs { group, placement_epoch }));
             }
-            // Epoch 0 after a forced recovery: the sender is a replica that was given up, and it has only now learned
-            // that. Sessions on its node may have ended in the meantime.
+            // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned, and it has only now
+            // learned of the recovery. Sessions on its node may have ended in the meantime.
             Inbound::ReplicaIs { placement_epoch: 0, .. } if self.queue.recovery_epoch() > 0 => {
                 if self.role == Role::Leader {
                     self.check_sessions(None);
@@ -349,8 +349,8 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Schedules further session checks after a forced recovery. Nodes that were given up may answer the first check
-    /// with outdated information, until they learn of the recovery.
+    /// Schedules further session checks after a forced recovery. Abandoned nodes may answer the first check with
+    /// outdated information, until they learn of the recovery.
     fn schedule_session_checks(&mut self, now_ms: u64) {
         if self.queue.recovery_epoch() > 0 {
             self.session_checks_ms = SESSION_CHECKS_MS.map(|pause_ms| now_ms + pause_ms).to_vec();
@@ -363,7 +363,7 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Ends what the replica does outside of its group, after it has crashed.
+    /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics.
     pub(super) fn abandon(mut self) {
         self.dead_letters.stop();
         self.reporter.step_down(self.queue.group);
@@ -587,7 +587,7 @@ impl QueueReplica {
                         self.update_queue(queue);
                     }
                     self.propose_settings();
-                    // Before the queue receives messages: what is counted from here on is a change.
+                    // Report before the queue receives messages, because the first report is the baseline for rates.
                     self.report(now_ms);
                 }
             }
@@ -711,7 +711,8 @@ impl QueueReplica {
         }
     }
 
-    /// The incarnation of a node without sessions here, if a batch that is not applied yet could create one.
+    /// The incarnation of a node that has no session in this queue, if an unapplied batch could still create such a
+    /// session.
     fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
         if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
             return None;
@@ -868,13 +869,13 @@ fn first_leader(queue: &Queue) -> Option<NodeId> {
     }
 }
 
-/// From this placement epoch on, a decision that adds a replica on this node refers to the present data directory.
-/// Earlier ones refer to a directory that the node has lost.
+/// The first placement epoch that can have added a replica to this node's present data directory. Earlier placements
+/// refer to a directory that the node has lost.
 fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
     match catalog.node(io.node) {
         Some(known) if known.directory == io.data_dir_id => known.first_group,
-        // The metadata do not know this data directory yet, so no decision counts; the leader says when the replica has
-        // caught up.
+        // The metadata do not know this data directory yet, so no placement refers to it; the leader says when the
+        // replica has caught up.
         _ => u64::MAX,
     }
 }
@@ -884,7 +885,7 @@ fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
     match catalog.nodes().find(|(node, _)| *node == io.node) {
         Some((_, known)) if known.directory == io.data_dir_id => group < known.first_group,
         // The metadata only know an earlier data directory of this node, so the group may be older than the present
-        // one.
+        // directory.
         _ => true,
     }
 }

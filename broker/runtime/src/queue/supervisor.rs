@@ -53,7 +53,7 @@ pub struct Environment {
 
 enum State {
     Running(Box<QueueReplica>),
-    /// It starts again when [`Inbound::Restart`] with this number arrives. `None`: it stays down.
+    /// The replica restarts when [`Inbound::Restart`] with this number arrives. `None`: it stays down.
     Stopped(Option<u64>),
 }
 
@@ -297,7 +297,7 @@ impl SupervisedReplica {
             }
             Inbound::Retire(listener) => io.retire_stored(group, listener)?,
             Inbound::Stop { delete: true } => io.delete_stored(group),
-            // Everything else is for a running replica, or will be found out when it starts.
+            // The other messages only matter to a running replica, or carry news that it looks up when it starts.
             _ => {}
         }
         Ok(())

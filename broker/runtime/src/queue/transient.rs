@@ -156,7 +156,7 @@ impl TransientQueue {
                 self.reporter.deleted(&self.queue);
                 return;
             }
-            // These are only for replicated queues.
+            // These messages only concern replicated queues.
             Inbound::Group(_)
             | Inbound::Raft { .. }
             | Inbound::LeaderQuery(_)

@@ -1,6 +1,6 @@
 //! Consumer utilisation: the fraction of time in which messages did not have to wait for a consumer, as a moving average.
 
-/// The weight of the past halves in this time.
+/// The half-life of the moving average.
 const HALF_LIFE_MS: f64 = 1_000.0;
 
 /// A moving average of a queue's consumer utilisation.
@@ -14,7 +14,7 @@ pub(super) struct Utilisation {
 }
 
 impl Utilisation {
-    /// No message has waited yet.
+    /// Starts at full utilisation, because no message has waited yet.
     pub(super) fn begin(now_ms: u64) -> Self {
         Self {
             share: 1.0,
@@ -33,7 +33,7 @@ impl Utilisation {
         }
     }
 
-    /// 0 to 1.
+    /// The utilisation at `now_ms`, from 0 to 1.
     pub(super) fn share(&self, now_ms: u64) -> f64 {
         let target = if self.has_waiting_messages { 0.0 } else { 1.0 };
         #[expect(clippy::cast_precision_loss, reason = "differences that large have no effect")]

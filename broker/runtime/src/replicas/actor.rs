@@ -29,7 +29,7 @@ use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
 const TICK: Duration = Duration::from_millis(100);
-/// A minute: see [`Setup::down_after_ticks`].
+/// An unreachable node counts as down after one minute: see [`Setup::down_after_ticks`].
 const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -207,7 +207,8 @@ impl ReplicasActor {
         }
     }
 
-    /// Everything that follows from applied entries happens here, in order; the mailbox waits meanwhile.
+    /// Performs the effects of applied entries in order: on the exchanges, the published view, then the queues. The
+    /// actor handles no other message meanwhile.
     fn carry_out(&mut self, round: Round, ctx: &mut Context<Self>) {
         let Round {
             exchanges,
@@ -244,7 +245,7 @@ impl ReplicasActor {
         self.exchanges.insert(id, actor);
     }
 
-    /// Hands each exchange its changes in order; done once readers see them.
+    /// Sends each exchange its binding changes in order. The futures complete once connections can see the changes.
     fn send(&self, updates: Updates) -> Vec<impl Future<Output = ()> + use<>> {
         let known = updates
             .into_iter()

@@ -26,7 +26,7 @@ pub struct ExchangeActor(ExchangeRoutes);
 #[derive(Debug)]
 pub struct ExchangeRoutes {
     exchange: Arc<Exchange>,
-    /// What connections route with.
+    /// The matcher that connections use to route messages.
     matcher: Arc<Matcher>,
     bindings: usize,
 }
@@ -112,7 +112,7 @@ pub struct Describe;
 #[derive(Clone, Debug)]
 pub struct Description {
     pub exchange: Arc<Exchange>,
-    /// Bindings that lead out of it.
+    /// The number of bindings whose source is this exchange.
     pub bindings: usize,
 }
 

@@ -59,7 +59,7 @@ const WAITING_MAX: usize = 65_536;
 
 /// What the replica needs of the node around it.
 pub struct Setup {
-    /// The handle on this very replica.
+    /// The handle through which this replica submits changes to itself.
     pub client: MetadataClient,
     /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
@@ -86,7 +86,7 @@ pub struct Setup {
     pub announce: (NodeIncarnation, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
-    /// Bounds of the group.
+    /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
 }
 
@@ -135,11 +135,11 @@ pub enum News {
 /// What to do with an exchange's actor.
 #[derive(Clone, Debug)]
 pub enum ExchangeStep {
-    /// End all of them: a snapshot replaced the whole state.
+    /// Stop the actors of all exchanges: a snapshot replaced the whole state.
     Reset,
-    /// Start one, without bindings.
+    /// Start this exchange's actor, without bindings.
     Begin(Arc<Exchange>),
-    /// End the one with this id.
+    /// Stop the actor of the exchange with this id.
     End(u64),
 }
 
@@ -147,7 +147,7 @@ pub enum ExchangeStep {
 /// both in order. Once readers see the updates, it calls [`MetadataReplica::publish`].
 #[must_use]
 pub struct Round {
-    /// Exchanges that begin and end.
+    /// The exchange actors to start and stop.
     pub exchanges: Vec<ExchangeStep>,
     /// Changes of bindings by exchange.
     pub updates: Updates,
@@ -223,7 +223,7 @@ pub struct MetadataReplica {
     /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::Leaves`].
     leaving: BTreeMap<NodeId, u32>,
     ticks: u32,
-    /// How often [`ENDS_TICKS`] have passed.
+    /// The number of periods of [`ENDS_TICKS`] that have passed.
     rounds: u32,
 }
 
@@ -285,7 +285,7 @@ impl MetadataReplica {
         self.finish(round)
     }
 
-    /// The group inside, for reads.
+    /// Read access to the Raft group.
     pub fn core(&self) -> &GroupCore<MetadataMachine> {
         self.shell.core()
     }
@@ -329,7 +329,7 @@ impl MetadataReplica {
         }
     }
 
-    /// The round as it stands after the last applied entry.
+    /// Completes the round with the index of the last applied entry and the catalog at that index.
     fn finish(&self, mut round: Round) -> Round {
         round.applied.index = self.shell.core().status().applied;
         round.applied.catalog = self.shell.core().machine().catalog().clone();
@@ -380,7 +380,8 @@ impl MetadataReplica {
             self.update_peers();
         }
         for group in std::mem::take(&mut self.recovered_queues) {
-            // Answers that the queue gave before may be lost, so nobody may rely on them.
+            // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
+            // them.
             let text = "a queue has gone on without the majority of its replicas";
             self.setup.directory.end_users(group, text);
         }
@@ -551,7 +552,7 @@ impl MetadataReplica {
         let catalog = self.shell.core().machine().catalog().clone();
         let mut effects = Vec::new();
         catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
-        // The differences include the changes by earlier entries of this round.
+        // Discard the work from earlier entries of this round: the differences to the published view include it.
         round.exchanges = vec![ExchangeStep::Reset];
         round.updates.clear();
         self.decisions.retain(|decision| matches!(decision, Decision::Joined));

@@ -1,5 +1,5 @@
-//! The shell of [`Replicas`]: looks up what is stored, starts actors, tells them what concerns them, and deletes what
-//! removed replicas leave.
+//! The shell of [`Replicas`]: looks up stored replicas, starts queue actors, passes metadata changes on to them, and
+//! deletes the data of removed replicas.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ impl<S: Start> Owner<S> {
         }
     }
 
-    /// Takes in what another thread reports.
+    /// Handles a notice from another thread, such as the log writer's.
     pub fn notice(&mut self, notice: Notice) {
         match notice {
             Notice::Retired(group) => self.handle(Event::Retired(group)),

@@ -134,7 +134,7 @@ fn a_replica_that_comes_back_waits_until_the_one_before_is_deleted() {
         (placed(on(&[2], 3)), "", "retiring"),
         (placed(on(&[1], 4)), "", "retiring, then starts"),
         (Event::Retired(9), "start", "running"),
-        // Started in placement epoch 4.
+        // The replica started in placement epoch 4, so it ignores the older placement.
         (placed(on(&[2], 3)), "", "running"),
         (placed(on(&[2], 5)), "retire", "retiring"),
     ]);
@@ -199,10 +199,10 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
             "retiring, then starts",
         ),
     ]);
-    // The survivor goes on, and so does one that was added after the recovery.
+    // The surviving replica starts with its data, and so does a replica that was added after the recovery.
     check(&[(stored(recovered(1, &[1, 2], 5), 0, 0), "start", "running")]);
     check(&[(stored(recovered(2, &[1, 2], 5), 5, 5), "start", "running")]);
-    // Nothing is left of the queue.
+    // No replica of the queue survived the recovery, so none starts.
     let lost = Placement::Replicated {
         replicas: vec![1],
         leader: 0,

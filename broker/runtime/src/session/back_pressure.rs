@@ -12,7 +12,7 @@ use super::memory::{HeldMemory, NodeMemory};
 pub struct BackPressure {
     in_flight: HeldMemory,
     unapplied_bytes: usize,
-    /// When a queue last applied something of this connection, or nothing was unapplied.
+    /// The last time that a queue applied commands of this connection, or that the connection had none outstanding.
     progress_ms: u64,
     large_message: LargeMessage,
     is_paused: bool,
@@ -22,22 +22,22 @@ pub struct BackPressure {
 #[derive(Clone, Copy, Debug)]
 enum LargeMessage {
     None,
-    /// Room is only checked at intervals. Otherwise the connections whose publishes have just been applied would always
-    /// get it first.
+    /// The message waits for room in the node's limit, and checks only at intervals. Otherwise the connections whose
+    /// publishes have just been applied would always get the room first.
     Waiting {
         size: usize,
         since_ms: u64,
         check_ms: u64,
     },
-    /// Its whole size counts already. The client may never send the rest, so the reservation expires unless the body keeps
-    /// arriving.
+    /// The message's whole size is reserved. The client may never send the rest, so the reservation expires unless the
+    /// body keeps arriving.
     Admitted {
         size: usize,
         /// The bytes that were received when the reservation was last renewed.
         received: usize,
         until_ms: u64,
     },
-    /// Its reservation has expired. It is renewed if the body continues.
+    /// The message's reservation has expired, and is renewed if more of the body arrives.
     Stalled {
         size: usize,
         received: usize,

@@ -62,12 +62,12 @@ pub async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
     let (polling, mut polled) = mpsc::channel::<()>(1);
     for thread in threads.iter() {
         let polling = polling.clone();
-        // If the thread has ended, so have its connections.
+        // A failed spawn can be ignored: a thread that has ended has no connections.
         thread.spawn(async move {
             for _ in 0..POLLS {
                 tokio::task::yield_now().await;
             }
-            // Busy connections with input are in line by now.
+            // By now, all busy connections with input are waiting for `BUSY_TURN`, ahead of this task.
             let busy_turn = BUSY_TURN.with(Arc::clone);
             drop(busy_turn.acquire().await);
             drop(polling);

@@ -3,15 +3,15 @@
 //!
 //! Each publish gets the next sequence number and waits for every queue that it was routed to. It is acked once all
 //! queues have confirmed it, and nacked as soon as one has refused it. Queues that end before they answer do not count,
-//! unless there was no other: then nobody has the message, and it is nacked. An ack with `multiple` covers all numbers up to
-//! one below the lowest that still waits. Refused numbers in that range were nacked before.
+//! unless the publish had no other queue: then no queue has the message, and it is nacked. An ack with `multiple`
+//! covers all numbers below the lowest that still waits. Refused numbers in that range were nacked before.
 
 use std::collections::VecDeque;
 
 /// A confirm to send to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Confirm {
-    /// Its queues have the message, or it was unroutable.
+    /// All target queues have the message, or it was unroutable.
     Ack {
         /// The publish's sequence number.
         tag: u64,
@@ -27,13 +27,13 @@ pub enum Confirm {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
-    /// This number of queues have not answered.
+    /// The publish still waits for the answers of this many queues.
     Waiting {
         queues: u32,
-        /// Whether a queue has confirmed it.
+        /// Whether a queue has confirmed the publish.
         is_held: bool,
     },
-    /// All queues have confirmed it, and the client was not told yet.
+    /// All queues have confirmed the publish, and the client was not told yet.
     Acked,
     /// The client was told, or a confirm for this number alone is about to be sent.
     Done,
@@ -86,7 +86,7 @@ impl Confirms {
         self.answered(tag, true);
     }
 
-    /// One queue has ended, and may not have had the publish.
+    /// One of the target queues has ended, and may not have received the publish.
     pub(super) fn lost(&mut self, tag: u64) {
         self.answered(tag, false);
     }

@@ -17,7 +17,7 @@ use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
 /// A client's request for a new consumer.
 pub struct Consume {
     pub no_ack: bool,
-    /// Refused if the queue has other consumers; keeps others out afterwards.
+    /// An exclusive consumer is refused if the queue has other consumers. Once it has started, others are refused.
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
@@ -36,7 +36,7 @@ pub struct NewConsumer {
 }
 
 impl NewConsumer {
-    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to it.
+    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
     pub(crate) fn is_limited(&self) -> bool {
         !self.consume.no_ack && self.queue.kind != Kind::Stream
     }

@@ -17,8 +17,8 @@ pub struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// `None` if the payload cannot be decoded. Queues only store valid messages, so that would be a bug of the node
-    /// that wrote it.
+    /// Decodes a delivery's payload; `None` if it is malformed. Queues only store valid messages, so that would be a
+    /// bug of the node that wrote it.
     pub(crate) fn of(delivery: &'a Delivery, kind: Kind) -> Option<Self> {
         let stored = match Stored::decode(&delivery.payload) {
             Ok(stored) => stored,

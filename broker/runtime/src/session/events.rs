@@ -71,7 +71,8 @@ impl Session {
         self.settle(Settlement::Release, group, delivery.seq, delivery.consumer);
     }
 
-    /// A queue has a new leader, or messages to or from the old one may be lost: sends again what it has not applied.
+    /// Resends the commands that a queue has not applied, because it has a new leader or messages to or from its leader
+    /// may have been lost.
     pub fn on_leader(&mut self, group: u64) {
         if let Some(client) = self.queues.known(group) {
             client.rewind(self.now_ms);

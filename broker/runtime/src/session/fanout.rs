@@ -14,8 +14,8 @@ use warren_proto::record::Publish;
 use super::Session;
 use super::queues::{BatchSender, Unwritten};
 
-/// The TTL of a message in the hidden queues among its targets: the queue that delays messages for an exchange keeps it
-/// until it is due, the queue that keeps an exchange's history without a time limit.
+/// The TTL of a message in each hidden queue among its targets. A delayed exchange's queue keeps the message until it
+/// is due; an exchange's history queue keeps it without a time limit.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HiddenQueueTtls(Option<Arc<[HiddenQueueTtl]>>);
 
@@ -122,7 +122,7 @@ impl Session {
             && self.queues.unapplied_bytes() < max
         {
             let mut publish = fanout.message.as_publish();
-            // At least one copy, or a message above the limit would never be sent.
+            // Send at least one copy, or a message above the limit would never be sent.
             let room = max - self.queues.unapplied_bytes();
             let count = (room / publish.payload_len()).max(1);
             let end = fanout.groups.len().min(fanout.done + count);

@@ -78,8 +78,7 @@ impl Session {
                         self.ask(history.group, channel, Asked::Get, &get);
                     }
                 }
-                // A queue applies a session's commands in order, so its answer to this one proves that it has the
-                // copies.
+                // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
                 Some(_) => {
                     for group in std::mem::take(&mut history.copied_to) {
                         history.unanswered += 1;

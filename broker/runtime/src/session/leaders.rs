@@ -29,7 +29,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Without any queue: they are looked up when a batch is sent to them.
+    /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the queue.
     pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
         Self {
             directory,

@@ -32,9 +32,9 @@ pub struct Ledger {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Stored,
-    /// The queue has refused them, or has not answered in time.
+    /// The queue has refused the publishes, or has not answered in time.
     Refused,
-    /// The queue has ended, and may not have had them.
+    /// The queue has ended, and may not have received the publishes.
     Lost,
 }
 
@@ -42,7 +42,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug)]
 pub enum Tags {
     One(u64),
-    /// This one and all earlier ones.
+    /// The delivery with this tag and all earlier ones.
     Through(u64),
     All,
 }
@@ -52,9 +52,9 @@ pub enum Tags {
 pub struct Receipt {
     pub(super) consumer: u32,
     pub(super) group: u64,
-    /// Its number in the queue, if writing it counts as its acknowledgement.
+    /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
     pub(super) message: Option<u64>,
-    /// Its size as the queue counts it.
+    /// The message's size as the queue counts it.
     pub(super) len: u32,
 }
 
@@ -69,7 +69,7 @@ impl Receipt {
 pub enum Got<'a> {
     /// The client gets this message, with this delivery tag.
     Message(u64, Content<'a>),
-    /// The message is not for the client.
+    /// The client does not get the message, for example because it was read to copy an exchange's history.
     Other(Progress),
 }
 
@@ -139,7 +139,7 @@ impl Ledger {
         }
     }
 
-    /// Whether [`Ledger::take_confirms`] would return any.
+    /// Whether [`Ledger::take_confirms`] would return any confirms.
     pub fn has_confirms(&self) -> bool {
         self.confirms.as_ref().is_some_and(Confirms::is_ready)
     }
@@ -158,8 +158,8 @@ impl Ledger {
         self.last_tag
     }
 
-    /// Records a delivery to a consumer, and calls `write` with its delivery tag and content. Returns `None` without that
-    /// if the consumer has ended or the message is unreadable.
+    /// Records a delivery to a consumer, and calls `write` with its delivery tag and content. Returns `None` without
+    /// calling `write` if the consumer has ended or the message is unreadable.
     #[inline]
     pub fn deliver(
         &mut self,

@@ -14,41 +14,46 @@ use super::memory::NodeMemory;
 use super::trace::Traces;
 use crate::passwords::Passwords;
 
-/// For [`Limits::buffers`]. A node with little memory has less, but always room for four messages of the largest size.
+/// The usual limit of [`Limits::buffers`]. It is lower on a node with little memory, but always leaves room for four
+/// messages of the largest size.
 pub const BUFFER_BYTES_MAX: usize = 128 << 20;
 /// A message with a larger body needs room in [`Limits::in_flight`] before the body is read.
 pub const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
-/// How often such a message checks for room.
+/// How often a waiting large message checks for room in [`Limits::in_flight`].
 pub const ADMISSION_POLL_MS: u64 = 20;
-/// After this time it is read without room, so that a crowd of publishers with small messages cannot starve it.
+/// After waiting this long, a large message is read even without room, so that many publishers of small messages cannot
+/// starve it.
 pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
-/// Its room stays reserved as long as [`RESERVATION_BYTES_MIN`] of its body arrive within this time.
+/// A large message's room stays reserved as long as [`RESERVATION_BYTES_MIN`] of its body arrive within this time.
 pub(crate) const RESERVATION_MS: u64 = 250;
 pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
 /// With more bytes of direct replies in transit, the replier's socket is not read.
 pub(crate) const REPLY_BYTES_MAX: usize = 128 << 10;
-/// How often such a replier checks whether they have left.
+/// How often a paused replier checks whether its direct replies are still in transit.
 pub(crate) const REPLY_POLL_MS: u64 = 1;
-/// After this time they no longer count, so that an unreachable node does not stop the replies to others.
+/// After this time, direct replies in transit no longer pause their replier, so that an unreachable node does not block
+/// the replies to other nodes.
 pub(crate) const REPLY_STALLED_MS: u64 = 250;
-/// Values in the client properties, or in the arguments of an exchange, a queue, a binding or a consumer. A decoded value
-/// can take 40 times as much memory as it has bytes in a frame.
+/// Maximum number of values in the client properties, or in the arguments of an exchange, a queue, a binding or a
+/// consumer. A decoded value can take 40 times as much memory as it has bytes in a frame.
 pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
-/// Requests of one connection that are in flight, see `connection/requests.rs`.
+/// Maximum number of requests of one connection that are in flight, see `connection/requests.rs`.
 pub(crate) const REQUESTS_MAX: usize = 16;
-/// The size of one connection's cache of routes.
+/// Maximum size of one connection's cache of routes.
 pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 /// The estimated memory of a channel, with its statistics.
 pub const CHANNEL_BYTES: usize = 3 << 10;
 /// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
 pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
-/// A connection may have channels and consumers of this size as long as [`Limits::declared`] is not used up.
+/// A connection may use this much memory for channels and consumers, even if its share is smaller, as long as
+/// [`Limits::declared`] is not used up.
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
 pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
-/// Beyond this many declarations, a connection's further ones are refused at 3/4 of [`Limits::topology_bytes_max`].
+/// A connection that has made more declarations than this may only declare more while the topology takes less than 3/4
+/// of [`Limits::topology_bytes_max`].
 pub(crate) const FEW_DECLARATIONS: usize = 100;
 
 /// How many of a node's connections may be without a login at a time.
@@ -71,7 +76,7 @@ pub struct Limits {
     pub default_queue_type: Kind,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
     pub queues_max: u64,
-    /// The same for exchanges. The predeclared ones of each virtual host count.
+    /// Maximum number of exchanges in the cluster, including the predeclared ones of each virtual host; 0: no limit.
     pub exchanges_max: u64,
     /// Maximum size of a frame, including its header and end octet.
     pub frame_max: u32,
@@ -89,7 +94,7 @@ pub struct Limits {
     pub consumer_timeout_ms: Arc<AtomicU64>,
     /// Maximum number of bytes sent to queues that have not applied them yet. Above it the socket is not read.
     pub unapplied_bytes_max: usize,
-    /// The same for the number of commands.
+    /// Maximum number of commands sent to queues that have not applied them yet. Above it the socket is not read.
     pub unapplied_commands_max: u64,
     /// Maximum number of bytes that wait to be written to the client. Above it the socket is not read.
     pub output_bytes_max: usize,
@@ -103,13 +108,13 @@ pub struct Limits {
     /// Maximum number of bytes in partly received messages, over all channels. Above it the connection is closed: to
     /// stop reading would not help, since only more input can complete them.
     pub unfinished_bytes_max: usize,
-    /// The input that all connections of the node hold, with what they have read ahead, and their limit.
+    /// The node's memory usage and limit for buffered client input and for messages read ahead for consumers.
     pub buffers: NodeMemory,
-    /// The same for publishes on their way to queues, see `session/back_pressure.rs`.
+    /// The node's memory usage and limit for publishes on their way to queues, see `session/back_pressure.rs`.
     pub in_flight: NodeMemory,
-    /// The same for output that clients have not read.
+    /// The node's memory usage and limit for output that clients have not read.
     pub unread: NodeMemory,
-    /// The same for channels, consumers, client properties and cached routes.
+    /// The node's memory usage and limit for channels, consumers, client properties and cached routes.
     pub declared: NodeMemory,
     /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
     pub topology_bytes_max: usize,

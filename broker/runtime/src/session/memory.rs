@@ -3,7 +3,7 @@
 //! Each connection has limits of its own, but many connections together could still fill the node. Above the node's limit,
 //! those that hold more than an equal part of it are slowed down or closed; the others notice nothing.
 //!
-//! What cannot be taken back, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
+//! Memory that cannot be reclaimed, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +25,7 @@ struct Inner {
 }
 
 impl NodeMemory {
-    /// Nothing is held yet.
+    /// Creates an empty count with a limit of `max` bytes.
     pub fn new(max: usize) -> Self {
         Self(Arc::new(Inner {
             max,
@@ -47,7 +47,7 @@ impl HeldMemory {
         Self { node, bytes: 0 }
     }
 
-    /// The connection holds this much now.
+    /// Sets the number of bytes that the connection holds, and updates the node's total.
     pub fn set(&mut self, bytes: usize) {
         if bytes == self.bytes {
             return;
@@ -71,10 +71,11 @@ impl HeldMemory {
         self.bytes
     }
 
-    /// How much a connection may come to hold; `None` as long as less than half of the node's limit is used.
+    /// How many bytes a connection may hold; `None` as long as less than half of the node's limit is used.
     ///
-    /// Connections keep what they got while there were fewer of them. So only an eighth of the limit is divided: then the
-    /// shares of hundreds of connections that come one after the other still fit into the second half.
+    /// A connection keeps the larger share that it got when there were fewer connections. So only an eighth of the
+    /// limit is divided: then the shares of hundreds of connections that arrive one after the other still fit into the
+    /// second half of the limit.
     pub fn share(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;
         let share = || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);

@@ -41,7 +41,7 @@ impl Message<'_> {
 pub struct Targets {
     /// Group ids of its queues.
     pub(crate) groups: Arc<[u64]>,
-    /// Whether a queue other than an exchange's history gets it, at once or after a delay.
+    /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
     is_routed: bool,
     hidden_ttls: HiddenQueueTtls,
     /// The requesters, if it is a direct reply.
@@ -58,9 +58,9 @@ impl Targets {
 /// The result of sending a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
-    /// Whether a queue or requester gets it. If not, a mandatory message is returned to its publisher.
+    /// Whether a queue or requester gets the message. If not, a mandatory message is returned to its publisher.
     pub is_routed: bool,
-    /// It is too large to be sent to all its queues at once. The channel must not send further messages until
+    /// The message is too large to be sent to all its queues at once. The channel must not send further messages until
     /// [`Session::flush`] returns its id.
     pub(crate) is_waiting: bool,
 }
@@ -211,7 +211,8 @@ impl Session {
             properties: message.stored_properties(),
             body: message.body,
         };
-        // The size of a read bounds what a turn sends to one queue, but not the copies for many.
+        // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several queues multiply
+        // those bytes, so they are checked against the limit here.
         let is_large = groups.len() > 1 && {
             self.copied_bytes += publish.payload_len() * groups.len();
             self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max

@@ -36,14 +36,14 @@ pub struct Unwritten {
 }
 
 impl Unwritten {
-    /// For a session without a socket.
+    /// An empty output without a limit, for a session that has no socket.
     pub(crate) const NONE: Self = Self {
         bytes: 0,
         max: usize::MAX,
         is_node_full: false,
     };
 
-    /// For an output of `bytes`. `unread` is the client's part of [`Limits::unread`].
+    /// Computes the limit for an output that holds `bytes`. `unread` is the client's part of [`Limits::unread`].
     pub fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
         Self {
@@ -60,9 +60,9 @@ impl Unwritten {
 
 struct Entry {
     client: QueueClient,
-    /// The client may have something to send, and its group id is in [`Queues::dirty`].
+    /// The queue client may have something to send, and its group id is in [`Queues::dirty`].
     dirty: bool,
-    /// This client's part of the totals in [`Queues`].
+    /// This queue client's part of the totals in [`Queues`].
     counted: Counted,
     /// Whether the queue was sent anything.
     was_sent: bool,
@@ -90,21 +90,21 @@ pub struct Queues {
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
     held_back: Vec<u64>,
-    /// Queues with skipped deliveries. They are asked for them in turn.
+    /// Queues whose deliveries were skipped. The session asks one queue after the other to resend them.
     behind: VecDeque<u64>,
-    /// The queue that was asked last.
+    /// The queue that was last asked to resend skipped deliveries.
     fetching: Option<u64>,
-    /// A message was skipped because of [`Unwritten::is_node_full`], which is still the case.
+    /// A message was skipped because of [`Unwritten::is_node_full`], and the node is still full.
     awaits_node: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
-    /// Number of clients that wait for something that can time out.
+    /// Number of queue clients that wait for something that can time out.
     needing_tick: usize,
     /// Number of consumers of streams.
     stream_consumers: usize,
     /// Size of the messages that are held for consumers, see [`QueueClient::next_held`].
     held_bytes: usize,
-    /// Number of clients that may hold such messages.
+    /// Number of queue clients that may hold messages for consumers.
     holding: usize,
 }
 
@@ -162,9 +162,9 @@ impl Queues {
         }
     }
 
-    /// A queue has crashed. If it was never sent anything, everything that waits for it fails, and `out` gets the outcome.
-    /// Otherwise the session's numbering of commands has to go on, with commands that may be the reason for the crash.
-    /// Returns whether the session must therefore end.
+    /// Handles a queue's crash, and returns whether the session must end. If the queue was never sent anything, the
+    /// requests that wait for it fail, and `out` gets their outcomes. Otherwise a session that still uses the queue
+    /// must end: its command numbers allow no gaps, so it would have to resend commands that may have caused the crash.
     pub fn crashed(&mut self, group: u64, out: &mut Vec<Notice>) -> bool {
         match self.entries.get(&group) {
             Some(entry) if entry.was_sent => entry.client.is_in_use(),
@@ -213,8 +213,8 @@ impl Queues {
         self.holding > 0
     }
 
-    /// Returns a held message that its client may have now, of a queue that was used in this turn. `position` must be 0
-    /// in the first call and then stay as it is.
+    /// Returns the next held message that may now be delivered, from the queues that were used in this turn. `position`
+    /// is a cursor: the caller sets it to 0 before the first call and does not change it afterwards.
     pub(crate) fn next_held(&mut self, position: &mut usize) -> Option<Delivery> {
         while let Some(group) = self.dirty.get(*position) {
             let entry = self.entries.get_mut(group);

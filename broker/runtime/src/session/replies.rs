@@ -50,11 +50,11 @@ impl RepliesInTransit {
 /// Whether a requester still consumes replies, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// It is connected to this node.
+    /// The requester is connected to this node.
     Here,
-    /// It has ended.
+    /// The requester no longer consumes replies.
     Gone,
-    /// It was connected to another node that seems to be alive. Only that node knows whether it still is.
+    /// The requester was connected to another node that seems to be alive. Only that node knows whether it still is.
     Elsewhere,
 }
 
@@ -65,7 +65,7 @@ pub fn wants_reply(glance: &Glance) -> bool {
     reply_to.is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
 }
 
-/// The refusal for such a message on a channel that does not consume direct replies.
+/// The refusal for a message that asks for a direct reply on a channel that does not consume direct replies.
 pub fn no_reply_consumer() -> Refusal {
     Refusal::new(Reason::PreconditionFailed, "fast reply consumer does not exist")
 }
@@ -104,8 +104,8 @@ impl Session {
         let catalog = self.catalog();
         match catalog.nodes().find(|(id, _)| *id == other.node) {
             None => Requester::Gone,
-            // The requester's node has restarted and this node does not know that yet: its request was faster than the
-            // metadata.
+            // The requester's node has restarted and this node does not know that yet: the request arrived before the
+            // metadata change.
             Some((_, node)) if node.run.incarnation < other.incarnation => Requester::Elsewhere,
             Some((_, node)) if node.run.incarnation == other.incarnation && node.live => Requester::Elsewhere,
             Some(_) => Requester::Gone,

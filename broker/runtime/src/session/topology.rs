@@ -262,8 +262,8 @@ impl Session {
         Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))
     }
 
-    /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections that have declared
-    /// much are refused first, and virtual hosts with less than an equal share never.
+    /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many
+    /// declarations are refused first. A virtual host that uses less than an equal share is never refused.
     fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
         self.declarations += 1 + arguments.to_bytes().len() / 1_024;
         let limit = self.limits.topology_bytes_max;

@@ -43,7 +43,7 @@ pub struct ConnectionState {
 }
 
 impl Statistics {
-    /// Costs the same however many queues and connections there are.
+    /// This node's totals. Costs the same however many queues and connections there are.
     pub fn totals(&self) -> Totals {
         let clients = self.clients();
         let all = &clients.all;

@@ -139,7 +139,7 @@ fn partly_received_messages_are_bounded_over_all_channels() {
         for number in 1..=3 {
             broker.send(at, number, &Method::ChannelOpen {});
         }
-        // Completed messages do not count.
+        // Completed messages do not count towards the limit for partly received ones.
         for _ in 0..5 {
             broker.publish(at, 1, "", "nowhere", &[0; 200_000]);
         }
@@ -515,7 +515,7 @@ fn a_publish_that_no_leader_accepts_is_nacked_after_a_timeout() {
     assert_eq!(broker.clients[at].methods(), [refused]);
     broker.wire.is_full = false;
     broker.publish(at, 1, "", "q", b"2");
-    // The first publish is applied after it was nacked. That is not confirmed again.
+    // The queue applies the first publish after it was nacked. The client gets no second confirm for it.
     assert_eq!(
         broker.clients[at].methods(),
         [Method::BasicAck {

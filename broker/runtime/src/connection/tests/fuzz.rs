@@ -188,7 +188,7 @@ fn table() -> BoxedStrategy<Table> {
     prop_oneof![5 => Just(Table::new()), 2 => table].boxed()
 }
 
-/// Methods that name things which may exist.
+/// Generates methods with names from small fixed lists, so that their queues, exchanges and consumers may exist.
 fn method() -> BoxedStrategy<Method> {
     let (flag, queue) = (any::<bool>, || select(&QUEUES[..]).prop_map(short));
     let exchange = || select(&EXCHANGES[..]).prop_map(short);
@@ -582,6 +582,6 @@ fn clients_can_send_anything() {
         .into_iter()
         .map(|worker| worker.join().expect("no sequence fails"))
         .sum();
-    // Otherwise the sequences would not get far enough to test anything.
+    // Too few deliveries would mean that the sequences do not get far enough to test anything.
     assert!(received > u64::from(cases), "only {received} messages were received");
 }

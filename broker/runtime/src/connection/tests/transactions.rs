@@ -156,7 +156,7 @@ fn the_size_of_open_transactions_is_limited() {
         matches!(received.as_slice(), [Method::ChannelClose { reply_code: 406, .. }]),
         "{received:?}"
     );
-    // So does closing the channel.
+    // Closing the channel also frees the memory of the transaction.
     broker.send(at, 1, &Method::ChannelCloseOk {});
     broker.send(at, 1, &Method::ChannelOpen {});
     broker.send(at, 1, &Method::TxSelect {});

@@ -24,7 +24,7 @@ fn deleting_orphaned_queues_is_retried() {
     for (name, id) in [("a", 1), ("b", 2), ("c", 2)] {
         node.apply(&declare_exclusive(name, session(id)));
     }
-    // Another node's sessions are its own business.
+    // The sweep ignores the sessions of other nodes, which clean up their own.
     let of_other = SessionId { node: 2, ..session(3) };
     node.apply(&Change::NodeUp {
         run: run(2, 1),

@@ -115,9 +115,9 @@ const NO_CONSUMERS: Demand = Demand {
     dead_letters: 0,
 };
 
-/// Simulates publishers, which send batches of one message, and a consumer for `ms` milliseconds, with one entry each.
-/// Returns how many publishes were admitted in the second half. `settle` is the number of messages that the consumer
-/// settles per millisecond.
+/// Simulates publishers, which send batches of one message, and a consumer for `ms` milliseconds, with one log entry
+/// per millisecond. Returns how many publishes were admitted in the second half. `settle` is the number of messages
+/// that the consumer settles per millisecond.
 fn admitted_late(ms: u64, settle: u64, backlog: bool, offered_per_ms: u64) -> u64 {
     let mut pending = PendingBatches::default();
     let mut seq = 1;
@@ -286,9 +286,9 @@ fn a_large_batch_is_a_duplicate_until_its_first_copy_is_applied() {
     let entry = pending.take(ALL, NO_CONSUMERS);
     pending.proposed(&entry, 7);
     assert!(pending.is_large_duplicate(&large(1), 6));
-    // The answer may have been lost, and only applying the copy repeats it.
+    // A resend of an applied batch is accepted: the answer may have been lost, and only applying the resend repeats it.
     assert!(!pending.is_large_duplicate(&large(1), 7));
-    // Batch 2 was dropped, so the first copy of batch 3 will be a gap.
+    // Batch 2 was dropped, so the machine will ignore the first copy of batch 3 as out of sequence.
     pending.push(large(3));
     pending.push(large(2));
     assert!(pending.is_large_duplicate(&large(2), 7));

@@ -463,7 +463,7 @@ fn messages_before_the_start_time_are_skipped() {
             }
         },
     );
-    // The log's first entry has started the other reader.
+    // The log's first entry holds no message: it attached the other reader.
     assert_eq!(offsets, (26..40).collect::<Vec<_>>());
 }
 
@@ -552,7 +552,7 @@ fn many_readers_at_different_positions_share_one_limit() {
     }
     assert!((1..READERS / 2).contains(&(served.len() as u64)), "{served:?}");
     assert!(world.readers.continues());
-    // As time passes, all of them get their turn.
+    // As time passes, all readers get their turn.
     let mut now_ms = 1_000;
     while world.readers.continues() {
         now_ms += 1;

@@ -33,7 +33,7 @@ impl QueueReplica {
         }
         let core = self.shell.core();
         // A new leader can see a forced recovery in the metadata before it gets `Inbound::Placed`. A membership change
-        // proposed now would survive the recovery, and bring back the voters that were given up.
+        // proposed now would survive the recovery, and bring back the voters that it abandoned.
         if core.recovery_epoch() < self.queue.recovery_epoch() && self.queue.founders().contains(&self.io.node) {
             return;
         }

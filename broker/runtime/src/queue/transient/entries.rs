@@ -10,7 +10,7 @@ use warren_core::queue::machine::LogRef;
 
 use super::paging::{Hole, Paged, PagingFiles};
 
-/// Bytes that a queue keeps in memory. What comes beyond them goes to a file.
+/// The maximum number of bytes that a queue keeps in memory. Further entries are paged out to a file.
 const QUEUE_MEMORY_MAX: usize = 2 << 20;
 /// If the node's transient queues together hold more bytes than this, each is limited to [`SMALL_QUEUE_MEMORY_MAX`].
 const NODE_MEMORY_MAX: usize = 32 * QUEUE_MEMORY_MAX;
@@ -109,8 +109,8 @@ impl Entries {
         }
     }
 
-    /// A whole entry. If it cannot be read, this panics, which deletes this queue and no other: it is worth nothing without
-    /// its messages.
+    /// Returns a whole entry. Panics if its file cannot be read, which deletes this queue and no other: the queue is
+    /// useless without its messages.
     pub(super) fn entry(&self, index: u64) -> Option<Bytes> {
         let paged = match self.entries.get(&index)? {
             Entry::Memory(bytes) => return Some(bytes.clone()),

@@ -1,11 +1,11 @@
-//! Files for messages of transient queues that do not fit into memory. They have no names, so the operating system removes
-//! them when the process ends.
+//! Files for messages of transient queues that do not fit into memory. The files have no names, so the operating system
+//! removes them when the process ends.
 //!
-//! All queues of the node write to the same file. What is freed becomes a hole in it, which takes no space.
+//! All queues of the node write to the same file. Disk space is freed by punching holes in it.
 //!
-//! On a busy disk, a write or a hole can take seconds. A thread does both, so that queues do not wait for the disk. A
-//! message stays in memory until it is written. Only if too many messages wait for that, or if the last write has failed,
-//! do queues write themselves.
+//! On a busy disk, writing or punching a hole can take seconds. A paging thread does both, so that queues do not wait
+//! for the disk. A message stays in memory until it is written. A queue writes to the file itself only if too many
+//! messages wait to be written, or if the last write has failed.
 
 use std::fs::File;
 use std::io;
@@ -20,12 +20,13 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 /// The length after which a new file is begun, far below what file systems allow.
 const FILE_LEN: u64 = 64 << 30;
-/// The same if the file system cannot punch holes: a file then takes its full space until its last message is gone.
+/// Replaces [`FILE_LEN`] if the file system cannot punch holes: a file then takes its full space until its last message
+/// is gone.
 const SOLID_FILE_LEN: u64 = 16 << 20;
 /// Entries are aligned to this block size, because only whole blocks can be freed as holes.
 const BLOCK_LEN: u64 = 4_096;
-/// The size of all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself, which slows
-/// down those who publish to it.
+/// The size limit for all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself,
+/// which slows down its publishers.
 const UNWRITTEN_MAX: usize = 32 << 20;
 
 /// The files of one node.
@@ -47,7 +48,7 @@ struct Shared {
     has_holes: AtomicBool,
     /// The size of the messages that are in memory because they are not written yet, in bytes.
     unwritten: AtomicUsize,
-    /// The last write has failed. The next one is done by the queue, which learns whether it fails as well.
+    /// The last write has failed. A queue then does the next write itself, so that it sees any error.
     has_failed: AtomicBool,
 }
 
@@ -101,7 +102,7 @@ pub(super) struct Hole {
 }
 
 impl PagingFiles {
-    /// Creates no file yet.
+    /// Sets up paging in `dir`. No file is created before the first write.
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,
@@ -181,7 +182,7 @@ impl PagingFiles {
         }
     }
 
-    /// Waits until the thread has done everything so far.
+    /// Waits until the paging thread has finished all jobs submitted so far.
     #[cfg(test)]
     fn settle(&self) {
         let (done_tx, done) = channel();
@@ -190,7 +191,7 @@ impl PagingFiles {
         done.recv().expect("the thread runs");
     }
 
-    /// Changes the size of what a queue keeps in memory.
+    /// Updates the node's total when the bytes that one queue keeps in memory change from `before` to `after`.
     pub(super) fn count_memory(&self, before: usize, after: usize) {
         if after > before {
             self.memory.fetch_add(after - before, Ordering::Relaxed);

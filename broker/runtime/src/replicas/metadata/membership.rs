@@ -23,8 +23,8 @@ use warren_core::metadata::{Catalog, Vhost, predeclared, recovery_epoch_of};
 
 use super::MetadataReplica;
 
-/// Ticks after which a node without data stops if no node lists it. Until then it may have been told so by a node that
-/// has not yet applied the command that added it.
+/// Ticks after which a node without data stops if no peer lists it as a member. It waits because a peer may not yet
+/// have applied the command that added this node.
 const UNLISTED_TICKS: u32 = 100;
 /// Maximum number of nodes whose introductions are kept.
 const INTRODUCTIONS_MAX: usize = 256;
@@ -67,7 +67,7 @@ impl fmt::Display for Conflict {
 
 /// A node that does not know of any cluster.
 struct Clusterless {
-    /// It has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
+    /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
     may_bootstrap: bool,
     /// See [`GroupCore::may_have_lost_log`](warren_cluster::group::GroupCore::may_have_lost_log).
     may_have_lost_log: bool,
@@ -108,7 +108,7 @@ impl MetadataReplica {
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
         let core = self.shell.core();
-        // The group's members too: one of the first nodes may not have announced itself yet.
+        // Include the Raft group's members, because a founding node may not have announced itself yet.
         let members = core.members().iter().chain(core.learners()).copied();
         let nodes = catalog.nodes().map(|(node, _)| node).chain(members);
         let recovery = self.pending_recovery(&catalog);
@@ -205,7 +205,8 @@ impl MetadataReplica {
         core.may_have_lost_log() && core.status().last_index == 0
     }
 
-    /// A tick. Stops a node without data that joined a cluster, and was removed from it before it got the data.
+    /// Called on every tick. Stops a node without data that joined a cluster, and was removed from it before it got the
+    /// data.
     pub(super) fn detect_removal(&mut self) {
         let unlisted_by = self.introductions.values().find(|other| other.lists_us == Some(false));
         // Nodes that are down do not count: they may have missed the removal.
@@ -246,7 +247,8 @@ impl MetadataReplica {
             Some(_) => {}
             None => self.setup.peers.push(peer),
         }
-        // Also if the peer was known: the transport does not connect to removed nodes until it has rejoined.
+        // Update the peers even if this one was known: the transport does not connect to a removed node until that node
+        // has rejoined.
         self.update_peers();
     }
 }
@@ -290,10 +292,10 @@ mod tests {
         for (may_bootstrap, may_have_lost_log, recovery_epoch, theirs, conflict) in [
             (false, false, 0, Some(1 << 56), &missed),
             (false, false, 1 << 56, Some(2 << 56), &missed),
-            // Both know the same recovery: the leader sends the rest of the log.
+            // Both nodes know the same recovery: the leader sends the rest of the log.
             (false, false, 1 << 56, Some(1 << 56), &None),
             (false, false, 0, None, &None),
-            // It has no data that could be outdated, and may still be added.
+            // This node has no data that could be outdated, and may still be added to the cluster.
             (false, true, 0, Some(1 << 56), &None),
             (true, true, 0, Some(1 << 56), &not_a_member),
             (true, true, 0, None, &not_a_member),

@@ -10,7 +10,7 @@ use super::membership::has_rejoined;
 use super::{MetadataReplica, Recovery};
 
 impl MetadataReplica {
-    /// From now on this node's leaders write entries of that version.
+    /// Makes this node's leaders write entries of `version` from now on.
     pub(super) fn use_version(&self, version: u16) {
         let versions = &self.setup.io.versions;
         if version > versions.agreed() {
@@ -55,8 +55,9 @@ impl MetadataReplica {
         let has_joined = |node| catalog.node(node).is_some_and(|known| known.joined > 0);
         let mut peers = self.setup.peers.clone();
         peers.retain(|peer| {
-            // The first nodes of a cluster reach each other at the addresses of their configuration. The address of a
-            // node that joined later is in the metadata, and such a node learned the addresses of the others only once.
+            // Founding nodes reach each other at their configured addresses. If either node joined later, the
+            // metadata's address is used: a joined node's address is stored there, and the addresses that it learned
+            // when it joined may be outdated.
             let has_newer_address = catalog.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
             let is_back = |introduction| has_rejoined(&catalog, introduction);
             let is_removed = catalog.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);

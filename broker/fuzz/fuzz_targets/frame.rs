@@ -1,4 +1,5 @@
-//! Bytes as a client might send them: nothing panics, and what decodes is what its own encoding decodes to.
+//! Feeds arbitrary client bytes to the codec. It must not panic, and each decoded value must be unchanged after it is
+//! encoded and decoded again.
 //!
 //! The bytes are taken as a stream of frames, and also as each kind of payload by itself, so that a run need not
 //! first invent a frame around every payload.
@@ -83,11 +84,11 @@ fn check_properties(bytes: &Bytes) {
         .map(|bytes| Table::decode(&bytes).expect("glance has checked it"));
     assert_eq!(headers, properties.headers);
 
-    // The same headers put back change nothing but their own encoding.
+    // Replacing the headers with themselves may change their encoding, but not the decoded properties.
     let replaced = with_headers(bytes, headers.as_ref(), true).expect("glance has checked it");
     assert_eq!(Properties::decode(&replaced), Ok(properties));
 
-    // Relayed content begins with the same bytes.
+    // The content header of a relayed message carries the original property bytes.
     let mut relayed = BytesMut::new();
     put_content(&mut relayed, 1, bytes, &Bytes::new(), FRAME_MAX);
     let frame = frame::decode(&mut relayed, u32::MAX)

@@ -21,7 +21,7 @@ pub mod model {
     pub mod table;
 }
 
-// What the codec uses of the crate `warren_proto`.
+// This crate stands in for `warren_proto`, of which the codec only uses the module `buffer`.
 extern crate self as warren_proto;
 #[path = "../../../proto/src/buffer.rs"]
 pub mod buffer;

@@ -159,7 +159,8 @@ impl Options {
         if self.queue_prefix.len() > 200 {
             return usage("--queue-prefix has at most 200 bytes");
         }
-        // Otherwise the broker would wait for acknowledgements and the consumer for messages.
+        // Acknowledging less often than the prefetch limit would deadlock: the broker would wait for acknowledgements
+        // and the consumer for messages.
         if self.prefetch > 0 {
             self.ack_every = self.ack_every.min(self.prefetch.into());
         }

@@ -23,11 +23,11 @@ const BATCH_LEN: usize = 64 * 1024;
 
 pub(super) struct Publisher {
     pub(super) connection: Connection,
-    /// One per queue or routing key, used in turn; not empty.
+    /// One pre-encoded publish per queue or routing key, used in turn; not empty.
     pub(super) templates: Vec<Template>,
     /// Messages still to be sent; `None`: until stopped.
     pub(super) left: Option<u64>,
-    /// `None`: without confirms.
+    /// The unconfirmed messages; `None` if confirms are off.
     pub(super) window: Option<Window>,
     /// Messages per second.
     pub(super) rate: Option<f64>,

@@ -292,7 +292,7 @@ impl Benchmark<'_> {
                 && progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
                 && ready_count(control, options).await? == 0
             {
-                // Another client consumed the rest.
+                // The queues are empty, so another client has consumed the remaining messages.
                 return Ok(());
             }
             tokio::select! {
@@ -459,7 +459,7 @@ fn routing_keys(options: &Options, index: u32) -> Vec<String> {
     match options.topic_bindings {
         Some(bindings) => {
             let keys = bindings.min(TOPIC_KEYS_MAX);
-            // Spread over all bindings, whatever order the broker keeps them in.
+            // Spread the keys evenly over all bindings, so that the broker's order of bindings does not matter.
             (0..keys)
                 .map(|key| format!("perf.{}.event", u64::from(key) * u64::from(bindings) / u64::from(keys)))
                 .collect()

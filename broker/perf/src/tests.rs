@@ -363,7 +363,7 @@ fn rates_are_over_the_span_or_up_to_the_last() {
     );
     span.is_open_ended = true;
     assert_eq!(rate(&span).per_s, 50.0);
-    // Nothing was counted.
+    // An interval without messages has a rate of zero.
     span.from = at(0, 0);
     span.to = at(0, 0);
     assert_eq!(rate(&span), Rate::default());

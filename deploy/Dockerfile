@@ -12,7 +12,7 @@ RUN cargo build --release --locked --workspace --bins
 FROM debian:bookworm-slim
 RUN useradd --system --uid 999 --create-home --home-dir /var/lib/warren warren
 COPY --from=build /src/target/release/warren /opt/rabbitmqadmin/bin/rabbitmqadmin /usr/local/bin/
-# rabbitmqadmin loads the system's authorities even for plain HTTP.
+# rabbitmqadmin loads the system's CA certificates even for plain HTTP.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # One program under several names: scripts written for RabbitMQ call its tools.
 RUN for name in warrenctl warren-perf rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins rabbitmq-queues \

@@ -43,7 +43,7 @@ BIN=${WARREN_BIN:-${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}/release}
 READY_S=120
 STOP_S=30
 
-# These would override what each node's file says.
+# These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
   WARREN_CLUSTER_NAME WARREN_CLUSTER_LISTEN WARREN_CLUSTER_SEEDS WARREN_CLUSTER_SECRET WARREN_CLUSTER_SECRET_FILE \
   RABBITMQ_NODENAME
@@ -56,7 +56,7 @@ amqp_port() { echo $((AMQP_BASE + $1 - 1)); }
 cluster_port() { echo $((CLUSTER_BASE + $1 - 1)); }
 file_of() { echo "$DIR/node$1/warren.toml"; }
 
-# The process of node N, if it runs: the pid from its file, and only if that is a warren with this node's file.
+# Prints the pid from node N's pid file, but only if that process is a warren with this node's configuration file.
 pid_of() {
   local pid exe
   pid=$(cat "$DIR/node$1/pid" 2>/dev/null) && [[ $pid =~ ^[0-9]+$ ]] || return 1
@@ -78,7 +78,7 @@ any_node() {
   die "No node of $DIR runs: $0 up"
 }
 
-# An authority, a certificate for all nodes, and one for a client called guest: DIR/tls/{ca,node,client}.{pem,key}
+# Creates a CA, one certificate for all nodes, and one for the client guest: DIR/tls/{ca,node,client}.{pem,key}
 make_certificates() {
   local tls=$DIR/tls who
   [ ! -s "$tls/client.pem" ] || return 0
@@ -112,7 +112,7 @@ write_files() {
   for n in "${NODES[@]}"; do
     mkdir -p "$DIR/node$n"
     cat >"$(file_of "$n")" <<FILE
-# Written by deploy/cluster.sh; every option stands in deploy/warren.toml.
+# Written by deploy/cluster.sh; every option is described in deploy/warren.toml.
 [node]
 name = "warren$n"
 data_dir = "$DIR/node$n/data"

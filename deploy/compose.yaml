@@ -1,5 +1,6 @@
-# Three nodes: echo "WARREN_CLUSTER_SECRET=$(openssl rand -hex 32)" > deploy/.env, once: the nodes need the same one at
-# every start; then docker compose -f deploy/compose.yaml up --build
+# A cluster of three nodes. Create its secret once, because the nodes need the same one at every start:
+#   echo "WARREN_CLUSTER_SECRET=$(openssl rand -hex 32)" > deploy/.env
+# Then start it: docker compose -f deploy/compose.yaml up --build
 # AMQP on 127.0.0.1:5672, 5673 and 5674; the HTTP API on 15672, 15673 and 15674; metrics on 15692, 15693 and 15694.
 name: warren
 

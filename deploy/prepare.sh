@@ -4,10 +4,10 @@
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
-# missing COMMAND PACKAGE: names the package if the command is not there.
+# missing COMMAND PACKAGE: prints PACKAGE if COMMAND is not installed.
 missing() { command -v "$1" >/dev/null 2>&1 || printf '%s ' "$2"; }
 
-# install PACKAGE...: from Debian's archive, as root or through sudo.
+# install PACKAGE...: installs the packages from Debian's archive, as root or through sudo.
 install() {
   [ $# -gt 0 ] || return 0
   command -v apt-get >/dev/null || die "Please install: $*"
@@ -18,7 +18,7 @@ install() {
   fi
   say "Installing $* ..."
   local log; log=$(mktemp)
-  # A machine that never updated its lists finds no packages, so the second try updates them.
+  # A machine that never updated its package lists finds no packages, so the second try updates them.
   if ! "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$@" >"$log" 2>&1 &&
      ! { "${as[@]}" apt-get update -q && "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$@"; } >"$log" 2>&1
   then
@@ -29,7 +29,7 @@ install() {
   rm -f "$log"
 }
 
-# Everything for `cargo build`, and the target directory that all scripts share.
+# Installs the packages that `cargo build` needs, and sets the target directory that all scripts share.
 prepare_build() {
   local packages
   packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
@@ -45,7 +45,7 @@ prepare_build() {
 }
 
 # Builds the program `warren` into $CARGO_TARGET_DIR/release. The first build takes minutes, so it says what it does, how
-# much is done and how long the rest will take. Later ones show cargo's own lines.
+# much is done and how long the rest will take. Later builds show cargo's own output.
 build_program() {
   prepare_build
   local command=(cargo build --release --locked --workspace --bins --manifest-path "$TOP/Cargo.toml")

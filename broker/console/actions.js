@@ -6,7 +6,7 @@ import { confirmation, Failure, tell } from "./ui.js";
 
 const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
-/** The line that does the same with curl. */
+/** The curl command line for an API request. */
 function curlLine([method, where, body]) {
   const address = new URL(`api/${where}`, location.href).href.split("#")[0];
   const words = ["curl", "-u", session.value?.name ?? "USER"];
@@ -50,7 +50,7 @@ export function asUser(vhost, command, names, options = {}) {
 export const bindingCommand = (verb, { vhost, source, destination_type: type, destination, routing_key: key, arguments: table }) =>
   asUser(vhost, `${verb}_binding`, [source, destination], { "to-exchange": type === "exchange", "routing-key": key, arguments: table });
 
-/** How to do the same without this page. `ctl` has the words after `warrenctl`, or a list of such commands. */
+/** Shows the command lines for an action. `ctl` has the words after `warrenctl`, or a list of such commands. */
 export function Same({ request, ctl }) {
   return html`<details class="same">
     <summary>Show as a command</summary>
@@ -62,9 +62,10 @@ export function Same({ request, ctl }) {
 const asked = signal(null);
 
 /**
- * Asks before something is changed, and changes it: `{ title, text, content, button, isDangerous, typed, request, ctl,
- * done, then }`. `typed` is a name that the user has to type first; `request` is `[method, path, body]`. Where `content` has fields of
- * its own, `request`, `ctl`, `button`, `isDangerous` and `typed` may be functions.
+ * Opens a confirmation dialog, and sends the request if the user confirms. `action` is `{ title, text, content, button,
+ * isDangerous, typed, request, ctl, done, then }`. `typed` is a name that the user has to type first; `request` is
+ * `[method, path, body]`. Where `content` has fields of its own, `request`, `ctl`, `button`, `isDangerous` and `typed`
+ * may be functions.
  */
 export function ask(action) {
   asked.value = action;

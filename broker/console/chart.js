@@ -3,9 +3,9 @@ import { h, html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
 import { bytes, rate } from "./format.js";
 import { whenIdle } from "./idle.js";
 
-/** The moment under the pointer, in seconds since 1970; null if it is nowhere. */
+/** The time under the pointer, in seconds since 1970; null if the pointer is on no chart. */
 export const pointed = signal(null);
-/** What happened, for marks on all charts: `{ at, kind, text }`, in milliseconds. */
+/** The cluster events to mark on all charts: `{ at, kind, text }`, with `at` in milliseconds. */
 export const events = signal([]);
 /** The kinds of events that are marked on charts. */
 const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "leader", "drain", "revive", "policy", "consumers_lost"]);

@@ -31,14 +31,14 @@ effect(() => {
     rights.value = new Map();
     return undefined;
   }
-  // A reload lets the page's own requests go first.
+  // Reloading the permissions is delayed, so that the page's own requests go first.
   const timer = setTimeout(load, loaded ? RELOAD_DELAY_MS : 0);
   return () => clearTimeout(timer);
 });
 
 const hasAny = (access, vhost) => !["", "^$"].includes(rights.value.get(vhost)?.[access] ?? "");
 
-/** Whether the user may declare anything there, whatever its name. */
+/** Whether the user may declare at least some names in the virtual host. */
 export const canDeclare = (vhost) => hasAny("configure", vhost);
 export const canWrite = (vhost) => hasAny("write", vhost);
 

@@ -49,7 +49,7 @@ function writeHistory() {
   unwritten = null;
 }
 
-/** Updates the history after the result has been painted: that can take the browser as long as the painting. */
+/** Navigates, and updates the browser's history after the paint, because that update can take as long as painting. */
 function navigate(hash, method) {
   if (method === "pushState") writeHistory();
   unwritten = { from: location.hash, method, ...unwritten, hash };

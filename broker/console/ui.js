@@ -26,7 +26,7 @@ export function Page({ title, above, aside, children }) {
     if (!document.activeElement?.closest("main, dialog[open]")) heading.current?.focus({ preventScroll: true });
   }, []);
   useEffect(() => {
-    // After the history entry has been added, or the previous entry would get this title.
+    // Set the title after the history entry has been added. Otherwise the previous entry would get it.
     whenIdle(() => heading.current && (document.title = `${title} · Warren`));
   }, [title]);
   return html`<header class="page-head">
@@ -54,7 +54,7 @@ export const Badge = ({ tone = "", title, children }) =>
 export const Link = ({ at, with: parameters, class: name, title, children }) =>
   html`<a href=${to(at, parameters)} class=${name} title=${title}>${children}</a>`;
 
-/** The name of a queue or exchange, and the virtual host unless that is the usual one. */
+/** A link to a queue or exchange, followed by its virtual host unless that is `/`. */
 export const Named = ({ kind, vhost, name }) =>
   h(
     "span",

@@ -142,7 +142,7 @@ struct Facts {
     default_queue_type: warren_core::metadata::Kind,
     /// Maximum number of virtual hosts; 0: no limit.
     vhosts_max: u64,
-    /// For new passwords.
+    /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
@@ -208,7 +208,7 @@ struct Inner {
     replays: replays::Replays,
     sign_ins: sign_ins::SignIns,
     actions_tx: actions::Sender,
-    /// Holds the first order.
+    /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     orders: watch::Sender<Option<Order>>,
 }
 
@@ -404,7 +404,7 @@ impl Inner {
         let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
         let request = self.next.fetch_add(1, Ordering::Relaxed);
         let (answers_tx, mut answers) = mpsc::unbounded_channel();
-        // An HTTP client that disconnects cancels its round, which then cannot remove itself.
+        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it can clean up.
         self.rounds().retain(|_, round| !round.is_closed());
         self.rounds().insert(request, answers_tx);
         let call = json(&question);

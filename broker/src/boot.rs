@@ -29,7 +29,7 @@ mod serving;
 /// Runs the node until a signal or an operator stops it. Returns the process's next stage, or `None` if the process
 /// should end.
 pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
-    // First, because the operator has to correct wrong files before anything else makes sense.
+    // Read the certificates first: the operator has to fix invalid files before the node can do anything else.
     let certificates = Certificates::read(&config)?;
     actix::spawn(renewal::watch(certificates.all())?);
     let data = Data::open(&config, &certificates).await?;

@@ -471,7 +471,7 @@ impl Invocation {
             }
             Show::Status(unit) => {
                 let mut row = first();
-                // The node does not read this file, so only the tool knows it.
+                // The node does not read the file of enabled plugins, so the tool fills in its path.
                 if let Some(fields) = row.as_object_mut().filter(|_| !self.names_node) {
                     let file = self.plugins_file.display().to_string();
                     fields.insert("enabled_plugin_file".to_owned(), file.into());
@@ -624,8 +624,8 @@ impl Invocation {
         }
     }
 
-    /// Addresses that [`Invocation::judge`] expects to be reachable: the node's listeners, for a check that asks for them.
-    /// `node` is the address at which the node answered.
+    /// Addresses that [`Invocation::judge`] expects to be reachable: the node's listeners, if the command is
+    /// `check_port_connectivity`. `node` is the address at which the node answered.
     pub fn ports_to_connect(&self, rows: &[Value], node: &str) -> Vec<String> {
         let Show::Diagnostic(Diagnostic::CheckPortConnectivity { address }) = &self.plan.show else {
             return Vec::new();
@@ -719,7 +719,7 @@ fn known_address(wanted: &str, config: &Config) -> Option<String> {
         })
         .collect();
     let host = naming::this_host();
-    // The local node may have taken its name from its environment, so only the node itself knows it.
+    // The tool cannot know the local node's name: the node may have taken it from its own environment.
     let here = naming::Here {
         host: &host,
         node: None,
@@ -728,8 +728,8 @@ fn known_address(wanted: &str, config: &Config) -> Option<String> {
     config.cluster.address_of(name).map(ToString::to_string)
 }
 
-/// The address of a node whose cluster is to be joined. One that is only known as `rabbit@mq1` listens on `mq1`, on the same
-/// port as this node.
+/// The address of a node whose cluster is to be joined. A node that is only known as `rabbit@mq1` is assumed to listen
+/// on `mq1`, on the same port as this node.
 fn existing_address(wanted: &str, config: &Config) -> Result<String, Exit> {
     if let Some(address) = known_address(wanted, config) {
         return Ok(address);

@@ -154,7 +154,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             }
         }
         if !config.cluster.join {
-            // No seed has let this node join. They may all have been reset too, so it bootstraps a cluster with them.
+            // No seed has admitted this node. All seeds may have been reset too, so bootstrap a cluster with them.
             return Ok(None);
         }
         tokio::time::sleep(PAUSE).await;

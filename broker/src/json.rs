@@ -7,7 +7,7 @@ use warren_core::model::table::DEPTH_MAX;
 /// The nesting limit: two JSON levels for each level of the deepest field table, plus the enclosing document.
 const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;
 
-/// Reads one value; an error if there is more.
+/// Parses one JSON value. Trailing data is an error.
 pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let mut reader = Deserializer::from_str(text);
     // For deeper input, serde_json's own recursion limit produces the error.

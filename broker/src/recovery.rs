@@ -127,7 +127,8 @@ impl Plan {
             let asked = admin_call(address, &config.cluster.name, secret, tls.clone(), call.clone());
             match tokio::time::timeout(PING_TIMEOUT, asked).await {
                 Ok(Err(error)) if error.status == u32::from(status::UNAVAILABLE) => None,
-                // It refused the call. It may belong to another cluster, or this node's configuration may be wrong.
+                // The peer refused the call. It may belong to another cluster, or this node's configuration may be
+                // wrong.
                 Ok(Err(error)) => Some(format!("{address} answers: {}", error.text)),
                 Ok(Ok(_)) => Some(address.to_owned()),
                 Err(_elapsed) => None,

@@ -30,8 +30,8 @@ use crate::renewal;
 /// Calls that may wait while another one is handled.
 const CALLS_MAX: usize = 16;
 
-/// Answers calls until an operator starts or resets the node, which returns the next stage, or until the process is to
-/// end.
+/// Answers calls until an operator starts or resets the node, and returns the process's next stage. Returns `None` if
+/// the process should end.
 pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = config.cluster.tls_files();
     let tls = tls.map(|files| Credentials::read(files, Callers::Verified));
@@ -125,7 +125,7 @@ impl AdminHandler for CallQueue {
 /// An exit status and a text.
 type Failure = (u8, String);
 
-/// The answer to a call. `next` is what [`run`] returns after it, if it ends.
+/// The answer to a call. If `next` is set, [`run`] sends the answer and then returns that value.
 struct Answer {
     rows: Result<Vec<String>, Failure>,
     next: Option<Option<Stage>>,
@@ -215,7 +215,7 @@ impl StoppedNode {
         }
     }
 
-    /// The tool asks the local node where a named one is.
+    /// Resolves a node's name to its address, for the command-line tool.
     fn find_node(&self, wanted: &str) -> Result<Vec<String>, Failure> {
         let own = self.config.node.name.as_str();
         let others = others(&self.config).unwrap_or_default();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// The sources of a node's crates. Paths here are relative to `broker`.
 const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
 
-/// All that these crates may depend on, outside their tests.
+/// For each of these crates, the only dependencies that it may have outside its tests.
 const MAY_DEPEND_ON: [(&str, &str); 2] = [
     (
         "core",
@@ -23,7 +23,7 @@ const MAY_DEPEND_ON: [(&str, &str); 2] = [
 /// Parts of a module that count as modules of their own, because they know nothing of the module around them.
 const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 
-/// All that these modules may use.
+/// For each of these modules, the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "data_dir files"),
     ("amqp", "model"),
@@ -245,7 +245,7 @@ fn modules_use_only_what_they_may() {
 fn only_boot_knows_the_store() {
     let mut wrong = Vec::new();
     for (name, text) in modules() {
-        // A stopped node listens for its operator.
+        // A stopped node needs the transport to receive operators' calls.
         let may = |word: &str| name == "boot" || (name == "stopped" && word == "GrpcTransport");
         let known = OF_BOOT.iter().filter(|word| !may(word) && text.contains(**word));
         wrong.extend(known.map(|word| format!("{name} names {word}")));

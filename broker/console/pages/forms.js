@@ -1,4 +1,4 @@
-// Forms that change something at the node, and say how to do the same without the page.
+// Forms that send a change to the node, and show the equivalent command lines.
 import { html, useSignal } from "../lib.js";
 import { send } from "../api.js";
 import { Card, Failure, tell } from "../ui.js";

@@ -118,7 +118,7 @@ export function Browser({ vhost, name }) {
   const chosen = useSignal(new Set());
   const run = useRef(0);
 
-  // Goes on until a screen is full, the end is reached, or the user stops it.
+  // Scans the queue until a screen is full, the queue's end is reached, or the user stops the scan.
   const look = async (isMore) => {
     run.current += 1;
     const own = run.current;

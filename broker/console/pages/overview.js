@@ -44,7 +44,10 @@ function alarms(nodes) {
   return found;
 }
 
-/** The alarms, for every page but the overview, which has them among other things. Polling continues there, so the next page has them at once. */
+/**
+ * The alarm banner. It is hidden on the overview, which lists alarms itself, but keeps polling there so that the next
+ * page can show it at once.
+ */
 export function Alarms({ isShown }) {
   const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm" })).value.data);
   return isShown && found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;

@@ -1,4 +1,4 @@
-// Policies: settings for all queues and exchanges whose names fit.
+// Policies: settings for all queues and exchanges whose names match a pattern.
 import { html, useEffect, useSignal } from "../lib.js";
 import { get, path, usePoll } from "../api.js";
 import { many } from "../format.js";

@@ -110,7 +110,7 @@ function Queues() {
   const vhosts = usePoll("vhosts?columns=name", 60_000);
   const type = (event) => adjust({ search: event.target.value, from: "" });
   const { data, error } = state.value;
-  // A keystroke does not render the old rows again while the new ones are being fetched.
+  // Memoized, so that a keystroke does not render the old rows again while the new ones are being fetched.
   const table = useMemo(() => data && html`<${Table}
     caption="Queues"
     columns=${COLUMNS}

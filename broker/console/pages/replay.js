@@ -138,7 +138,7 @@ function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } 
   replay({ vhost, queue, chosen: { origin, resumes: id }, start: { ...start, limit: limit ? limit - moved : "" } });
 }
 
-/** Hand-picked messages and search results have to be selected again instead. */
+/** Whether a replay can be resumed. Hand-picked messages and search results have to be selected again instead. */
 const isResumable = ({ vhost, queue, state, moved, request: { digests, search, limit = Infinity } }) =>
   !["running", "done"].includes(state) && !digests && !search && moved < limit && mayReplay(vhost, queue);
 

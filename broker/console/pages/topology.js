@@ -68,7 +68,7 @@ function arranged(boxes, lines) {
 
 const unroutable = (stats) => (stats?.drop_unroutable_details?.rate ?? 0) + (stats?.return_unroutable_details?.rate ?? 0);
 
-/** Boxes and lines of what a virtual host has. */
+/** Builds a virtual host's graph: boxes for exchanges and queues, and lines for the routes between them. */
 function graph(exchanges, bindings, queues) {
   const boxes = new Map();
   const lines = new Map();
@@ -146,7 +146,7 @@ function Line({ line, spots, isDim }) {
   </g>`;
 }
 
-/** Asks where a message would go; the picture shows it. */
+/** A form that asks the node where a message would be routed, and highlights the result in the graph. */
 function Ask({ vhost, exchanges, lit }) {
   const form = useSignal({ exchange: "", key: "", headers: "" });
   const { exchange, key, headers } = form.value;

@@ -16,7 +16,7 @@ pub(crate) type Pending = (ActionCall, oneshot::Sender<Result<Vec<String>, Failu
 pub(super) type Sender = OnceLock<mpsc::Sender<Pending>>;
 
 impl Admin {
-    /// The calls to perform. Only the first caller gets any.
+    /// Returns the receiver of operators' actions. Only the first caller's receiver gets any.
     pub(crate) fn take_actions(&self) -> mpsc::Receiver<Pending> {
         let (actions_tx, actions_rx) = mpsc::channel(WAITING_MAX);
         self.inner.actions_tx.get_or_init(|| actions_tx);

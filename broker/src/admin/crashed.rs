@@ -30,7 +30,7 @@ impl Inner {
         let until = tokio::time::Instant::now() + RESUME_TIMEOUT;
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
-            // A leader reports voters only once it has applied its whole log. Until then it can still crash on it.
+            // A leader reports voters only once it has applied its whole log. Until then an entry can still crash it.
             if leader_of(&replicas).is_some_and(|leader| !leader.caught_up_voters.is_empty()) {
                 return Ok(Vec::new());
             }

@@ -40,7 +40,7 @@ struct Facts {
     unacked: u64,
     /// Requeued messages that wait for their retry delay.
     delayed: u64,
-    /// On their way to the dead-letter exchange.
+    /// Messages on their way to the dead-letter exchange.
     dead: u64,
     consumers: Vec<ConsumerFacts>,
     /// In messages per second.

@@ -12,7 +12,8 @@ use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
 use super::protocol::status;
 use super::{Failure, Inner, Rows};
 
-/// How often the metadata's leader is told that the node leaves. Without a reminder it would add the node again.
+/// How often the metadata's leader is told that the node leaves. Without these reminders, the leader would add the node
+/// to the Raft group again.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inner {

@@ -80,7 +80,7 @@ impl Inner {
             match leader {
                 Some(leader) if leader.learners.contains(&node) => "promotable",
                 Some(leader) if !leader.voters.is_empty() && !leader.voters.contains(&node) => "non_voter",
-                // It has a vote again once it has caught up.
+                // A replica that may have lost its log has no vote until it has caught up.
                 _ if may_have_lost_log => "promotable",
                 _ => "voter",
             }

@@ -47,7 +47,7 @@ pub(super) enum Question {
     Events,
     /// The [`ReplayRow`]s of that node.
     Replays,
-    /// No rows.
+    /// Stop the replay with this id. No rows.
     StopReplay { id: u32 },
     /// Keep a copy of this progress report. No rows.
     ReplayProgress { row: Box<ReplayRow> },
@@ -149,7 +149,7 @@ pub(crate) struct Consumer {
     pub(crate) exclusive: bool,
     pub(crate) prefetch: u32,
     pub(crate) waits: bool,
-    /// Deliveries that it has not settled.
+    /// Deliveries that the consumer has not settled.
     pub(crate) unsettled: u64,
     pub(crate) arguments: Vec<u8>,
 }

@@ -26,7 +26,7 @@ impl Inner {
         let is_rejoining = self.view.catalog().is_rejoining(node, &name, directory);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
         // A cluster of two cannot commit anything without its other voter. So readmitting that voter must not need a
-        // commit, and it cannot have been forgotten in the meantime.
+        // commit, and the voter cannot have been forgotten in the meantime.
         let is_needed = is_rejoining && group.is_pair && group.voters.contains(&node);
         if !is_needed && !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));

@@ -229,7 +229,7 @@ pub enum Request {
         /// Regular expressions over names.
         vhost_pattern: String,
         queue_pattern: String,
-        /// Returns only the queues for which it failed.
+        /// Returns only the queues for which adding the replica failed.
         #[serde(default)]
         errors_only: bool,
     },
@@ -243,7 +243,7 @@ pub enum Request {
     },
     Shrink {
         node: String,
-        /// Returns only the queues for which it failed.
+        /// Returns only the queues for which removing the replica failed.
         #[serde(default)]
         errors_only: bool,
     },

@@ -102,7 +102,7 @@ impl Admin {
         match sign_ins.get(id, now) {
             Some(entry) if now.abs_diff(entry.synced_at) < SYNC_INTERVAL_MS => {}
             Some(entry) => self.sync_sign_in(id, Some(entry.sign_in)).await,
-            // It has expired.
+            // This node has a copy of the sign-in, but it has expired.
             None if self.knows_sign_in(id) => {}
             None => self.sync_sign_in(id, None).await,
         }

@@ -24,14 +24,15 @@ pub(super) struct Data {
     /// Identifies the data directory: the incarnation of the first process that used it. A new id reveals that a node
     /// has lost its disk.
     pub(super) data_dir_id: u64,
-    /// What the cluster answered when the node joined it; none for one of the first nodes.
+    /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's founders.
     pub(super) joined: Option<Joined>,
     /// The forced recovery that an operator ordered here, if there was one.
     pub(super) recovery: Option<Recovery>,
 }
 
 impl Data {
-    /// Opens the data directory. A node that is to join a cluster asks for that first, and waits for the answer.
+    /// Opens the data directory. A node that is to join a cluster first sends its join request, and waits for the
+    /// answer.
     pub(super) async fn open(config: &Config, certificates: &Certificates) -> anyhow::Result<Self> {
         let data_dir = &config.node.data_dir;
         fatal::watch(data_dir);

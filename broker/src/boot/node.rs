@@ -351,7 +351,8 @@ fn bootstrap(config: &Config, first: &First) -> Bootstrap {
 /// on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
-    // A lagging follower holds the appends in flight in memory. Those of one queue get a sixteenth of a small node.
+    // A lagging follower holds the appends in flight in memory. On a small node, limit each queue's appends to a
+    // sixteenth of the memory watermark.
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
     let appends = node_memory.unwrap_or(u64::MAX) / 16 / defaults.append_bytes_max;
     Options {

@@ -60,7 +60,7 @@ fn the_example_file_documents_every_option_at_its_default() {
     let all: BTreeSet<String> = OPTIONS.iter().map(super::options::Opt::key).collect();
     assert_eq!(there, all);
 
-    // Applied to a configuration that differs everywhere, so that equality shows that the file sets every field.
+    // Start with every field changed: ending up with the defaults then shows that the file sets every field.
     let mut config = everything_changed();
     for setting in &settings {
         (setting.option.set)(&mut config, &setting.value).expect("every value fits");

@@ -25,7 +25,7 @@ const ALIASES: [(&str, &str); 12] = [
 /// The result of a check.
 #[derive(Debug, PartialEq)]
 pub(super) struct CheckResult {
-    /// If not, the exit status is 69.
+    /// Whether the check has passed. If not, the exit status is 69.
     pub(super) is_healthy: bool,
     pub(super) text: String,
     /// The output with `--formatter json`.

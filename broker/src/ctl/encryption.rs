@@ -200,7 +200,7 @@ fn xor(bytes: &mut [u8], with: &[u8]) {
 /// Converts an Erlang binary, string, atom or integer to Erlang's external term format.
 fn to_external(term: &str) -> Option<Vec<u8>> {
     let term = term.trim();
-    // Erlang encodes these as Latin-1, one byte per character.
+    // Erlang encodes binaries and strings as Latin-1, one byte per character.
     let latin = |text: &str| -> Option<Vec<u8>> { text.chars().map(|c| u8::try_from(u32::from(c)).ok()).collect() };
     let quoted = |text: &str, quote: char| -> Option<String> {
         let text = text.strip_prefix(quote)?.strip_suffix(quote)?;

@@ -100,7 +100,7 @@ pub(super) enum Show {
     SecretHash,
     /// The node's process ends.
     Ended {
-        /// Whether to wait for it.
+        /// Whether to wait for the process to exit.
         waits: bool,
         /// Whether to print a confirmation.
         says: bool,

@@ -19,7 +19,7 @@ pub(super) fn environment(row: &Value) -> String {
 
 pub(super) fn setting(name: &str, value: &Value) -> String {
     match value {
-        // Atoms in RabbitMQ.
+        // RabbitMQ prints these values as atoms, without quotes.
         Value::String(text) if text == "infinity" || name == "cluster_partition_handling" => text.clone(),
         Value::Array(listeners) if name.ends_with("_listeners") => {
             let listener = |pair: &Value| match (pair.get(0), pair.get(1)) {

@@ -2,7 +2,7 @@ use super::*;
 
 fn directory(name: &str) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("warren-joining.{}.{name}", std::process::id()));
-    // What an earlier run may have left.
+    // Remove any files that an earlier run has left.
     let _ = std::fs::remove_dir_all(&path);
     path
 }

@@ -31,7 +31,7 @@ use super::request::Call;
 mod state;
 mod task;
 
-/// The timeout for each reply. A publish that cannot be committed is nacked shortly before it expires.
+/// The timeout for each reply. A publish that cannot be committed is nacked shortly before this timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 /// The bytes that precede a message's properties in the frame that an AMQP consumer gets.
 const PROPERTIES_OFFSET: usize = 12;
@@ -106,8 +106,8 @@ impl Client {
         }
     }
 
-    /// Publishes a message once there is room for it and no alarm, and returns whether it was routed. It is only safe
-    /// when [`Client::confirm`] says so. Sequence numbers start at 1.
+    /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it was routed. The
+    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
     pub(super) async fn publish(
         &mut self,
         exchange: &str,
@@ -158,8 +158,8 @@ impl Client {
         self.update(|state| state.settle(tags, outcome))
     }
 
-    /// Ends the consumer, requeues all unsettled messages, and closes. Closing alone would count as a failed delivery of
-    /// each; this does not.
+    /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain close, this does not
+    /// count as a failed delivery of those messages.
     pub(super) async fn requeue_and_close(self) -> Result<(), Refusal> {
         self.update(|state| {
             state.requeue_all();

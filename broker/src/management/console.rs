@@ -30,7 +30,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 struct File {
     path: &'static str,
     content: &'static [u8],
-    /// Weak, because the body may be sent compressed.
+    /// A weak ETag, because the body may be sent compressed.
     etag: String,
     gzip: OnceLock<Bytes>,
 }

@@ -22,7 +22,7 @@ use crate::admin::local::Replica;
 /// The maximum number of queues whose replicas are queried for a queue list. Each replica takes a separate query.
 const QUERIED_MAX: usize = 500;
 
-/// Longer lists use statistics up to this age at once, and refresh them in the background.
+/// Lists of more than [`QUERIED_MAX`] queues use cached statistics up to this age, and refresh them in the background.
 const STALENESS_MAX: Duration = Duration::from_secs(2);
 
 /// Longer queue lists omit samples, because each queue may have thousands.

@@ -206,7 +206,7 @@ impl Scrape {
     ) {
         let sum = sum.filter(|_| !self.wanted.per_object);
         for family in families.iter().filter(|family| self.wanted.has(family.name)) {
-            // All of its metrics are in `queue_metrics` too.
+            // Avoid duplicates: `queue_metrics` includes all metrics of `queue_consumer_count`.
             if family.name == "queue_consumer_count" && self.wanted.has("queue_metrics") {
                 continue;
             }
@@ -281,7 +281,7 @@ impl Scrape {
                 "Whether the node is short of disk space",
                 facts.disk_alarm,
             ),
-            // An alert rule reads it.
+            // This metric exists only because an alert rule reads it.
             (
                 "alarms_file_descriptor_limit",
                 "Always 0: there is no such alarm",

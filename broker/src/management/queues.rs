@@ -159,7 +159,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         if let Some(timestamp) = detail.head_timestamp {
             row.insert("head_message_timestamp".to_owned(), timestamp.into());
         } else {
-            // The last report may still have the timestamp of an earlier head.
+            // The leader's last statistics report may still have the timestamp of an earlier head message.
             row.remove("head_message_timestamp");
         }
         row.insert("memory".to_owned(), detail.memory.into());

@@ -63,7 +63,7 @@ const BACK_OFF: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Site {
     Api,
-    /// For Prometheus, without credentials.
+    /// Metrics for Prometheus, which need no credentials.
     Metrics,
 }
 
@@ -155,7 +155,7 @@ struct Caller {
 
 /// The limit that a connection counts against.
 enum Counted {
-    /// It can be evicted.
+    /// The limit for unauthenticated connections, which can be evicted.
     Anonymous {
         _ticket: Ticket,
     },
@@ -356,7 +356,7 @@ impl Server {
         if let Some(form_names) = &form_names {
             self.resolve_form_names(route, &mut call, form_names);
         }
-        // Held while the request is handled.
+        // A large body's share of the memory budget, held while the request is handled.
         let _large_body;
         if route.access != Access::Anybody {
             let authorization = call.header("authorization");
@@ -387,7 +387,8 @@ impl Server {
     }
 
     /// Reads `+` as a space in the name of a virtual host or queue that exists only with spaces, unless the request may
-    /// create it. A retry after a 404 misses these: access is checked first, and some handlers answer 400 or `[]`.
+    /// create it. A retry after a 404 is not enough for such names: access is checked first, and some handlers answer
+    /// 400 or `[]`.
     fn resolve_form_names(&self, route: &Route, call: &mut Call, form_names: &[(&'static str, String)]) {
         let catalog = self.api.admin.catalog();
         let creates_vhost = route.method == Method::PUT && route.path == "/vhosts/{vhost}";

@@ -19,7 +19,7 @@ use super::request::Call;
 use crate::admin::Admin;
 use crate::admin::sign_ins::SignIn;
 
-/// The default, and the maximum.
+/// The default and maximum lifetime of a sign-in.
 const LIFETIME_S: i64 = 8 * 3_600;
 
 /// The id of the sign-in whose token is in this `Authorization` header. `None` for other schemes.
@@ -36,7 +36,7 @@ pub(super) async fn user(admin: &Admin, id: &str) -> Option<Arc<User>> {
 }
 
 pub(super) async fn begin(api: Rc<Api>, call: Call) -> Answered {
-    // Otherwise a stolen token could be renewed for ever.
+    // A token cannot be exchanged for a new one, or a stolen token could be renewed for ever.
     if call.header("authorization").and_then(id_in).is_some() {
         return Err(Answer::not_authorised("Signing in needs a password"));
     }

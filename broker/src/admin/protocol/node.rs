@@ -51,7 +51,7 @@ pub enum NodeCall {
     SetDiskFreePart {
         thousandths: u64,
     },
-    /// For new consumers of quorum queues, until the node's next start; 0: no limit.
+    /// Sets the timeout for new consumers of quorum queues, until the node's next start; 0: no limit.
     SetConsumerTimeout {
         timeout_ms: u64,
     },
@@ -92,7 +92,7 @@ impl ProcessRow {
         }
     }
 
-    /// Whether it runs on this machine.
+    /// Whether the process runs on this machine.
     pub fn is_here(&self) -> bool {
         crate::process::started(self.pid) == Some(self.started)
     }

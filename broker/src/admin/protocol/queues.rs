@@ -69,11 +69,11 @@ pub struct QueueRow {
     pub consumer_capacity: f64,
     /// Memory that the leader's node uses for the queue, including cached bodies, in bytes.
     pub memory: u64,
-    /// `running`, `minority` (no leader can be elected), `crashed` (most replicas have), or `down`.
+    /// `running`, `minority` (no leader can be elected), `crashed` (most replicas have crashed), or `down`.
     pub state: String,
     /// Why a replica has crashed: the log entry and the reason. Empty if none has.
     pub crash_reason: String,
-    /// A node's name; empty while there is none.
+    /// The name of the leader's node; empty while the queue has no leader.
     pub leader: String,
     pub members: Vec<String>,
     pub online: Vec<String>,

@@ -18,7 +18,7 @@ pub(super) fn main() -> ExitCode {
         Err(error) => {
             use std::io::Write as _;
             let status = error.exit_code();
-            // There is nobody left to tell if this fails.
+            // A write error is ignored, because there is nowhere left to report it.
             let _ = if status == 0 {
                 writeln!(std::io::stdout(), "{error}")
             } else {

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(in crate::ctl) enum FormatWord {
     Json,
-    /// For scripts that read what they have written: it is JSON all the same.
+    /// For scripts that import their own exports: the file is still JSON.
     Erlang,
 }
 

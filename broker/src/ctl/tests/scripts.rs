@@ -252,7 +252,7 @@ fn results_are_printed_with_quiet_options() {
     }
 }
 
-/// The result of a command about plugins, and the new content of the file with the enabled plugins, which was `file`.
+/// Runs a plugin command with `file` as the content of `enabled_plugins`. Returns its result and the new content.
 fn plugins(line: &[&str], file: Option<&str>) -> (Exit, Option<String>) {
     let mut invocation = parse(line, &[]).expect("the line means something");
     let place = invocation.plugins_file().and_then(|file| file.to_str());
@@ -384,7 +384,8 @@ fn a_missing_password_is_an_error() {
     }
 }
 
-/// The local node is asked for the address of a node that the configuration does not know. It is never called instead.
+/// The local node is asked for the address of a node that the configuration does not know. The command itself never
+/// falls back to the local node.
 #[test]
 fn an_unknown_node_is_looked_up() {
     let file = ("WARREN_CONFIG", "file.toml");

@@ -43,7 +43,7 @@ pub(super) struct State {
     /// The request in flight.
     operation: Option<Operation>,
     reply: Option<Result<Reply, Refusal>>,
-    /// At most one for each publish that the handler still waits for.
+    /// Confirms that the handler has not taken: at most one for each publish that it still waits for.
     confirms: VecDeque<Confirm>,
     /// Deliveries that the handler has not taken. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
@@ -252,7 +252,7 @@ impl State {
                 }
             }
             SessionEvent::Close { text, .. } => self.fail(unavailable(text)),
-            // The HTTP API neither consumes direct replies nor asks for their requesters.
+            // The HTTP API neither consumes direct replies nor checks whether a reply-to name is still in use.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
         }
         self.dispatch(&mut notices);
@@ -375,7 +375,7 @@ impl State {
                     }
                 }
                 Notice::Forgotten => self.fail(Refusal::forgotten()),
-                // Only consumers with a prefetch limit get these.
+                // Only consumers with a prefetch limit get these notices.
                 Notice::MoreWaits(_) | Notice::ReaderLost(_) => {}
             }
         }

@@ -165,7 +165,7 @@ impl Task {
         self.shared.directory.statistics().connection_closed(self.id);
     }
 
-    /// Handles the events and the timer, and sends what the session has for others. Returns whether it has ended.
+    /// Handles the events and the timer, and sends the session's output. Returns whether the session has ended.
     fn turn(&mut self, state: &mut State, events: &mut Vec<Event>) -> bool {
         for event in events.drain(..) {
             match event {
@@ -218,8 +218,8 @@ impl Task {
                     self.shared.directory.end_session_in(group, self.id);
                 }
             }
-            // Only connections cause these. The HTTP API checks logins and limits before it opens a session, and has
-            // neither exclusive queues nor questions about requesters.
+            // Only AMQP connections cause these effects. The HTTP API checks logins and limits before it opens a
+            // session, has no exclusive queues, and never checks whether a reply-to name is still in use.
             Effect::CheckPassword(_) | Effect::CountConnections(_) | Effect::EndExclusive | Effect::AskReply(..) => {}
         }
     }

@@ -144,7 +144,7 @@ impl Row<'_> {
         let leader = self.led.as_ref().map(|led| format.name(led.node));
         let state = match leader {
             None if 2 * crashed > members.len() => "crashed",
-            // This applies even with a leader, because an idle queue's leader does not step down on quorum loss.
+            // Report `minority` even with a leader: an idle queue's leader does not step down on quorum loss.
             _ if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
             Some(_) => "running",
             None => "down",

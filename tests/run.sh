@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
+# Runs every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
 # [durability] [chaos] [hostile] [console]
 #   unit         tests inside the crates, and suites that need no cluster
-#   fuzz         the AMQP codec against made-up bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
-#                send made-up methods to a broker's cores
-#   simulation   the cluster's cores in one thread each, from a seed: SIMULATION_SEEDS (5,000) of them, the same ones each
+#   fuzz         the AMQP codec against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
+#                send random methods to a broker's cores
+#   simulation   a whole cluster's cores in one thread per seed: SIMULATION_SEEDS (5,000) seeds, the same ones each
 #                time, or as many as fit in SIMULATION_S (240) seconds
-#   conformance  what any AMQP 0-9-1 client sees, asked over raw sockets of each of CONFORMANCE (single apart): a single
-#                node; a cluster of three, in which clients talk to other nodes than those that lead what they use
-#   interop      clients of several languages and ages against the same cluster
-#   durability   what is confirmed survives nodes that are killed
-#   chaos        and disks and clocks that fail, networks that fall apart: five nodes in network namespaces, which needs root
-#   hostile      clients that mean harm cost neither a node nor another client; each attack takes HOSTILE_S (2) seconds
+#   conformance  AMQP 0-9-1 behaviour over raw sockets, for each topology in CONFORMANCE (single apart): a single
+#                node, and a cluster of three in which clients and their queues' leaders are on different nodes
+#   interop      old and current clients in several languages against the same cluster
+#   durability   confirmed messages survive when nodes are killed
+#   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root
+#   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
 #   console      the web console in Chromium
 # Installs what is missing. Ends with each suite's counts and a line `N passed, N failed`; the status is 0 only if
 # every suite ran and nothing failed. The cluster has a directory and ports (WARREN_AMQP_BASE, WARREN_CLUSTER_BASE) of
@@ -106,7 +106,7 @@ suite() {
   record "$name" "$status" "$log"
 }
 
-# The tests inside the crates. Optimizing a second copy of the broker for them would take longer than they run.
+# Runs the tests inside the crates, unoptimized: optimizing a second copy of the broker would take longer than they do.
 crate_tests() {
   local crate options=()
   for crate in core runtime perf broker; do
@@ -254,7 +254,7 @@ for name in "${wanted[@]}"; do
     hostile)
       # A cluster of its own, whose nodes can open few files.
       new_cluster "$name"
-      # The limits are the default parts of 512 MiB.
+      # The memory limits equal the defaults on a machine with 512 MiB.
       (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true
       live "$name"
       deploy/cluster.sh down >/dev/null 2>&1 || true

@@ -1,8 +1,7 @@
-# Warren and RabbitMQ for the benchmarks that source this: one at a time, on this machine, and warren-perf against them.
-# Expects $TOP, $out (the report's directory), $nodes, $spread; sets $broker's processes up and down.
+# Sourced by the benchmarks: runs Warren or RabbitMQ on this machine, one at a time, and warren-perf against them.
+# Expects $TOP, $out (the report's directory), $nodes, $spread; starts and stops $broker's processes.
 #
-# With $sync_ms above 0 (the default) every sync takes so many milliseconds longer, for either broker: slow_disk.c is
-# preloaded.
+# $sync_ms (default 0) adds that many milliseconds to every sync of either broker, by preloading slow_disk.c.
 #
 # WARREN_BENCH_RABBITMQ: a script that runs RabbitMQ on 127.0.0.1:5681 and so on: `up N` starts an empty cluster of N
 #   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS and
@@ -11,7 +10,7 @@
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.
 # WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101): Warren's first ports.
-# shellcheck shell=bash disable=SC2154 # what the script that sources this sets
+# shellcheck shell=bash disable=SC2154 # the sourcing script sets these variables
 
 # shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
 . "$TOP/deploy/prepare.sh"
@@ -83,7 +82,7 @@ pids_of() {
   done
 }
 
-# start BROKER: an empty cluster, and nothing else that would be measured too.
+# start BROKER: starts an empty cluster, after checking for running brokers that would distort the measurement.
 start() {
   local other busy pid slower=(env)
   for other in warren rabbitmq; do

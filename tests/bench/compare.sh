@@ -92,7 +92,7 @@ fairness() {
 measure() {
   local durable=(--persistent)
   if [ "$broker" = rabbitmq ] && [ "$nodes" -gt 1 ]; then durable+=(--queue-type quorum); fi
-  # First, since a broker does not give back all the memory that it has used.
+  # Measure memory first, since a broker does not give back all the memory that it has used.
   if wants f || wants g; then
     memory idle
     run fill --messages "$waiting" --size 1024 --publish-only --queue-prefix "bench-$round-f" "${durable[@]}"

@@ -11,7 +11,7 @@ from pathlib import Path
 import matplotlib
 
 matplotlib.use("svg")
-import matplotlib.pyplot as plt  # noqa: E402 # after the choice of what draws
+import matplotlib.pyplot as plt  # noqa: E402 # the backend must be selected first
 from matplotlib.ticker import FuncFormatter  # noqa: E402
 
 CURVES = {

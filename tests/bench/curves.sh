@@ -59,7 +59,7 @@ measure() {
   case $1 in
     size)
       for value in 16 64 256 1024 4096 16384 65536 262144 1048576; do
-        # As many unconfirmed bytes at most as with 1,000 messages of 16 KiB.
+        # Cap the unconfirmed bytes at the size of 1,000 messages of 16 KiB.
         point size "$value" --size "$value" --confirm "$((value > 16384 ? 16384000 / value : 1000))"
       done ;;
     window)

@@ -12,7 +12,7 @@ ROW = "%(samples)d | %(first_ms).1f ms | %(p50_ms).1f ms | %(p99_ms).1f ms | %(c
 
 
 def read(pattern):
-    """The results with such names; a measurement that failed has left none, or an empty file."""
+    """The results in the files that match `pattern`. A failed measurement leaves no file, or an empty one."""
     return [json.loads(path.read_text()) for path in sorted(RUNS.glob(pattern + ".json")) if path.stat().st_size]
 
 

@@ -9,9 +9,9 @@ import statistics
 import sys
 from pathlib import Path
 
-# How many times as slow publishing may be with a thousand times the bindings.
+# The maximum factor by which publishing may slow down with a thousand times as many bindings.
 TOPIC_MAX = 3
-# How many times as long a light queue's deliveries may take beside a queue under full load.
+# The maximum factor by which a lightly loaded queue's delivery latency may grow beside a queue under full load.
 LIGHT_MAX = 5
 
 BROKERS = ("warren", "rabbitmq")
@@ -105,7 +105,7 @@ def cell(result):
 
 
 def better(ours, theirs, more_is_better):
-    """How many times better the first is, or None."""
+    """The factor by which the median of `ours` is better than that of `theirs`; None if either is missing."""
     if not ours or not theirs or not ours["median"] or not theirs["median"]:
         return None
     ratio = ours["median"] / theirs["median"]

@@ -2,7 +2,7 @@
    allowed), as on a network volume.
      cc -shared -fPIC -O2 -o slow_disk.so slow_disk.c -ldl
      SYNC_MS=5 LD_PRELOAD=$PWD/slow_disk.so PROGRAM
-   What the program does with its data stays as it is: the real call follows the wait. */
+   The data is still synced: the real system call follows the delay. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

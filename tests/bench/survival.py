@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The measurements of survival.sh, one for each call, on a cluster of three that runs; and the report of them all."""
+"""For survival.sh: each call takes one measurement on a running three-node cluster, or writes the report."""
 
 import argparse
 import json
@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pika
 
-# A cluster that has not come back by then never will.
+# Time limit for a cluster to recover. One that takes longer is assumed to be stuck.
 PATIENCE_S = 120
 MESSAGE = b"m" * 1024
 QUORUM = {"x-queue-type": "quorum"}

@@ -2,11 +2,12 @@
 # What Warren and RabbitMQ do when nodes die, and with many and deep queues: three nodes each, one after the other.
 #   survival.sh --out DIR [--only warren|rabbitmq] [--rounds N] [--measures NAMES] [--queues N] [--waiting N] [--passing N]
 # Measures: kill     a publisher's pause when the leader's node is killed, median of --rounds (10)
-#           freeze   the same when it is stopped (SIGSTOP)
+#           freeze   the same when that node is frozen (SIGSTOP)
 #           declare  1,000 durable queues declared on one channel
 #           idle     --queues (10,000; RabbitMQ a tenth) idle durable queues: processor time and memory of each node
-#           deep     --waiting (1,000,000) messages of 1 KiB: memory, a killed node's way back, one consumer's rate
-#           disk     disk of the largest node after --passing (10,000,000) messages went by a stuck one (Warren alone)
+#           deep     --waiting (1,000,000) messages of 1 KiB: memory, a killed node's restart time, one consumer's rate
+#           disk     the fullest node's disk use after --passing (10,000,000) messages passed an unacked one
+#                    (Warren only)
 # Writes DIR/survival.md and DIR/survival.json. The status is 0 if every measurement succeeded.
 # The environment: see brokers.sh. Clients are pika's, in a Python environment under WARREN_BENCH_DIR.
 set -euo pipefail

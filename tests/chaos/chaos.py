@@ -4,8 +4,8 @@
 Checked in each configuration, after the last partition has healed and everything was consumed:
 - every confirmed message was delivered;
 - nothing was delivered that was not published;
-- a message that was delivered twice says so: of each, at most one delivery is not marked as redelivered;
-- a message that died of old age came out at the other end once, with its history;
+- at most one delivery of each message lacks the redelivered flag;
+- an expired message arrived in the dead-letter queue once, with its death history;
 - every node answers, and no node has stopped.
 """
 
@@ -35,12 +35,12 @@ USER, PASSWORD = "chaos", "chaos"
 READY_S = 60
 # Time limit for the cluster to recover and deliver its messages.
 HEAL_S = 120
-# Dead-lettered messages are this old.
+# The message TTL in configurations with dead-lettering.
 TTL_MS = 1_000
 
 
 class Configuration(NamedTuple):
-    """One row of the table."""
+    """One row of CONFIGURATIONS."""
 
     partition: str
     consumers: str
@@ -215,7 +215,7 @@ def await_(condition, within_s, otherwise):
 
 
 class Failure(Exception):
-    """What a configuration found."""
+    """A check has failed while a configuration ran."""
 
 
 def connect(node):

@@ -3,8 +3,8 @@
 # confirmed must have been delivered.
 #   run.sh [--configurations LIST] [--partition-s S] [--seconds S] [--seed N] [--keep DIR]
 # LIST: numbers or ranges of the table in chaos.py, such as 1-14 (run.sh --list shows it); default 2,6,12.
-# --partition-s (5): how long each partition lasts; in between all is whole for as long. --seconds (30): of each
-# configuration. --seed: of what is random; told at the beginning. --keep: leaves the nodes' logs there.
+# --partition-s (5): how long each partition lasts, and each pause between two. --seconds (30): how long each
+# configuration runs. --seed: the random seed, which is printed at the start. --keep: saves the nodes' logs in DIR.
 # Ends with a line `N passed, N failed`. Must run as root: it makes namespaces, a bridge and packet filters, and removes them.
 # WARREN_BIN: a directory with the program `warren` to run, instead of building it.
 set -euo pipefail

@@ -90,7 +90,7 @@ export class Stage {
     page.setDefaultTimeout(PATIENCE_MS);
     page.on("pageerror", (error) => this.#complaints.push(`the page failed: ${error.stack}`));
     page.on("console", (message) => {
-      // Refused requests are part of some cases, and nodes that are down of others.
+      // Failed requests are not reported: some cases provoke refusals, and others stop nodes.
       if (message.type() === "error" && !/Failed to load resource/.test(message.text())) this.#complaints.push(message.text());
     });
     page.on("request", (request) => {
@@ -204,7 +204,7 @@ export class Stage {
     for (const action of this.#undo.reverse()) {
       await Promise.resolve().then(action).catch((error) => console.log(`        afterwards: ${error.message}`));
     }
-    // Deleting their virtual host has closed most of them.
+    // Errors are ignored: deleting the virtual host has already closed most of the connections.
     await Promise.allSettled(this.#connections.map(async (connection) => connection.close()));
   }
 }

@@ -8,7 +8,7 @@ FRAME_MAX = 131_072
 PROTOCOL = b"AMQP\0\0\x09\x01"
 # Where this process connects from. Attackers have an address of their own, as on a real network.
 source = "127.0.0.1"
-# Everything that a case declares is deleted with it.
+# The cases' virtual host. Deleting it removes everything that a case has declared.
 VHOST = "hostile"
 
 
@@ -101,7 +101,7 @@ def publish(channel, key, body, exchange="", headers=None, expiration=None, repl
 
 
 class Closed(Exception):
-    """The broker has closed the channel or the connection: `(code, text)`, or lost it."""
+    """The broker has closed the channel or the connection with `(code, text)`, or the connection was lost."""
 
 
 class Connection:

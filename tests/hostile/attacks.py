@@ -1,4 +1,4 @@
-"""The attacks. Each gets the time at which it shall end and a name of its own, and starts over if the broker ends it."""
+"""The attacks. Each gets its end time and its attacker's id, and starts over if the broker disconnects it."""
 
 import contextlib
 import itertools
@@ -60,7 +60,7 @@ def stay(end):
 
 
 def crowd(count=80):
-    """Connections to the bystander's node. Those of both attackers together are nearly all that it accepts."""
+    """Opens connections to the bystander's node. Both attackers together nearly reach its connection limit."""
     return [Connection(PORTS[0]) for _ in range(count)]
 
 
@@ -164,7 +164,10 @@ def many_consumers_of_a_stream_read_nothing(end, me):
 
 
 def with_requesters(me, count):
-    """A replier, requesters on the bystander's node, and their reply-to names. The attackers use both links to that node."""
+    """Returns a replier, requesters on the bystander's node, and their reply-to names.
+
+    Each attacker's replier is on a different node, so replies load both links to the bystander's node.
+    """
     replier, requesters, names = Connection(PORTS[1 + me]), crowd(count), []
     replier.queue(f"hostile.{me}")
     replier.consume(f"hostile.{me}", 0, no_ack=True)

@@ -134,14 +134,14 @@ class Outcome:
         self.name, self.wrong, self.figures, self.p99 = name, [], "the cluster does not answer", 0
         inherited = earlier.before if earlier and earlier.is_open() else {}
         self.before = {pid: inherited.get(pid) or nodes.memory(pid) for pid in nodes.pids()}
-        # When the attack ended, while the result is open.
+        # The time at which the attack ended. Set only while waiting for the nodes to release their memory.
         self.ended = None
 
     def grown(self):
         return max(nodes.memory(pid) - resident for pid, resident in self.before.items())
 
     def is_open(self):
-        """Closes the result if the memory is back or the time for that is over."""
+        """Whether the result is still pending. It is final once the nodes release their memory, or after RECOVERY_S."""
         if self.ended is None:
             return False
         kept, passed = self.grown(), time.monotonic() - self.ended

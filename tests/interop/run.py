@@ -9,8 +9,8 @@ keyed by content), runs every program with a time limit, and prints a line for e
     ok NAME 1.2s  |  FAIL NAME (and the end of its output)  |  NOT RUN NAME reason
 
 The exit status is 0 only if all ran and passed. Case n speaks to node n first and to the next ones after it.
---ctl is the operator's command line, such as "warren ctl --node 127.0.0.1:7101"; WARREN_TEST_CTL says the same.
-WARREN_TEST_NODES is a command that takes `kill N` and `start N`, for what kills nodes: deploy/cluster.sh.
+--ctl is the operator's command line, such as "warren ctl --node 127.0.0.1:7101"; WARREN_TEST_CTL also sets it.
+WARREN_TEST_NODES is a command that takes `kill N` and `start N`, for cases that kill nodes: deploy/cluster.sh.
 --dashboards or WARREN_TEST_DASHBOARDS names copies of RabbitMQ's dashboards and alert rules: see tests/README.md.
 """
 
@@ -155,7 +155,7 @@ def go():
 
 
 def watermill():
-    """The tests that the module of watermill-amqp brings."""
+    """Builds watermill-amqp's own test suite, and returns the path of the binary."""
     packages(("go", "golang-go"))
 
     def build(target):
@@ -213,7 +213,7 @@ def rabbitmqadmin():
             packages(("/no/such/command", "libssl-dev"))
         unpack_crate(RABBITMQADMIN, target)
         unpack_crate(HTTP_CLIENT, target / "client")
-        # The only change to their code; Cargo.toml says why.
+        # Switching to ring is the only change to the upstream code; Cargo.toml says why.
         main = target / "src" / "main.rs"
         main.write_text(main.read_text().replace("crypto::aws_lc_rs::", "crypto::ring::"))
         output = call(
@@ -413,7 +413,7 @@ def prepared(all_cases):
 
 
 def run(case, environment):
-    """Runs one program in a process group of its own; answers success, output and seconds."""
+    """Runs one program in a process group of its own; returns whether it passed, its output and its seconds."""
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="interop-") as scratch, tempfile.TemporaryFile() as output:
         process = subprocess.Popen(

@@ -85,7 +85,7 @@ impl Incoming {
         })
     }
 
-    /// Whether it ends the wait for a reply on `channel`: a reply there, or a close.
+    /// Whether this method ends the wait for a reply on `channel`: it is a reply on that channel, or a close.
     pub(crate) fn answers(&self, channel: u16) -> bool {
         self.id == ConnectionClose::ID || (self.channel == channel && !UNASKED.contains(&self.id))
     }
@@ -193,7 +193,7 @@ pub struct Delivery {
     pub consumer_tag: String,
     /// Delivery tag.
     pub tag: u64,
-    /// Whether it may have been handed out before.
+    /// Whether the message may have been delivered before.
     pub redelivered: bool,
     /// The exchange that the message was published to.
     pub exchange: String,

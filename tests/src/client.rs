@@ -50,7 +50,7 @@ pub struct Tags {
 pub struct Delivery {
     /// Delivery tag.
     pub tag: u64,
-    /// Whether it may have been handed out before.
+    /// Whether the message may have been delivered before.
     pub redelivered: bool,
     /// The message body.
     pub body: Vec<u8>,

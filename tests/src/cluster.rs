@@ -5,7 +5,7 @@
 //! (`debug`, `warn,warren_runtime=debug`).
 //!
 //! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
-//! [`Cluster::prepare_alone`] is for a test that they could disturb.
+//! [`Cluster::prepare_alone`] is for a test that other clusters could disturb.
 
 use std::any::Any;
 use std::fs;
@@ -603,7 +603,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.nodes.iter_mut().flatten() {
-            // Both fail only for a process that has ended.
+            // `kill` and `wait` fail only for a process that has ended.
             let _ = child.kill();
             let _ = child.wait();
         }

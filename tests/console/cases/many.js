@@ -95,7 +95,7 @@ async function measureFirstView(page, session) {
   });
   await page.reload();
   const ms = await until(() => page.evaluate(() => window.firstViewMs), "the first view");
-  // By address, so that a repeated poll counts once.
+  // Sizes are keyed by URL, so that a repeated poll counts once.
   const sizes = new Map(await page.evaluate(() => performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0])));
   limit("first view, files", sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000, 100, "KB");
   // The data includes the cluster's events, of which a busy machine has more.
@@ -126,7 +126,7 @@ async function measureMemory(stage, session) {
   const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
   const rendererKib = Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib));
   assert.ok(rendererKib > 0, "the renderer's memory could not be read");
-  // This depends on when the browser returns freed memory.
+  // The renderer's memory use depends on when the browser returns freed memory.
   timingLimit("private memory of the renderer process", (rendererKib * 1024) / 1e6, 100, "MB");
 }
 

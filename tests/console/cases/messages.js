@@ -193,7 +193,7 @@ export default {
     const group = page.locator(".groups li", { hasText: "in orders" });
     await group.getByText("3,000").waitFor();
     await group.getByRole("button", { name: "Replay" }).click();
-    // Slow enough to be running still when the node is killed.
+    // Slow the replay down, so that it is still running when the node is killed.
     await page.getByLabel("Messages per second").fill("20");
     await page.getByRole("button", { name: "Start" }).click();
     await until(async () => (await channel.checkQueue("orders")).messageCount > 30, "the first messages");

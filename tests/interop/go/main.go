@@ -1,4 +1,4 @@
-// amqp091-go: declare, publish with confirms, consume with acknowledgements, route, ask and answer, err, close.
+// Tests amqp091-go: declarations, confirms, acknowledgements, routing, RPC, errors and closing.
 // Called as `produce URL EXCHANGE KEY COUNT` it is the producer that feeds a consumer in another language.
 package main
 
@@ -199,8 +199,8 @@ func produce(arguments []string) {
 	must(connection.Close())
 }
 
-// session connects to a node, declares everything, and publishes numbers from *number on, each until it is confirmed,
-// while it receives. It returns when the connection is lost, or with true when it has published enough of them.
+// session connects to a node, declares everything, and consumes while it publishes numbers from *number on, retrying
+// each until it is confirmed. It returns false if the connection is lost, and true once it has published enough.
 func session(at string, queue, exchange string, number *int, seen map[string]bool, again bool) bool {
 	connection, err := amqp.Dial(at)
 	if err != nil {
@@ -279,7 +279,7 @@ func session(at string, queue, exchange string, number *int, seen map[string]boo
 	return false
 }
 
-// reconnect goes on with the next node for as long as it takes, as the library's example does.
+// reconnect tries one node after the other until a session completes, as the library's example does.
 func reconnect(queue, exchange string) {
 	number, seen := 0, map[string]bool{}
 	for attempt := 0; ; attempt++ {

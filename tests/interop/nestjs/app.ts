@@ -1,5 +1,5 @@
-// A microservice of NestJS over its RabbitMQ transport: requests and answers, streams of answers, events, errors, what it
-// acknowledges itself, a topic exchange, and its orderly end.
+// Tests a NestJS microservice over its RabbitMQ transport: RPC, streamed responses, events, errors, manual
+// acknowledgements, a topic exchange, and graceful shutdown.
 import 'reflect-metadata';
 import assert from 'node:assert/strict';
 import { Controller, Module } from '@nestjs/common';
@@ -51,7 +51,7 @@ class Sums {
   noted(@Payload() text: string, @Ctx() context: RmqContext) {
     const tries = (attempts.get(text) ?? 0) + 1;
     attempts.set(text, tries);
-    // The first time it comes back.
+    // Requeue the message 'again' on its first delivery.
     if (text === 'again' && tries === 1) return context.getChannelRef().nack(context.getMessage());
     heard.push(text);
     return acknowledge(context);

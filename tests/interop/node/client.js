@@ -97,7 +97,7 @@ async function routing(publisher, receiver) {
   await receiving.deleteExchange(topic);
 }
 
-// By a queue of one's own, or by direct reply-to.
+// Tests RPC with the client's own reply queue, or with direct reply-to.
 async function rpc(publisher, receiver, direct) {
   const server = await publisher.createChannel();
   const client = await receiver.createChannel();

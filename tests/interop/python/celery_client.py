@@ -1,4 +1,4 @@
-"""Celery with a real worker: results over rpc://, errors, retries, times, groups, chains, events, ping and inspect."""
+"""Celery with a real worker: results over rpc://, errors, retries, ETAs, groups, chains, events, ping and inspect."""
 
 import datetime
 import os
@@ -102,7 +102,7 @@ try:
     equal(worker.wait(timeout=30), 0, "the worker's exit status")
     with app.connection_for_write() as connection:
         channel = connection.channel()
-        # The worker held the tasks that waited for their time, and gave them back when it ended.
+        # The worker held the ETA tasks that were not due yet, and they were requeued when it exited.
         for label, expected in (("celery.tasks", LATE), ("celery.more", 0)):
             deadline = time.monotonic() + 20
             while channel.queue_declare(name(label), passive=True).message_count != expected:

@@ -1,4 +1,4 @@
-"""What every Python program here shares: where the brokers are, names of one's own, and plain checks."""
+"""Helpers for all Python clients: the brokers' addresses, unique names, and assertions."""
 
 import os
 import threading

@@ -1,4 +1,4 @@
-"""pika 0.13 in the shapes of the old tutorials: callback first, no_ack, properties and keys by position."""
+"""Tests pika 0.13 as the old tutorials call it: callback first, no_ack, positional properties and keys."""
 
 import collections
 import collections.abc

@@ -1,4 +1,4 @@
-"""Current pika called the old way, by position, where it still allows that."""
+"""Tests current pika with old-style positional arguments, where it still accepts them."""
 
 import pika
 

@@ -79,7 +79,7 @@ def main():
     check(" - 20" in row["peer_cert_validity"] and row["ssl_cipher"].startswith(("aes", "chacha")), row)
     connection.close()
 
-    # The node's own certificate names nobody who is a user.
+    # EXTERNAL fails with the node's own certificate, because no user has the name in it.
     for kinds, credentials, errors in (
         (dict(client=None), external, (exceptions.AMQPConnectionError,)),
         (dict(client="node"), external, (exceptions.AMQPConnectionError,)),

@@ -43,7 +43,7 @@ if upstream.DIRECTORY:
     originals = upstream.rules()
     check(RULES.keys() <= originals.keys(), "%s has the rules %s" % (upstream.DIRECTORY, sorted(RULES)))
     RULES = originals
-# Extrapolated from seconds to a day, any write to the disk can fire it on a healthy cluster.
+# This rule extrapolates from seconds to a day, so any disk write can fire it on a healthy cluster.
 PREDICTION = "LowDiskWatermarkPredicted"
 # Neither Warren nor RabbitMQ 4 has this alarm.
 NEVER_FIRES = "RabbitmqFileDescriptorAlarm"
@@ -96,7 +96,7 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
     expect("FileDescriptorsNearLimit")
 
     if upstream.DIRECTORY:
-        # The original counts only the nodes that are scraped, so it takes a partition.
+        # RabbitMQ's rule counts only the nodes that are scraped, so it fires on a partition, not on a killed node.
         run("iptables", "-A", "INPUT", "-p", "tcp", "-d", "127.0.0.2", "--dport", "7101", "-j", "DROP")
     else:
         cluster.kill(3)

@@ -14,7 +14,7 @@ at = urlsplit(url())
 nodes = os.environ["WARREN_TEST_AMQP"].split(",")
 node = nodes.index("%s:%d" % (at.hostname, at.port))
 http = os.environ["WARREN_TEST_HTTP"].split(",")[node]
-# Without these, the tests ask a public server.
+# Without these variables, the tests connect to a public server.
 os.environ.update(
     AMQP_HOST=at.hostname, AMQP_USERNAME=at.username, AMQP_PASSWORD=at.password, AMQP_URI=url(), AMQP_HTTP_URL="http://" + http,
 )

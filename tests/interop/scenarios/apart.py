@@ -1,9 +1,9 @@
-"""A framework's own tests, through a node that leads none of their queues: what they send and get passes two nodes.
+"""Runs a framework's own tests through a node that leads none of their queues, so that messages cross two nodes.
 
     apart.py VARIABLE=TEMPLATE... -- COMMAND...
 
-The command finds the node's URL in these variables, `%s` standing for what follows the scheme. New queues are led where
-fewest are, so queues without messages keep the node busy meanwhile.
+The command finds the node's URL in these variables, `%s` standing for what follows the scheme. A new queue is led by
+the node that leads the fewest, so empty filler queues keep new leaders off this node.
 """
 
 import os
@@ -50,7 +50,7 @@ channel = connection.channel()
 fillers = [name("filler.%d" % number) for number in range(FILLERS)]
 status = 1
 try:
-    # One replica each, on this node.
+    # Each filler queue has a single replica, on this node.
     alone = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}
     for filler in fillers:
         channel.queue_declare(filler, durable=True, arguments=alone)

@@ -1,4 +1,4 @@
-"""Celery through the death of a worker, and of the node that worker, events and results go through: every task is done."""
+"""Celery finishes every task although a worker dies, and so does the node that carries tasks, events and results."""
 import os
 import signal
 import subprocess
@@ -7,7 +7,7 @@ import tempfile
 
 from programs import equal, give_up_after, name, node_command, until, URLS
 
-# The node that is killed comes first for the workers and for this program.
+# The workers and this program connect first to the node that will be killed.
 os.environ["AMQP_URLS"] = ",".join(URLS[1:] + URLS[:1])
 import common  # noqa: E402
 

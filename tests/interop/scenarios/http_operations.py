@@ -159,7 +159,7 @@ def bad_requests_are_refused(cluster):
     for query in ("lengths_age=x&lengths_incr=5", "msg_rates_age=60&msg_rates_incr=0"):
         equal(cluster.request("GET", "/overview?" + query)[0], 400, query)
     with socket.create_connection(("127.0.0.1", 15672), PATIENCE) as connection:
-        # Exactly the limit: unread bytes would reset the connection.
+        # Send exactly the header size limit: bytes that the server leaves unread would reset the connection.
         connection.sendall(b"GET /mq/ HTTP/1.1\r\nx: ".ljust(64 << 10, b"x"))
         equal(connection.makefile("rb").readline().split()[1], b"431", "the status for oversized headers")
 

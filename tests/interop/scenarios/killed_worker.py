@@ -16,5 +16,5 @@ with Scenario(queues=["task_queue"]) as scenario:
     second.expect("Received a long task")
     scenario.until_counts("task_queue", 0, 1)
     second.interrupt()
-    # Nobody has acknowledged it, so it is still there.
+    # No worker has acknowledged the task, so it is still in the queue.
     scenario.until_counts("task_queue", 1, 0)

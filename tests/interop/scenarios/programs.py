@@ -47,7 +47,7 @@ class Program:
         self.lines.put(None)
 
     def line(self, within=PATIENCE):
-        """The next line it prints, None at its end."""
+        """The program's next line of output; None once the output has ended."""
         try:
             line = self.lines.get(timeout=within)
         except queue.Empty:
@@ -56,7 +56,7 @@ class Program:
         return line
 
     def expect(self, pattern, within=PATIENCE):
-        """Waits for a line that matches, past others."""
+        """Waits for a line that matches `pattern`, skipping other lines."""
         while True:
             line = self.line(within)
             check(line is not None, "%s ended without printing %r: %r" % (self.script, pattern, self.seen))
@@ -69,7 +69,7 @@ class Program:
         self.process.wait(timeout=PATIENCE)
 
     def finish(self):
-        """Waits for its end, which must be a success."""
+        """Waits for the program to exit, and checks that its status is 0."""
         status = self.process.wait(timeout=PATIENCE)
         while self.line() is not None:
             pass

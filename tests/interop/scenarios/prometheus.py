@@ -99,7 +99,7 @@ def alert_rules():
 
 
 def publisher(node, stopped):
-    """All kinds of traffic through one node, for as long as it is wanted."""
+    """Generates all kinds of traffic through one node until `stopped` is set."""
     queue = name("prometheus.%d" % node)
     while not stopped.is_set():
         connection = pika.BlockingConnection(pika.URLParameters(url(node)))

@@ -68,5 +68,5 @@ def query(address, expression):
             return json.load(answer)["data"]["result"]
     except urllib.error.HTTPError as error:
         if error.code == 503:
-            return []  # It is still starting.
+            return []  # Prometheus is still starting.
         raise SystemExit("FAILED: %s: %s" % (expression, error.read().decode())) from None

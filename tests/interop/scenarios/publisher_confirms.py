@@ -1,4 +1,4 @@
-"""Tutorial seven: everything published is confirmed and there."""
+"""Tutorial seven: every published message is confirmed and is in the queue."""
 from programs import Program, Scenario, equal
 
 with Scenario() as scenario:

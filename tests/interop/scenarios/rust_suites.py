@@ -25,7 +25,7 @@ LEFT_OUT = {
         "Warren has no shovels": [r"^shovel_\w*tests::"],
         "Warren has no federation": [
             r"federation_\w*tests::",
-            # Their parameters are federation upstreams.
+            # These tests use federation upstreams as their runtime parameters.
             "^runtime_parameters_tests::test_(runtime_)?parameters_",
         ],
         "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],

@@ -1,4 +1,4 @@
-"""Replicas of a service, each with an exclusive server-named queue on one topic exchange: all hear everything they bound."""
+"""Instances of a service bind exclusive server-named queues to one topic exchange. Each gets all matching messages."""
 import pika
 
 from programs import Scenario, check, equal, name, until, url
@@ -33,7 +33,7 @@ with Scenario(exchanges=[exchange]) as scenario:
     publish("config.mail.changed")
     all_heard(replicas, "config.tax.changed", "config.mail.changed")
 
-    # A replica that goes takes its queue along and disturbs nobody.
+    # When an instance disconnects, its queue is deleted and the other instances are unaffected.
     connection, gone, _ = replicas.pop()
     connection.close()
 

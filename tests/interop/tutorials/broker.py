@@ -1,4 +1,4 @@
-"""Where the tutorials' broker is; they are otherwise what a newcomer types."""
+"""The broker's address for the tutorials. Apart from using it, they are the programs that a newcomer would write."""
 
 import os
 from urllib.parse import urlsplit

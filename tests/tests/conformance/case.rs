@@ -132,7 +132,7 @@ impl Case {
 impl Drop for Case {
     fn drop(&mut self) {
         let (queues, exchanges) = (self.queues.take(), self.exchanges.take());
-        // In a thread of its own: the case may be unwinding already.
+        // Clean up in another thread: the case may be unwinding already, and a second panic would abort the process.
         let cleaner = std::thread::spawn(move || {
             let Ok(mut client) = Login::default().attempt() else {
                 return;

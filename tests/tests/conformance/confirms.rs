@@ -113,7 +113,7 @@ fn several_publishers_at_once_lose_nothing() {
         let text = delivery.text();
         let (publisher, number) = text.split_once(':').expect("the publishers' form");
         let publisher: usize = publisher.parse().expect("a number");
-        // In order for each publisher, and each exactly once.
+        // Each publisher's messages arrive in order and exactly once.
         assert_eq!(number, next[publisher].to_string(), "publisher {publisher}");
         next[publisher] += 1;
         client.send(

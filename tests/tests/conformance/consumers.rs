@@ -476,7 +476,7 @@ fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
             client.pending(channel).is_empty(),
             "{kind}: more than the channel may hold"
         );
-        // Messages fetched with basic.get do not count.
+        // Messages fetched with basic.get do not count against the channel's prefetch limit.
         let third = case.queue(&format!("{kind}.three"));
         other.call(setup, &with(&third, kind, Table::default()));
         fill(&mut other, &third, &["got"]);

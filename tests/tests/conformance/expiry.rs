@@ -13,7 +13,7 @@ fn expiring(text: &str) -> Properties {
     }
 }
 
-/// Publishes, and waits until the broker has it.
+/// Publishes a message and waits for its confirm.
 #[track_caller]
 fn put(client: &mut Client, channel: u16, queue: &str, properties: &Properties, body: &str) {
     client.confirm(channel);
@@ -88,7 +88,7 @@ fn without_time_a_message_is_for_whoever_waits() {
     client.publish(channel, "", &queue, &expiring("0"), b"somebody");
     let delivery = client.delivery(consuming);
     assert_eq!(delivery.text(), "somebody");
-    // The property is as it was published.
+    // The `expiration` property is delivered unchanged.
     assert_eq!(delivery.content.properties().expiration.as_deref(), Some("0"));
     client.send(consuming, &ack(delivery.tag));
     client.close();

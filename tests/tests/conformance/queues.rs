@@ -121,7 +121,7 @@ fn an_empty_name_means_the_queue_declared_last_on_the_channel() {
     let channel = client.channel();
     let named = client.call(channel, &exclusive("")).queue;
     let exchange = case.declared_exchange(&mut client, channel, "direct", "direct");
-    // With an empty key as well, the key is the queue's name.
+    // If both the queue name and the binding key are empty, the key is the name of the last declared queue.
     client.call(channel, &bind("", &exchange, ""));
     client.confirm(channel);
     client.publish(channel, &exchange, &named, &Default::default(), b"by name");

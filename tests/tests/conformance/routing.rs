@@ -123,7 +123,7 @@ fn topic_patterns_match_by_words() {
         ),
         ("*.*.rabbit", &["a.b.rabbit"], &["rabbit", "a.rabbit", "a.b.c.rabbit"]),
         ("#", &["", "a", "a.b.c"], &[]),
-        // An empty key has no words; an empty word between dots is one.
+        // An empty key has no words, but an empty string between dots counts as a word.
         ("*", &["a"], &["a.b", ""]),
         ("a.*", &["a.b", "a."], &["a", "a.b.c", "b.a"]),
         ("a.#.b", &["a.b", "a.x.b", "a.x.y.b", "a.b.b"], &["a", "b", "a.b.c"]),
@@ -476,7 +476,7 @@ fn a_message_that_takes_too_long_to_route_is_refused_and_holds_up_nobody() {
     let channel = client.channel();
     let exchange = case.declared_exchange(&mut client, channel, "slow", "topic");
     let queue = case.declared(&mut client, channel, "slow");
-    // Each pattern is tried at every word of a key, and fails at its end.
+    // These patterns are expensive: each is tried at every word of a key, and fails only at its own last word.
     for at in 0..100 {
         let mut words = vec!["a"; 110];
         (words[0], words[at + 1], words[109]) = ("#", "*", "b");

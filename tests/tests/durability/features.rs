@@ -118,7 +118,7 @@ fn letters_to(target: &str) -> [(&'static str, Value); 2] {
 
 #[test]
 fn times_that_run_come_to_their_end() {
-    // Alone: the setup has to finish within `PENDING_MS`.
+    // No other test cluster may run meanwhile: the setup has to finish within `PENDING_MS`.
     let mut world = World::start(Cluster::prepare_alone(&[]));
     let millis = || Value::I32(PENDING_MS);
     let target = world.queue("expired", &[]);
@@ -143,7 +143,7 @@ fn times_that_run_come_to_their_end() {
     let given = world.next(giving, &resting);
     let given_at = Instant::now();
     world.client.send(giving, &reject(given.tag));
-    // Answered after the rejection has been applied.
+    // A barrier: the reply comes after the reject has been applied.
     world.client.call(giving, &BasicRecover { requeue: true });
     world.kill();
     println!("{} killed {:?} after the first began", name(VICTIM), began.elapsed());

@@ -49,7 +49,7 @@ pub(crate) struct History {
 pub(crate) enum Violation {
     /// Confirmed, and never delivered.
     Lost(Key),
-    /// Delivered more than once without the flag.
+    /// Delivered more than once without the redelivered flag.
     Duplicate(Key),
     /// The consumer got the first delivery of `late` after `after`, although `late` was published first.
     Order { consumer: usize, late: Key, after: Key },

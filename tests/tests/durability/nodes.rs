@@ -125,7 +125,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
             .ok_or_else(|| cluster.tail(0))
     });
     load.await_confirms(PROGRESS, PATIENCE);
-    // With an empty directory it joins again under its old name.
+    // With an empty data directory, the forgotten node joins again under its old name.
     fs::remove_dir_all(cluster.data(2)).expect("it is there");
     cluster.join(2);
     await_members(&cluster);

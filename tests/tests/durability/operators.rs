@@ -64,7 +64,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     session.close(PATIENCE).expect("a whole cluster serves");
 
-    // Two nodes leave in turn; the remaining node needs the vote of the second.
+    // Two nodes leave in turn. The second removal can only be committed with the leaving node's own vote.
     for (node, left) in [(2, &[0, 1][..]), (0, &[1])] {
         ctl(&cluster, node, &["stop_app"]);
         ctl(&cluster, node, &["reset"]);

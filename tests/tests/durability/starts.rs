@@ -52,7 +52,8 @@ fn names(what: &str, failed: &Failed, parts: &[&str]) {
 
 #[test]
 fn bad_starts_are_refused_by_name_and_the_others_go_on() {
-    // Alone: a process that another test starts would hold this test's listeners until its exec.
+    // No other test cluster may run meanwhile: a child process that another test forks would hold this test's listening
+    // sockets until its exec.
     let mut cluster = Cluster::prepare_alone(&[]);
     cluster.start_all();
     others_serve(&cluster);
@@ -64,7 +65,7 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &file)]);
     names("data directory is a file", &failed, &[&file]);
 
-    // Nobody can write there, not even root.
+    // Not even root can create a directory in `/proc`.
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", "/proc/warren")]);
     names("data directory cannot be written", &failed, &["/proc/warren"]);
 
@@ -79,7 +80,7 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &foreign)]);
     names("data directory of something else", &failed, &[&foreign]);
 
-    // Try it while the directory's owner is down.
+    // Another node's data directory is refused even while that node is down.
     cluster.kill(1);
     let others = cluster.data(1).display().to_string();
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &others)]);

@@ -86,7 +86,7 @@ fn clocks_jump_forth_and_back_under_load() {
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);
     load.await_confirms(PROGRESS, PATIENCE);
-    // An hour, days and a year either way; one node, then all.
+    // Shift the clocks forward and back by an hour, days and a year, one node at a time until all are shifted.
     for offset in [HOUR, -HOUR, DAYS, -DAYS, YEAR, -YEAR, 0] {
         for node in 0..NODES {
             clocks.set(node, offset);
@@ -185,7 +185,7 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
         let has_moved = row["leader"] == name(0) || row["leader"] == name(1);
         has_moved.then_some(()).ok_or_else(|| row.to_string())
     });
-    // It does lead a queue that has no other replica.
+    // The node with the wrong clock does lead a queue that has no other replica.
     for node in [0, 1] {
         cluster
             .ctl(0, &["delete_member", queue, &name(node)])

@@ -195,7 +195,7 @@ fn a_node_whose_disk_is_full_starts_again_when_there_is_space() {
     load.await_confirms(PROGRESS, PATIENCE);
     let pid = cluster.pid(0);
     disks[0].fill(0);
-    // This uses up the node's reserve as well.
+    // These writes also use up the disk space that the node has reserved.
     write_much(&cluster);
     await_some("the node waits for space", PATIENCE, || {
         let log = cluster.log(0);

@@ -496,7 +496,7 @@ impl Client {
                     Purpose::Letters(queue) => letters_name(queue),
                     Purpose::Consume(queue) => queue_name(queue),
                     Purpose::Subscribe(at) => {
-                        // With less, a long backlog would not drain in time.
+                        // With a lower prefetch limit, a long backlog would not drain in time.
                         self.prefetch = self.prefetch.max(10);
                         routing::queue_name(at)
                     }

@@ -129,7 +129,7 @@ impl World {
             }
             // Lose one disk at a time: two disks may hold the only copies of an entry.
             10 => {
-                // Also skip it while another node is permanently down, and around a forced recovery.
+                // Lose no disk while another node is permanently down, and around a forced recovery.
                 let may = !self.has_recovered
                     && !matches!(self.task, Task::Forget(_) | Task::Shrink(..))
                     && (!self.is_only_founder(id) || self.ready_nodes().len() == self.members.len());
@@ -511,7 +511,8 @@ impl World {
                 }
             }
             (Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence, Port::RAFT) => {
-                // A length, the sender's recovery epoch and the message; the payloads of its entries follow.
+                // The envelope holds a length, the sender's recovery epoch and the Raft message; the payloads of its
+                // entries follow.
                 let (len, rest) = envelope.payload.split_at(4);
                 let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
                 let (head, payloads) = rest.split_at(len);

@@ -88,7 +88,7 @@ pub(crate) const ALL: [Mutation; 22] = [
 ];
 
 impl Mutation {
-    /// Whether this mutation only affects the routing workload. The others run without that.
+    /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
     pub(crate) fn needs_routing(self) -> bool {
         matches!(
             self,

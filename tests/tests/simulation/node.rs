@@ -218,7 +218,7 @@ impl NodeRun {
             node: id,
             incarnation,
             data_dir_id: node.directory,
-            // So that the cluster raises its entry version while faults happen.
+            // Support the next version, so that the cluster raises its entry version while faults happen.
             versions: Versions::new(version::NEXT),
             store: node.store.clone(),
             writer: disk.clone(),

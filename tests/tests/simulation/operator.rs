@@ -205,7 +205,7 @@ impl World {
         for id in &members {
             self.hold(*id);
         }
-        // As `warrenctl recover_lost_majority` does.
+        // Prepare the recovery from each survivor's store, as `warrenctl recover_lost_majority` does.
         let mut decided = Vec::new();
         for id in &left {
             let store = self.nodes[id].store.clone();
@@ -310,8 +310,8 @@ impl World {
         }
     }
 
-    /// Whether the cluster's forced recovery has left a queue only replicas that wait for a leader to restore them. The
-    /// metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
+    /// Whether, after the cluster's forced recovery, all of a queue's remaining replicas wait for a leader to restore
+    /// them. The metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
     fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let waits = |id: &NodeId| {
             let replica = self.nodes[id].run.as_ref().and_then(|run| run.replica(queue.group));

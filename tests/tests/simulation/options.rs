@@ -4,8 +4,8 @@ use super::mutation::Mutation;
 use super::random::Random;
 use super::routing::Subscriber;
 
-/// The random stream of the routing workload. With this salt, none of the regression seeds that are older than the
-/// workload draws it, so they keep their meaning.
+/// The salt of the routing workload's random stream. It is chosen so that no regression seed from before that workload
+/// enables it, and these seeds still reproduce their original runs.
 const ROUTING_SALT: u64 = 50_974;
 
 /// One queue of the workload.
@@ -154,7 +154,7 @@ impl Options {
             clock_jumps: some(random, 30, 30),
             connection_deaths: some(random, 60, 60),
             moves: 0,
-            // A separate random stream, so that older seeds keep their meaning.
+            // A separate random stream, so that older seeds still give the same runs.
             lost_disks: some(&mut Random::new(seed, 6), 20, 12),
             rots: 0,
             lost: some(random, 40, 400),
@@ -178,7 +178,7 @@ impl Options {
         let mut options = Self {
             nodes: if random.below(4) == 0 { 5 } else { 3 },
             queues,
-            // Use a separate generator, so that older seeds without a stream queue keep their meaning.
+            // Use a separate generator, so that older seeds without a stream queue still give the same runs.
             stream: Random::new(seed, 9).below(3) == 0,
             publishers: random.from(1, 3),
             consumers: random.from(1, 4),
@@ -213,7 +213,7 @@ impl Options {
             panics: 0,
             subscribers: Vec::new(),
         };
-        // A separate random stream, so that older seeds keep their meaning.
+        // A separate random stream, so that older seeds still give the same runs.
         options.faults.moves = some(&mut Random::new(seed, 8), 50, 40);
         options.faults.rots = some(&mut Random::new(seed, 15), 20, 20);
         options.panics = some(&mut Random::new(seed, 17), 5, 30);

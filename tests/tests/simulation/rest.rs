@@ -200,7 +200,7 @@ impl World {
         unrest
     }
 
-    /// Describes a node's transient queues that are not drained, and those that it lists but that run nowhere.
+    /// Describes a node's transient queues that are not drained, and those in its catalog that run nowhere.
     fn transient_unrest(&self, id: NodeId, run: &NodeRun) -> String {
         let mut unrest = String::new();
         let catalog = run.catalog();

@@ -142,15 +142,15 @@ struct Message {
     route: Route,
     /// The publisher's connection number.
     connection: u64,
-    /// The catalog of the publisher's node at the publish. Taken at the confirm.
+    /// The catalog of the publisher's node at the time of the publish; `None` once the message is confirmed.
     catalog: Option<Arc<Catalog>>,
-    /// The queues that it must reach, by name: the group, and whether it is transient.
+    /// The queues that the message must reach, by name: each queue's group, and whether it is transient.
     required: BTreeMap<String, (GroupId, bool)>,
-    /// Whether it must reach no other queue.
+    /// Whether the message must reach only the queues in `required`.
     is_exact: bool,
-    /// The queues that have delivered it.
+    /// The queues that have delivered the message.
     reached: BTreeSet<String>,
-    /// The subscribers that got it without the redelivered flag.
+    /// The subscribers that got the message without the redelivered flag.
     first_deliveries: BTreeSet<usize>,
     /// Published before a forced recovery.
     pardoned: bool,

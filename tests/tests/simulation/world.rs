@@ -343,7 +343,7 @@ impl World {
         Ok(self.summary)
     }
 
-    /// Returns the event if its incarnation is running. Defers it if the node is frozen; drops it if that has ended.
+    /// Returns the event if it can be handled now. Defers it if the node is frozen; drops it if its incarnation ended.
     fn present(&mut self, node: NodeId, run: u64, event: Event) -> Option<Event> {
         let now_us = self.now_us;
         let place = self.nodes.get(&node)?;

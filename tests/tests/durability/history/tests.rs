@@ -99,7 +99,7 @@ fn order_violations_are_seen() {
     };
     bad("1 2 3", "0 2 1", &[late(0, 1, 2)]);
     bad("1 2 3", "2 | 1 0", &[late(1, 0, 1)]);
-    // Across channels too, if each was sent once.
+    // Order must also hold across channels, for messages that were sent only once.
     bad("1 2 /3 4", "0 2 1 3", &[late(0, 1, 2)]);
     // Consumers share a queue: neither sees all of it.
     good("1 2 3 4", "0 2 | 1 3");

@@ -46,7 +46,7 @@ import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** The Java client: declare, publish with confirms, consume with acknowledgements, route, ask and answer, err, close. */
+/** Tests the Java client: declarations, confirms, acknowledgements, routing, RPC, errors and closing. */
 public class Client {
     private static final String[] URLS = System.getenv("AMQP_URLS").split(",");
 
@@ -58,7 +58,7 @@ public class Client {
         return found;
     }
 
-    /** Believes the brokers' authority and shows the client's certificate. */
+    /** A TLS context that trusts the brokers' CA and presents the client's certificate. */
     private static SSLContext context() throws Exception {
         Path directory = Path.of(System.getenv("WARREN_TEST_CERTIFICATES"));
         KeyStore believed = KeyStore.getInstance(KeyStore.getDefaultType());
@@ -78,7 +78,7 @@ public class Client {
         return context;
     }
 
-    /** With a password, then with the certificate alone. */
+    /** Logs in over TLS with a password, then with the certificate alone. */
     private static void tls() throws Exception {
         String[] endpoints = System.getenv("WARREN_TEST_AMQPS").split(",");
         for (boolean external : new boolean[] {false, true}) {
@@ -220,7 +220,7 @@ public class Client {
         receiving.exchangeDelete(topic);
     }
 
-    /** By a queue of the client's own, or by direct reply-to, the library's default. */
+    /** Tests RPC with the client's own reply queue, or with direct reply-to, the library's default. */
     private static void rpc(Connection publisher, Connection consumer, boolean direct) throws Exception {
         Channel server = publisher.createChannel();
         String queue = server.queueDeclare(name("java.rpc"), false, false, true, null).getQueue();
@@ -274,15 +274,15 @@ public class Client {
         try {
             channel.basicAck(99, false);
         } catch (AlreadyClosedException closed) {
-            // It was quick.
+            // The broker closed the channel before basicAck returned.
         }
         equal(codes.poll(20, TimeUnit.SECONDS), 406, "reply code for an unknown delivery tag");
     }
 
     /**
-     * The library's own recovery, of connection and topology: publishes numbered messages, and again what was not
-     * confirmed, until the connection was lost and recovered; all must arrive at the durable queue. A queue of this
-     * connection alone is bound to the same exchange, and hears of what comes after the recovery.
+     * Tests the library's connection and topology recovery. Publishes numbered messages, resending unconfirmed ones,
+     * until the connection has been lost and recovered; all must arrive at the durable queue. An exclusive queue is
+     * bound to the same exchange, and must receive the messages that are published after the recovery.
      */
     private static void recover(String queue, String exchange) throws Exception {
         ConnectionFactory factory = new ConnectionFactory();
@@ -292,7 +292,7 @@ public class Client {
         for (String url : URLS) {
             addresses.add(Address.parseAddress(url.replaceAll("^.*@", "").replaceAll("/.*$", "")));
         }
-        // In this order, so that the first is the one that is killed.
+        // Do not shuffle the addresses: the client must connect first to the node that will be killed.
         ListAddressResolver inOrder = new ListAddressResolver(addresses) {
             @Override
             public List<Address> maybeShuffle(List<Address> unshuffled) {
@@ -349,7 +349,7 @@ public class Client {
             }
             if (after > 0 || recovered.poll() != null) {
                 after += 1;
-                // The message of this moment may have been published before the binding was back.
+                // The current message may have been published before the binding was recovered.
                 if (after == 1) {
                     System.out.println("recovered");
                 } else {

@@ -23,8 +23,8 @@ import org.springframework.amqp.rabbit.listener.SimpleMessageListenerContainer;
 import org.springframework.context.support.GenericApplicationContext;
 
 /**
- * A listener container of Spring: it declares what it needs, retries by way of dead letters and a time to live, parks what
- * fails too often, starts its consumers again when their queue or their node is gone, and answers requests.
+ * Tests a Spring listener container. It declares its topology, retries through dead-lettering and a TTL, parks messages
+ * that fail too often, restarts its consumers when their queue or node is gone, and answers requests.
  */
 public class Listener {
     private static final String NAME = "interop." + System.getenv("RUN_ID") + ".spring";
@@ -50,7 +50,7 @@ public class Listener {
         return MessageBuilder.withBody(body.getBytes(StandardCharsets.UTF_8)).build();
     }
 
-    /** Publishes until it is confirmed, as often as the connection is lost meanwhile. */
+    /** Publishes a message, and retries across connection losses until it is confirmed. */
     private static void publish(RabbitTemplate template, String key, String body) throws Exception {
         for (long until = System.nanoTime() + 30_000_000_000L;;) {
             try {
@@ -82,7 +82,7 @@ public class Listener {
         template.setMandatory(true);
         template.setReplyTimeout(20_000);
 
-        // Declared whenever a connection is made.
+        // Spring declares these queues and exchanges on every new connection.
         GenericApplicationContext context = new GenericApplicationContext();
         Queue work = QueueBuilder.durable(NAME + ".work").quorum()
             .withArguments(Map.of("x-dead-letter-exchange", NAME, "x-dead-letter-routing-key", "retry")).build();
@@ -168,7 +168,7 @@ public class Listener {
 
         if (arguments.length > 0 && arguments[0].equals("recover")) {
             System.out.println("ready");
-            // The node that all of this is connected to, and that leads these queues, is killed meanwhile.
+            // The node that this client is connected to, and that leads these queues, is killed meanwhile.
             BlockingQueue<Boolean> killed = new LinkedBlockingQueue<>();
             factory.addConnectionListener(new org.springframework.amqp.rabbit.connection.ConnectionListener() {
                 @Override

@@ -35,8 +35,8 @@ import org.springframework.messaging.handler.annotation.Headers;
 import org.springframework.messaging.handler.annotation.SendTo;
 
 /**
- * An application as Spring's users write it, of beans and annotations: listeners that declare their queues, batches, retries in
- * the listener and a dead letter after them, answers to requests, news for everybody, confirms of what was sent together.
+ * A typical Spring application with beans and annotations. Covers listeners that declare their queues, batches, retries
+ * in the listener followed by dead-lettering, RPC, a fanout broadcast, and confirms for a batch of publishes.
  */
 @Configuration
 @EnableRabbit

@@ -25,6 +25,10 @@ use crate::renewal;
 mod data;
 mod node;
 mod serving;
+mod stopped;
+
+pub use self::data::open_replicas;
+pub use self::stopped::run_stopped;
 
 /// Runs the node until a signal or an operator stops it. Returns the process's next stage, or `None` if the process
 /// should end.

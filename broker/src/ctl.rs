@@ -265,9 +265,9 @@ impl Invocation {
     }
 
     /// Runs a forced recovery on the stopped local node's data. Returns `None` for all other commands.
-    pub fn ends_offline(&self) -> Option<Exit> {
+    pub fn ends_offline(&self, open_replicas: recovery::OpenReplicas) -> Option<Exit> {
         let (config, (survivors, accept_loss)) = (self.stopped.as_ref()?, self.plan.recovers.as_ref()?);
-        let done = recovery::Plan::of(config, survivors).and_then(|plan| {
+        let done = recovery::Plan::of(config, survivors, open_replicas).and_then(|plan| {
             let report = plan.report.clone();
             let answering = plan.answering(config)?;
             if !answering.is_empty() {

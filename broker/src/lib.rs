@@ -16,6 +16,6 @@ pub mod management;
 pub mod process;
 pub mod recovery;
 pub mod renewal;
-pub mod stopped;
+mod stopped;
 #[cfg(test)]
 mod tidy;

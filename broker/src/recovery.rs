@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_cluster::log::Identity;
 use warren_cluster::offline::Replicas;
 use warren_cluster::tls::{Callers, Credentials};
 use warren_cluster::transport::{Secret, admin_call};
@@ -26,7 +25,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::GROUP;
 use warren_core::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
 use warren_core::name::node_id;
-use warren_runtime::data_dir::{self, LOG, RECOVERED};
+use warren_runtime::data_dir::{self, RECOVERED};
 use warren_runtime::replicas::metadata::Recovery;
 
 use crate::admin::protocol::{Request, status};
@@ -36,6 +35,9 @@ use crate::config::Config;
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of queues in each list of the report.
 const NAMED_MAX: usize = 1_000;
+
+/// Opens the replicas of a stopped node; `None` if it has no store. `boot` provides this function.
+pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<Replicas>>;
 
 /// Why a forced recovery was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -70,18 +72,9 @@ pub struct Plan {
 
 impl Plan {
     /// Plans a recovery with these survivors. The configured node must be one of them, and must be stopped.
-    pub fn of(config: &Config, survivors: &[String]) -> anyhow::Result<Self> {
-        let data_dir = &config.node.data_dir;
-        let path = data_dir.join(LOG);
-        let shown = data_dir.display().to_string();
-        if !path.exists() {
-            return Err(Error::NoData(shown).into());
-        }
-        let identity = Identity {
-            cluster: config.cluster.name.clone(),
-            node: config.node.name.clone(),
-        };
-        let replicas = Replicas::open(path, &identity)?;
+    pub fn of(config: &Config, survivors: &[String], open_replicas: OpenReplicas) -> anyhow::Result<Self> {
+        let shown = config.node.data_dir.display().to_string();
+        let replicas = open_replicas(config)?.ok_or_else(|| Error::NoData(shown.clone()))?;
         let state = replicas.state(GROUP)?;
         let state = state.ok_or_else(|| Error::NoCluster(shown.clone()))?;
         if state.may_have_lost_log {

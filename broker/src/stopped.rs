@@ -1,22 +1,12 @@
-//! The process of a stopped node (`stop_app`). It answers the operator's tool and tells other nodes that this one is
-//! down. Nothing else uses the node's data, so it can be reset here, and the node can join another cluster.
+//! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's data, so it can be
+//! reset here, and the node can join another cluster.
 
-use std::sync::Arc;
-
-use anyhow::Context as _;
 use tokio::sync::mpsc;
-use warren_cluster::NodeId;
-use warren_cluster::log::Identity;
-use warren_cluster::offline::Replicas;
-use warren_cluster::tls::{Callers, Credentials};
-use warren_cluster::transport::{
-    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
-};
+use warren_cluster::tls::Credentials;
+use warren_cluster::transport::AdminAnswer;
 use warren_core::metadata::GROUP;
 use warren_core::metadata::MetadataMachine;
-use warren_core::name::node_id;
-use warren_runtime::clock;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, next_incarnation, store_number, stored_number};
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, next_incarnation, store_number};
 use warren_runtime::reset;
 use warren_runtime::stage::Stage;
 
@@ -25,107 +15,12 @@ use crate::admin::{environment, naming};
 use crate::config::Config;
 use crate::joining::{self, Joined};
 use crate::process::terminated;
-use crate::renewal;
-
-/// Calls that may wait while another one is handled.
-const CALLS_MAX: usize = 16;
-
-/// Answers calls until an operator starts or resets the node, and returns the process's next stage. Returns `None` if
-/// the process should end.
-pub async fn run(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
-    let tls = config.cluster.tls_files();
-    let tls = tls.map(|files| Credentials::read(files, Callers::Verified));
-    let tls = tls.transpose().context("cluster.tls_*")?;
-    actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
-    let data_dir = &config.node.data_dir;
-    let identity = transport::Identity {
-        cluster: config.cluster.name.clone(),
-        name: config.node.name.clone(),
-        node: node_id(&config.node.name),
-        // The incarnation that has just ended.
-        incarnation: stored_number(&data_dir.join(INCARNATION))?,
-        data_dir_id: stored_number(&data_dir.join(DIRECTORY))?,
-        address: String::new(),
-        membership: transport::Membership::default(),
-        versions: warren_cluster::version::Versions::default(),
-        secret: transport::Secret::new(config.cluster.link_secret().as_bytes().to_vec()),
-        now_ms: clock::own_ms,
-    };
-    let options = transport::Options {
-        unreachable_after_ms: config.cluster.silence_ms,
-        tls: tls.clone(),
-        is_stopped: true,
-        ..transport::Options::default()
-    };
-    let (calls_tx, mut calls) = mpsc::channel(CALLS_MAX);
-    let listen = config.cluster.listen.resolve()?;
-    let links = GrpcTransport::start(
-        identity,
-        listen,
-        Vec::new(),
-        options,
-        Arc::new(NullInbox),
-        Arc::new(CallQueue(calls_tx)),
-    )?;
-    tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
-    let mut stopped = StoppedNode { config, tls, failed };
-    let terminated = terminated();
-    tokio::pin!(terminated);
-    let next = loop {
-        let (call, answer) = tokio::select! {
-            signal = &mut terminated => { signal?; break None }
-            Some(call) = calls.recv() => call,
-        };
-        let Answer { rows, next } = stopped.answer(&call).await;
-        match rows {
-            Ok(rows) => {
-                for row in rows {
-                    // The caller may have disconnected.
-                    let _gone = answer.row(row).await;
-                }
-                answer.finish();
-            }
-            Err((status, text)) => answer.fail(u32::from(status), text),
-        }
-        if let Some(next) = next {
-            break next;
-        }
-    };
-    tokio::task::spawn_blocking(move || links.shutdown()).await?;
-    Ok(next)
-}
-
-/// Receives nothing, because a stopped node accepts no links.
-struct NullInbox;
-
-impl Inbox for NullInbox {
-    fn deliver(&self, _from: NodeId, _envelope: Envelope) {}
-
-    fn peer_changed(&self, _node: NodeId, _state: PeerState) {}
-
-    fn link_reset(&self, _node: NodeId) {}
-
-    fn snapshot_begin(&self, _from: NodeId, _offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
-        Err(Refused("the node is stopped".to_owned()))
-    }
-}
-
-/// Queues calls for [`StoppedNode`].
-struct CallQueue(mpsc::Sender<(String, AdminAnswer)>);
-
-impl AdminHandler for CallQueue {
-    fn call(&self, call: String, answer: AdminAnswer) {
-        if let Err(error) = self.0.try_send((call, answer)) {
-            let (_, answer) = error.into_inner();
-            answer.fail(u32::from(status::TEMPORARY), "too many calls wait for an answer");
-        }
-    }
-}
+use crate::recovery::OpenReplicas;
 
 /// An exit status and a text.
 type Failure = (u8, String);
 
-/// The answer to a call. If `next` is set, [`run`] sends the answer and then returns that value.
+/// The answer to a call. If `next` is set, [`StoppedNode::serve`] sends the answer and then returns that value.
 struct Answer {
     rows: Result<Vec<String>, Failure>,
     next: Option<Option<Stage>>,
@@ -137,14 +32,46 @@ impl From<Result<Vec<String>, Failure>> for Answer {
     }
 }
 
-struct StoppedNode {
-    config: Config,
-    tls: Option<Credentials>,
+pub(crate) struct StoppedNode {
+    pub(crate) config: Config,
+    pub(crate) tls: Option<Credentials>,
+    /// The store is opened for each call that needs it, because a reset deletes it and a forced recovery locks it.
+    pub(crate) open_replicas: OpenReplicas,
     /// Why the last command failed. It is reported once.
-    failed: Option<String>,
+    pub(crate) failed: Option<String>,
 }
 
 impl StoppedNode {
+    /// Answers calls until one of them or a signal ends this stage. Returns the process's next stage, if any.
+    pub(crate) async fn serve(
+        mut self,
+        calls_rx: &mut mpsc::Receiver<(String, AdminAnswer)>,
+    ) -> anyhow::Result<Option<Stage>> {
+        let terminated = terminated();
+        tokio::pin!(terminated);
+        let next = loop {
+            let (call, answer) = tokio::select! {
+                signal = &mut terminated => { signal?; break None }
+                Some(call) = calls_rx.recv() => call,
+            };
+            let Answer { rows, next } = self.answer(&call).await;
+            match rows {
+                Ok(rows) => {
+                    for row in rows {
+                        // The caller may have disconnected.
+                        let _gone = answer.row(row).await;
+                    }
+                    answer.finish();
+                }
+                Err((status, text)) => answer.fail(u32::from(status), text),
+            }
+            if let Some(next) = next {
+                break next;
+            }
+        };
+        Ok(next)
+    }
+
     async fn answer(&mut self, call: &str) -> Answer {
         let request: Request = match serde_json::from_str(call) {
             Ok(request) => request,
@@ -173,7 +100,7 @@ impl StoppedNode {
             NodeCall::Environment => Ok(vec![environment::of(&self.config).to_string()]).into(),
             NodeCall::StopApp | NodeCall::ForceBoot => done(),
             NodeCall::StartApp => self.order("the node is about to start", Stage::Serves),
-            NodeCall::Reset { force } => match others(&self.config) {
+            NodeCall::Reset { force } => match others(&self.config, self.open_replicas) {
                 Ok(others) if !force && !others.is_empty() => {
                     self.order("the node is about to leave its cluster", Stage::Leaves)
                 }
@@ -218,7 +145,7 @@ impl StoppedNode {
     /// Resolves a node's name to its address, for the command-line tool.
     fn find_node(&self, wanted: &str) -> Result<Vec<String>, Failure> {
         let own = self.config.node.name.as_str();
-        let others = others(&self.config).unwrap_or_default();
+        let others = others(&self.config, self.open_replicas).unwrap_or_default();
         let known: Vec<naming::Known<'_>> = others
             .iter()
             .map(|other| naming::Known::new(&other.name, &other.address))
@@ -261,7 +188,7 @@ impl StoppedNode {
         {
             anyhow::bail!("cannot cluster node with itself: {}", self.config.node.name);
         }
-        let others = others(&self.config)?;
+        let others = others(&self.config, self.open_replicas)?;
         if others.iter().any(|other| other.address == address) {
             return Ok(());
         }
@@ -300,19 +227,14 @@ fn row(row: &impl serde::Serialize) -> String {
 }
 
 /// The other members of this node's cluster, according to its data directory.
-fn others(config: &Config) -> anyhow::Result<Vec<MemberRow>> {
+fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<MemberRow>> {
     let data_dir = &config.node.data_dir;
     let mut members = joining::read(data_dir)?
         .map(|joined| joined.answer.members)
         .unwrap_or_default();
-    let path = data_dir.join(LOG);
-    if path.exists() {
-        let identity = Identity {
-            cluster: config.cluster.name.clone(),
-            node: config.node.name.clone(),
-        };
+    if let Some(replicas) = open_replicas(config)? {
         let mut machine = MetadataMachine::new();
-        if Replicas::open(path, &identity)?.replay(GROUP, &mut machine)? {
+        if replicas.replay(GROUP, &mut machine)? {
             let catalog = machine.catalog();
             if !catalog.cluster_id().is_empty() {
                 let known = catalog.nodes().map(|(_, known)| MemberRow {

@@ -1,10 +1,11 @@
-//! What a starting node finds in its data directory.
+//! Opens the data directory of a starting node, or the store of a stopped one.
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::{self, Identity, LogStore};
+use warren_cluster::offline::Replicas;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::alarms::memory_bytes;
 use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
@@ -45,10 +46,7 @@ impl Data {
         }
         let reserve = Reserve::of(data_dir);
         reserve.await_space(stage::failed_with()).await;
-        let identity = Identity {
-            cluster: config.cluster.name.clone(),
-            node: config.node.name.clone(),
-        };
+        let identity = identity(config);
         let joined = joining::at_start(config, certificates.cluster.as_ref()).await?;
         let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
@@ -83,5 +81,21 @@ impl Data {
             joined,
             recovery: kept.map(|kept| kept.decision(incarnation)),
         })
+    }
+}
+
+/// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they are dropped.
+pub fn open_replicas(config: &Config) -> anyhow::Result<Option<Replicas>> {
+    let path = config.node.data_dir.join(LOG);
+    if !path.exists() {
+        return Ok(None);
+    }
+    Ok(Some(Replicas::open(path, &identity(config))?))
+}
+
+fn identity(config: &Config) -> Identity {
+    Identity {
+        cluster: config.cluster.name.clone(),
+        node: config.node.name.clone(),
     }
 }

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Exit, Failure, Invocation, Next};
 use crate::admin::protocol::{Growth, QueueKind, Request};
+use crate::boot::open_replicas;
 
 mod actions;
 mod node;
@@ -642,7 +643,7 @@ fn nodes_join_and_leave() {
     let node = "b".to_owned();
     assert_eq!(forgets.request(), &Request::ForgetClusterNode { node, leaves: false });
     assert_eq!(forgets.banner().as_deref(), Some("Removing node b from the cluster\n"));
-    assert!(forgets.joins().is_none() && forgets.ends_offline().is_none());
+    assert!(forgets.joins().is_none() && forgets.ends_offline(open_replicas).is_none());
 }
 
 #[test]
@@ -651,7 +652,7 @@ fn offline_commands_call_no_node() {
     let line = ["recover_lost_majority", "--survivors", "a,b"];
     let exit = parse(&line, &env)
         .expect("legal")
-        .ends_offline()
+        .ends_offline(open_replicas)
         .expect("no call is made");
     assert_eq!(exit.status, 70);
     assert!(

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use warren_broker::{
     admin::diagnostics,
     admin::protocol::{CheckCall, NodeCall, ProcessRow, Request, status},
+    boot,
     config::process_env,
     ctl::{Exit, Failure, Invocation, Next, PluginChange},
     joining::{self, Joined},
@@ -73,7 +74,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         }
         invocation.set_document(text);
     }
-    if let Some(exit) = invocation.ends_offline() {
+    if let Some(exit) = invocation.ends_offline(boot::open_replicas) {
         return Ok(exit);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()

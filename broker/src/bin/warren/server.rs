@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use actix_rt::System;
 use tracing_subscriber::EnvFilter;
+use warren_broker::boot;
 use warren_broker::config::{Config, EXIT_CONFIG, LogFormat};
 use warren_broker::log_level;
 use warren_broker::log_line::{Documents, Lines};
-use warren_broker::{boot, stopped};
 use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
 use warren_runtime::reset;
 use warren_runtime::stage::Stage;
@@ -53,7 +53,7 @@ pub(super) fn main() -> ExitCode {
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });
     let ended = reset::finish(&config.node.data_dir).and_then(|()| match stage {
-        Stage::Stopped { failed } => System::new().block_on(stopped::run(config, failed)),
+        Stage::Stopped { failed } => System::new().block_on(boot::run_stopped(config, failed)),
         stage => System::new().block_on(boot::run(config, stage)),
     });
     let error = match ended {

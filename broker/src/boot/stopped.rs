@@ -1,0 +1,101 @@
+//! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' calls, and tells other nodes
+//! that this one is down.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use tokio::sync::mpsc;
+use warren_cluster::NodeId;
+use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::transport::{
+    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
+};
+use warren_core::name::node_id;
+use warren_runtime::clock;
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, stored_number};
+use warren_runtime::stage::Stage;
+
+use super::data::open_replicas;
+use crate::admin::protocol::status;
+use crate::config::Config;
+use crate::renewal;
+use crate::stopped::StoppedNode;
+
+/// Calls that may wait while another one is handled.
+const CALLS_MAX: usize = 16;
+
+/// Answers calls until an operator starts or resets the node, and returns the process's next stage. Returns `None` if
+/// the process should end.
+pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
+    let tls = config.cluster.tls_files();
+    let tls = tls.map(|files| Credentials::read(files, Callers::Verified));
+    let tls = tls.transpose().context("cluster.tls_*")?;
+    actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
+    let data_dir = &config.node.data_dir;
+    let identity = transport::Identity {
+        cluster: config.cluster.name.clone(),
+        name: config.node.name.clone(),
+        node: node_id(&config.node.name),
+        // The incarnation that has just ended.
+        incarnation: stored_number(&data_dir.join(INCARNATION))?,
+        data_dir_id: stored_number(&data_dir.join(DIRECTORY))?,
+        address: String::new(),
+        membership: transport::Membership::default(),
+        versions: warren_cluster::version::Versions::default(),
+        secret: transport::Secret::new(config.cluster.link_secret().as_bytes().to_vec()),
+        now_ms: clock::own_ms,
+    };
+    let options = transport::Options {
+        unreachable_after_ms: config.cluster.silence_ms,
+        tls: tls.clone(),
+        is_stopped: true,
+        ..transport::Options::default()
+    };
+    let (calls_tx, mut calls_rx) = mpsc::channel(CALLS_MAX);
+    let listen = config.cluster.listen.resolve()?;
+    let links = GrpcTransport::start(
+        identity,
+        listen,
+        Vec::new(),
+        options,
+        Arc::new(NullInbox),
+        Arc::new(CallQueue(calls_tx)),
+    )?;
+    tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
+    let stopped = StoppedNode {
+        config,
+        tls,
+        open_replicas,
+        failed,
+    };
+    let next = stopped.serve(&mut calls_rx).await?;
+    tokio::task::spawn_blocking(move || links.shutdown()).await?;
+    Ok(next)
+}
+
+/// Receives nothing, because a stopped node accepts no links.
+struct NullInbox;
+
+impl Inbox for NullInbox {
+    fn deliver(&self, _from: NodeId, _envelope: Envelope) {}
+
+    fn peer_changed(&self, _node: NodeId, _state: PeerState) {}
+
+    fn link_reset(&self, _node: NodeId) {}
+
+    fn snapshot_begin(&self, _from: NodeId, _offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
+        Err(Refused("the node is stopped".to_owned()))
+    }
+}
+
+/// Queues calls for [`StoppedNode`].
+struct CallQueue(mpsc::Sender<(String, AdminAnswer)>);
+
+impl AdminHandler for CallQueue {
+    fn call(&self, call: String, answer: AdminAnswer) {
+        if let Err(error) = self.0.try_send((call, answer)) {
+            let (_, answer) = error.into_inner();
+            answer.fail(u32::from(status::TEMPORARY), "too many calls wait for an answer");
+        }
+    }
+}

@@ -35,7 +35,7 @@ use warren_runtime::session::trace::Traces;
 
 use crate::config::Config;
 
-mod actions;
+pub(crate) mod actions;
 mod api;
 pub(crate) mod browse;
 mod changes;
@@ -127,6 +127,7 @@ pub struct Parts {
     pub counts: Arc<ConnectionCounts>,
     /// For the listing of certificates.
     pub certificates: Vec<Credentials>,
+    pub(crate) actions_tx: actions::Sender,
 }
 
 /// This node's identity and settings.
@@ -222,6 +223,7 @@ impl Admin {
             alarms,
             counts,
             certificates,
+            actions_tx,
         } = parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
@@ -270,7 +272,7 @@ impl Admin {
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
                 sign_ins: sign_ins::SignIns::default(),
-                actions_tx: actions::Sender::new(),
+                actions_tx,
                 orders: watch::Sender::new(None),
             }),
         }

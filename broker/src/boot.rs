@@ -17,7 +17,7 @@ use warren_runtime::stage::Stage;
 
 use self::data::Data;
 use self::node::{Joining, Node};
-use crate::admin::{Admin, Order};
+use crate::admin::{Admin, Order, actions};
 use crate::config::Config;
 use crate::process::terminated;
 use crate::renewal;
@@ -37,10 +37,11 @@ pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> 
     let certificates = Certificates::read(&config)?;
     actix::spawn(renewal::watch(certificates.all())?);
     let data = Data::open(&config, &certificates).await?;
-    let node = Node::start(&config, &certificates, data)?;
+    let (actions_tx, actions_rx) = actions::channel();
+    let node = Node::start(&config, &certificates, data, actions_tx)?;
     let mut orders = Orders::new(node.admin().clone());
     let next = match node.join(&config, &certificates, &stage, &mut orders).await? {
-        Joining::Member(member) => member.serve(&config, &certificates, &mut orders).await?,
+        Joining::Member(member) => member.serve(&config, &certificates, actions_rx, &mut orders).await?,
         Joining::Stops(next) => next,
     };
     node.stop().await?;

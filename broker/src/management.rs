@@ -64,7 +64,7 @@ mod sign_in;
 mod stream;
 mod vhosts;
 
-pub use server::start;
+pub(crate) use server::start;
 
 /// Replicas by group.
 type Replicas = BTreeMap<u64, Vec<Replica>>;

@@ -1,35 +1,37 @@
 //! Passes an operator's [`ActionCall`]s to the thread of the HTTP API, which performs them.
 
-use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::{mpsc, oneshot};
 
 use super::protocol::{ActionCall, status};
-use super::{Admin, Failure, Inner, Rows};
+use super::{Failure, Inner, Rows};
 
 const WAITING_MAX: usize = 64;
 
 /// A call, and where its result goes.
 pub(crate) type Pending = (ActionCall, oneshot::Sender<Result<Vec<String>, Failure>>);
 
-/// Empty until the node serves clients.
-pub(super) type Sender = OnceLock<mpsc::Sender<Pending>>;
+pub(crate) type Sender = mpsc::Sender<Pending>;
+pub(crate) type Receiver = mpsc::Receiver<Pending>;
 
-impl Admin {
-    /// Returns the receiver of operators' actions. Only the first caller's receiver gets any.
-    pub(crate) fn take_actions(&self) -> mpsc::Receiver<Pending> {
-        let (actions_tx, actions_rx) = mpsc::channel(WAITING_MAX);
-        self.inner.actions_tx.get_or_init(|| actions_tx);
-        actions_rx
-    }
+/// The sender is for [`super::Admin`], the receiver for the HTTP API.
+pub(crate) fn channel() -> (Sender, Receiver) {
+    mpsc::channel(WAITING_MAX)
 }
 
 impl Inner {
     pub(super) async fn act(&self, call: ActionCall) -> Rows {
         let not_serving = || Failure::new(status::TEMPORARY, "the node does not serve clients");
-        let actions_tx = self.actions_tx.get().ok_or_else(not_serving)?;
+        // A call that waited for the start could be performed long after the operator has given up.
+        if !self.started.load(Ordering::Acquire) {
+            return Err(not_serving());
+        }
         let (result_tx, result_rx) = oneshot::channel();
-        actions_tx.send((call, result_tx)).await.map_err(|_| not_serving())?;
+        self.actions_tx
+            .send((call, result_tx))
+            .await
+            .map_err(|_| not_serving())?;
         let result = result_rx.await;
         result.map_err(|_| Failure::new(status::SOFTWARE, "the request ended without a result"))?
     }

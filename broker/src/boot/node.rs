@@ -32,7 +32,7 @@ use super::data::Data;
 use super::serving::Member;
 use super::{Certificates, Orders};
 use crate::admin::definitions::First;
-use crate::admin::{Admin, Parts};
+use crate::admin::{Admin, Parts, actions};
 use crate::config::{Address, Config};
 use crate::joining;
 
@@ -129,7 +129,12 @@ impl Others {
 
 impl Node {
     /// Starts the links, the log writer, the threads and the replicas.
-    pub(super) fn start(config: &Config, certificates: &Certificates, data: Data) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        config: &Config,
+        certificates: &Certificates,
+        data: Data,
+        actions_tx: actions::Sender,
+    ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id(&name);
         let run = NodeIncarnation {
@@ -230,6 +235,7 @@ impl Node {
             alarms: alarms.clone(),
             counts: counts.clone(),
             certificates: certificates.all(),
+            actions_tx,
         };
         let admin = Admin::new(config, parts);
         let inbox = NodeInbox {

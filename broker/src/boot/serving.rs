@@ -22,6 +22,7 @@ use warren_runtime::stage::{self, Stage};
 
 use super::node::Shared;
 use super::{Certificates, Orders};
+use crate::admin::actions;
 use crate::config::Config;
 use crate::management;
 
@@ -43,6 +44,7 @@ impl Member {
         mut self,
         config: &Config,
         certificates: &Certificates,
+        actions_rx: actions::Receiver,
         orders: &mut Orders,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
@@ -55,7 +57,8 @@ impl Member {
         } = &mut self.shared;
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
-        let mut is_managed = false;
+        // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
+        let mut actions_rx = Some(actions_rx);
         loop {
             let plain = config.amqp.listen.iter().map(|address| (address, None));
             let secured = config.tls.listen.iter();
@@ -67,10 +70,16 @@ impl Member {
                 listeners.push(listener);
             }
             admin.set_amqp_listeners(&listeners);
-            if !is_managed {
+            if let Some(actions_rx) = actions_rx.take() {
                 let tls = certificates.management.as_ref();
-                management::start(config, tls, admin, Inside::new(&service), &management.handle())?;
-                is_managed = true;
+                management::start(
+                    config,
+                    tls,
+                    admin,
+                    actions_rx,
+                    Inside::new(&service),
+                    &management.handle(),
+                )?;
             }
             let registries = listeners.iter().map(|listener| listener.registry().clone()).collect();
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), registries));

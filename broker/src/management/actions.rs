@@ -15,11 +15,11 @@ use super::console::replay;
 use super::request::{Call, Login};
 use super::{Api, bindings, exchanges, messages, outage, queues};
 use crate::admin::Failure;
+use crate::admin::actions::Receiver;
 use crate::admin::protocol::{Action, ActionCall, status};
 
 /// Runs for as long as the API does.
-pub(super) async fn serve(api: Rc<Api>) {
-    let mut actions_rx = api.admin.take_actions();
+pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
     while let Some((call, result_tx)) = actions_rx.recv().await {
         let api = api.clone();
         actix_rt::spawn(async move {

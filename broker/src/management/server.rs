@@ -38,7 +38,7 @@ use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
 use super::stream::Stream;
 use super::{Api, actions, console, metrics};
-use crate::admin::Admin;
+use crate::admin::{self, Admin};
 use crate::config::Config;
 
 /// The size limit for the request line and all headers together. A larger request gets 431.
@@ -75,10 +75,11 @@ struct Listener {
 }
 
 /// Serves the API and the metrics at the configured addresses, on that arbiter and for as long as it lives.
-pub fn start(
+pub(crate) fn start(
     config: &Config,
     tls: Option<&Credentials>,
     admin: &Admin,
+    actions_rx: admin::actions::Receiver,
     inside: Inside,
     arbiter: &ArbiterHandle,
 ) -> anyhow::Result<()> {
@@ -123,7 +124,7 @@ pub fn start(
             large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
-        actix_rt::spawn(actions::serve(server.api.clone()));
+        actix_rt::spawn(actions::serve(server.api.clone(), actions_rx));
         for listener in listeners {
             actix_rt::spawn(server.clone().accept(listener));
         }

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use futures_util::future::join;
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{
     AddUser, Change, DescribeVhost, Kind, Outcome, Permission, Queue, Refusal, SetPermissions,
@@ -14,6 +15,7 @@ use super::local::Replica;
 use super::one_shot::ask_queue;
 use super::protocol::{DeletedRow, Request, status};
 use super::settings::check_queue_type;
+use super::sign_ins::revocations;
 use super::{Failure, Inner, Rows, json};
 
 impl Inner {
@@ -140,7 +142,9 @@ impl Inner {
     }
 
     pub(super) async fn submit(&self, change: Change) -> Rows {
-        match self.metadata.submit(change).await {
+        let revoked = revocations([&change]);
+        let (outcome, ()) = join(self.metadata.submit(change), self.revoke_sign_ins(revoked)).await;
+        match outcome {
             Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
             Ok(Outcome::Refused(refusal)) => Err(match refusal {
                 Refusal::NoUser(user) => Failure::new(status::NO_USER, format!("User \"{user}\" does not exist")),

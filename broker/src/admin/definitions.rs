@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
 use warren_runtime::metadata::client::MetadataClient;
 
 use super::protocol::{ImportedRow, status};
+use super::sign_ins::revocations;
 use super::{Admin, Failure, Inner, Rows, json};
 
 pub(crate) mod arguments;
@@ -147,7 +148,9 @@ impl Inner {
     /// Submits independent changes concurrently.
     async fn make(&self, metadata: &MetadataClient, changes: &[Staged]) -> Result<(), Failure> {
         let asked = changes.iter().map(|staged| metadata.submit(staged.change.clone()));
-        for (staged, outcome) in changes.iter().zip(join_all(asked).await) {
+        let revoked = revocations(changes.iter().map(|staged| &staged.change));
+        let (outcomes, ()) = join(join_all(asked), self.revoke_sign_ins(revoked)).await;
+        for (staged, outcome) in changes.iter().zip(outcomes) {
             match outcome {
                 Ok(Outcome::Done | Outcome::Queue(_)) => {}
                 Ok(Outcome::Refused(refusal)) => staged.refused(refusal)?,

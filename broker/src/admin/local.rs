@@ -15,7 +15,7 @@ use warren_runtime::statistics::Ask;
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::protocol::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
-use super::sign_ins::SignIn;
+use super::sign_ins::{Revocations, SignIn};
 use super::{Inner, NODES_TIMEOUT, json};
 
 /// A question from one node to another.
@@ -53,6 +53,10 @@ pub(super) enum Question {
     ReplayProgress { row: Box<ReplayRow> },
     /// Merge this copy of a sign-in. One row with that node's [`SignIn`], if it has one.
     SignIn { id: String, copy: Option<SignIn> },
+    /// A row with the id of each of these sign-ins that has ended.
+    EndedSignIns { ids: Vec<String> },
+    /// End the sign-ins of these users. No rows.
+    RevokeSignIns { users: Revocations },
     /// Messages of a queue, if that node leads it: see [`Projection`].
     Browse {
         group: u64,
@@ -273,6 +277,11 @@ impl Inner {
             Question::SignIn { id, copy } => {
                 let own = self.sign_ins.merge(id, copy.as_ref(), clock::wall_ms());
                 own.iter().map(json).collect()
+            }
+            Question::EndedSignIns { ids } => self.sign_ins.ended_among(ids),
+            Question::RevokeSignIns { users } => {
+                self.sign_ins.revoke(users);
+                Vec::new()
             }
             Question::StopReplay { id } => {
                 self.replays.stop(*id);

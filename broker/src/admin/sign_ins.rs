@@ -2,21 +2,31 @@
 //!
 //! Every node keeps a copy of each sign-in in memory. They are not in the metadata, because operators must be able to
 //! sign in and out while the cluster has no majority. Nodes exchange their copies when a sign-in begins or ends, and
-//! every [`SYNC_INTERVAL_MS`] while it is used. So a restarted node gets it back, and a node that was cut off learns of
-//! its end: an ended sign-in stays as a tombstone until it expires.
+//! every [`SYNC_INTERVAL_MS`] while it is used. So a restarted node gets it back.
+//!
+//! An ended sign-in stays as a tombstone until it expires. Each node regularly asks the others for tombstones of its
+//! sign-ins, used or not, so that it learns of an end that it missed before they restart and forget it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use warren_core::auth::PasswordHash;
+use warren_core::metadata::Change;
 use warren_runtime::clock;
 
-use super::Admin;
 use super::local::Question;
+use super::{Admin, Inner};
 
 const SYNC_INTERVAL_MS: u64 = 10_000;
-/// Beyond this number, the user with the most sign-ins loses the oldest one.
+/// Beyond this number, the user with the most sign-ins loses those that expire first.
 const SIGN_INS_MAX: usize = 4_096;
+/// That user loses one in this many at once, so that a flood does not cost a pass over the table for each sign-in.
+const EVICTION_DIVISOR: usize = 16;
 
 /// One sign-in. Its id is a digest of its token, which only the browser keeps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +38,11 @@ pub(crate) struct SignIn {
     pub(crate) expires_at: u64,
     pub(crate) has_ended: bool,
 }
+
+/// Users whose sign-ins end, each with the digest of the new password hash. `None`: the user is deleted.
+///
+/// Comparing digests at each request is not enough, because importing definitions can bring the old hash back.
+pub(super) type Revocations = BTreeMap<String, Option<String>>;
 
 /// This node's copies, by id.
 #[derive(Debug, Default)]
@@ -55,7 +70,7 @@ impl SignIns {
     pub(super) fn merge(&self, id: &str, copy: Option<&SignIn>, now: u64) -> Option<SignIn> {
         if let Some(copy) = copy {
             let mut all = self.all();
-            if !all.contains_key(id) {
+            if all.len() >= SIGN_INS_MAX && !all.contains_key(id) {
                 make_room(&mut all, now);
             }
             let entry = all.entry(id.to_owned()).or_insert_with(|| Entry {
@@ -65,6 +80,36 @@ impl SignIns {
             entry.sign_in.has_ended |= copy.has_ended;
         }
         self.get(id, now).map(|entry| entry.sign_in)
+    }
+
+    /// Ends the sign-ins of these users, except those made with the new password.
+    pub(super) fn revoke(&self, users: &Revocations) {
+        for Entry { sign_in, .. } in self.all().values_mut() {
+            if let Some(new) = users.get(&sign_in.user) {
+                sign_in.has_ended |= new.as_ref() != Some(&sign_in.password_digest);
+            }
+        }
+    }
+
+    /// Those of the ids for which this node has a tombstone.
+    pub(super) fn ended_among(&self, ids: &[String]) -> Vec<String> {
+        let all = self.all();
+        let has_ended = |id: &str| all.get(id).is_some_and(|entry| entry.sign_in.has_ended);
+        ids.iter().filter(|id| has_ended(id)).cloned().collect()
+    }
+
+    fn valid_ids(&self, now: u64) -> Vec<String> {
+        let all = self.all();
+        let valid = all
+            .iter()
+            .filter(|(_, entry)| !entry.sign_in.has_ended && entry.sign_in.expires_at > now);
+        valid.map(|(id, _)| id.clone()).collect()
+    }
+
+    fn end(&self, id: &str) {
+        if let Some(entry) = self.all().get_mut(id) {
+            entry.sign_in.has_ended = true;
+        }
     }
 
     fn set_synced(&self, id: &str, now: u64) {
@@ -79,18 +124,65 @@ fn make_room(all: &mut BTreeMap<String, Entry>, now: u64) {
     if all.len() < SIGN_INS_MAX {
         return;
     }
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for entry in all.values() {
-        *counts.entry(entry.sign_in.user.as_str()).or_default() += 1;
+    let mut by_user: BTreeMap<&str, Vec<(u64, &str)>> = BTreeMap::new();
+    for (id, Entry { sign_in, .. }) in all.iter() {
+        by_user
+            .entry(sign_in.user.as_str())
+            .or_default()
+            .push((sign_in.expires_at, id.as_str()));
     }
-    let rank = |sign_in: &SignIn| (counts[sign_in.user.as_str()], std::cmp::Reverse(sign_in.expires_at));
-    let evicted = all.iter().max_by_key(|(_, entry)| rank(&entry.sign_in));
-    if let Some(id) = evicted.map(|(id, _)| id.clone()) {
+    let mut most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();
+    most.sort_unstable();
+    most.truncate(most.len().div_ceil(EVICTION_DIVISOR));
+    let evicted: Vec<String> = most.into_iter().map(|(_, id)| id.to_owned()).collect();
+    for id in evicted {
         all.remove(&id);
     }
 }
 
+pub(crate) fn digest(text: &str) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(text))
+}
+
+/// See [`SignIn::password_digest`].
+pub(crate) fn password_digest(hash: Option<&PasswordHash>) -> String {
+    digest(&hash.map(PasswordHash::to_base64).unwrap_or_default())
+}
+
+/// The users whose sign-ins these changes end.
+pub(super) fn revocations<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Revocations {
+    let revocation = |change: &Change| match change {
+        Change::DeleteUser { name } => Some((name.to_string(), None)),
+        Change::ChangePassword { name, password } => Some((name.to_string(), Some(password_digest(password.as_ref())))),
+        _ => None,
+    };
+    changes.into_iter().filter_map(revocation).collect()
+}
+
+impl Inner {
+    /// Ends sign-ins on all reachable nodes. Callers run it alongside the change, not after it: a change can commit
+    /// although its request has timed out or was cancelled.
+    pub(super) async fn revoke_sign_ins(&self, users: Revocations) {
+        if !users.is_empty() {
+            Box::pin(self.ask_all(Question::RevokeSignIns { users })).await;
+        }
+    }
+}
+
 impl Admin {
+    /// Regularly ends the sign-ins that have ended on other nodes. Never returns.
+    pub(crate) async fn watch_sign_ins(self) {
+        loop {
+            tokio::time::sleep(Duration::from_millis(SYNC_INTERVAL_MS)).await;
+            let ids = self.inner.sign_ins.valid_ids(clock::wall_ms());
+            if !ids.is_empty() {
+                for id in self.inner.rows_of_all(Question::EndedSignIns { ids }).await {
+                    self.inner.sign_ins.end(&id);
+                }
+            }
+        }
+    }
+
     /// Whether this node has a copy of the sign-in, ended or not.
     pub(crate) fn knows_sign_in(&self, id: &str) -> bool {
         self.inner.sign_ins.all().contains_key(id)
@@ -100,6 +192,8 @@ impl Admin {
     pub(crate) async fn valid_sign_in(&self, id: &str) -> Option<SignIn> {
         let (sign_ins, now) = (&self.inner.sign_ins, clock::wall_ms());
         match sign_ins.get(id, now) {
+            // Known tokens are not throttled, so an ended one must not cause a query of all nodes.
+            Some(entry) if entry.sign_in.has_ended => {}
             Some(entry) if now.abs_diff(entry.synced_at) < SYNC_INTERVAL_MS => {}
             Some(entry) => self.sync_sign_in(id, Some(entry.sign_in)).await,
             // This node has a copy of the sign-in, but it has expired.
@@ -127,6 +221,8 @@ impl Admin {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::auth::Algorithm;
+
     use super::*;
 
     fn sign_in(user: &str, expires_at: u64) -> SignIn {
@@ -165,6 +261,50 @@ mod tests {
         for number in 0..SIGN_INS_MAX as u64 {
             all.merge(&number.to_string(), Some(&sign_in("bob", 2 + number)), 0);
         }
-        assert_eq!(["a", "0", "1"].map(|id| all.get(id, 0).is_some()), [true, false, true]);
+        assert_eq!(
+            ["a", "0", "1000"].map(|id| all.get(id, 0).is_some()),
+            [true, false, true]
+        );
+        assert!(all.all().len() <= SIGN_INS_MAX);
+    }
+
+    #[test]
+    fn a_node_learns_of_an_end_that_it_missed() {
+        let (cut_off, other) = (SignIns::default(), SignIns::default());
+        for id in ["a", "b"] {
+            cut_off.merge(id, Some(&sign_in("ann", 100)), 0);
+            other.merge(id, Some(&sign_in("ann", 100)), 0);
+        }
+        other.end("a");
+        for id in other.ended_among(&cut_off.valid_ids(1)) {
+            cut_off.end(&id);
+        }
+        assert_eq!(cut_off.valid_ids(1), ["b"]);
+    }
+
+    #[test]
+    fn a_restored_password_hash_does_not_revive_a_sign_in() {
+        let hash = |password: &str| PasswordHash::new(Algorithm::Sha256, [1; 16], password.as_bytes());
+        let set = |password: Option<&str>| Change::ChangePassword {
+            name: "ann".into(),
+            password: password.map(hash),
+        };
+        let copy = SignIn {
+            password_digest: password_digest(Some(&hash("old"))),
+            ..sign_in("ann", 100)
+        };
+        for (change, ends) in [
+            (Change::DeleteUser { name: "ann".into() }, true),
+            (Change::DeleteUser { name: "bob".into() }, false),
+            (set(Some("new")), true),
+            (set(None), true),
+            (set(Some("old")), false),
+        ] {
+            let all = SignIns::default();
+            all.merge("a", Some(&copy), 0);
+            all.revoke(&revocations([&change]));
+            all.revoke(&revocations([&set(Some("old"))]));
+            assert_eq!(all.valid_ids(1).is_empty(), ends, "{change:?}");
+        }
     }
 }

@@ -42,6 +42,8 @@ const REMEMBERED_MAX: usize = 4_096;
 pub(super) enum Access {
     /// No credentials are needed.
     Anybody,
+    /// Any user, so that one who has lost all tags can still sign out.
+    Authenticated,
     /// A user with any of the tags that the management API knows.
     Management,
     /// Like `Management`, with access to the virtual host in the path.
@@ -59,6 +61,7 @@ impl Access {
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::Anybody => "No credentials needed.",
+            Self::Authenticated => "For any user.",
             Self::Management => "For users with any management tag.",
             Self::Vhost => "For users with any management tag and access to the virtual host.",
             Self::VhostOrMonitoring => {
@@ -72,7 +75,7 @@ impl Access {
 
     /// Whether the user's tags and permissions suffice for the call.
     pub(super) fn check(self, user: &User, call: &Call, catalog: &Catalog) -> Result<(), Answer> {
-        if !is_manager(user) {
+        if self != Self::Authenticated && !is_manager(user) {
             return Err(Answer::not_authorised("Not management user"));
         }
         let refused = match self {

@@ -187,7 +187,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
     small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
-    small DELETE "/warren/session" Management sign_in::end "Invalidate the bearer token of this request";
+    small DELETE "/warren/session" Authenticated sign_in::end "Invalidate the bearer token of this request";
     small GET "/warren/events" Monitoring inspect::events "What happened in the cluster lately";
     small GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     small GET "/warren/queues/{vhost}/{queue}/findings" Vhost inspect::findings "Why the messages of a queue move or do not";

@@ -116,6 +116,7 @@ pub(crate) fn start(
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
+        actix_rt::spawn(admin.clone().watch_sign_ins());
         let sockets = Sockets::of_process();
         let server = Rc::new(Server {
             api: Rc::new(Api::new(&config, admin, inside)),

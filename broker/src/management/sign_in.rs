@@ -1,5 +1,5 @@
 //! Signing in and out. The console exchanges the user's password for a random bearer token, which every node accepts
-//! until it expires, the user signs out, or the password changes. See [`crate::admin::sign_ins`].
+//! until it expires, the user signs out or is deleted, or the password changes. See [`crate::admin::sign_ins`].
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,8 +7,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
-use warren_core::auth::PasswordHash;
 use warren_core::metadata::User;
 use warren_runtime::clock;
 
@@ -17,7 +15,7 @@ use super::access::user_of;
 use super::answer::{Answer, Answered};
 use super::request::Call;
 use crate::admin::Admin;
-use crate::admin::sign_ins::SignIn;
+use crate::admin::sign_ins::{SignIn, digest, password_digest};
 
 /// The default and maximum lifetime of a sign-in.
 const LIFETIME_S: i64 = 8 * 3_600;
@@ -32,7 +30,7 @@ pub(super) fn id_in(authorization: &str) -> Option<String> {
 pub(super) async fn user(admin: &Admin, id: &str) -> Option<Arc<User>> {
     let sign_in = admin.valid_sign_in(id).await?;
     let user = admin.view().user(&sign_in.user)?;
-    (password_digest(&user) == sign_in.password_digest).then_some(user)
+    (password_digest(user.password.as_ref()) == sign_in.password_digest).then_some(user)
 }
 
 pub(super) async fn begin(api: Rc<Api>, call: Call) -> Answered {
@@ -46,7 +44,7 @@ pub(super) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let token = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let sign_in = SignIn {
         user: user.name.to_string(),
-        password_digest: password_digest(user),
+        password_digest: password_digest(user.password.as_ref()),
         expires_at: clock::wall_ms() + lifetime_s * 1_000,
         has_ended: false,
     };
@@ -63,12 +61,4 @@ pub(super) async fn end(api: Rc<Api>, call: Call) -> Answered {
         api.admin.sync_sign_in(&id, Some(sign_in)).await;
     }
     Ok(Answer::done())
-}
-
-fn digest(text: &str) -> String {
-    URL_SAFE_NO_PAD.encode(Sha256::digest(text))
-}
-
-fn password_digest(user: &User) -> String {
-    digest(&user.password.as_ref().map(PasswordHash::to_base64).unwrap_or_default())
 }

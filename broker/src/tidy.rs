@@ -1,12 +1,13 @@
-//! Checks the source text for what the compiler does not check: which module may use which, who may know the store,
-//! whether the cores are pure, whether the session is free of protocols, whether every file is compiled, and whether
-//! the paths in the README exist.
+//! Checks the source text for what the compiler does not check: which module may use which, the invariants of the
+//! README, whether the cores are pure, whether every file is compiled, and whether the paths in the README exist.
 //!
 //! A module is a file or folder directly below one of [`ROOTS`]. `metadata` and `queue` have a core and a shell in
 //! different crates, which count as one module. Tests may use everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+mod invariants;
 
 /// The sources of a node's crates. Paths here are relative to `broker`.
 const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
@@ -50,10 +51,11 @@ const MAY_USE: &[(&str, &str)] = &[
     ),
     ("reset", "data_dir stage"),
     ("statistics", "alarms clock metadata name"),
+    (
+        "stopped",
+        "admin config data_dir joining metadata process recovery reset stage",
+    ),
 ];
-
-/// What only `boot` may name: the store, its writes, and how the links are made.
-const OF_BOOT: [&str; 5] = ["RocksStore", "LogStore", "log::Write", "Writer::start", "GrpcTransport"];
 
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
 const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
@@ -78,7 +80,7 @@ fn sources(root: &str) -> BTreeMap<String, String> {
             let path = entry.expect("the sources are there").path();
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             let is_top = folder == root;
-            if name.ends_with("tests") || (is_top && ["bin", "lib", "tidy"].contains(&name.as_str())) {
+            if name.ends_with("tests") || (is_top && ["lib", "tidy"].contains(&name.as_str())) {
                 continue;
             }
             if path.is_dir() {
@@ -239,18 +241,6 @@ fn modules_use_only_what_they_may() {
         "{}: see MAY_USE in broker/src/tidy.rs",
         wrong.join(", ")
     );
-}
-
-#[test]
-fn only_boot_knows_the_store() {
-    let mut wrong = Vec::new();
-    for (name, text) in modules() {
-        // A stopped node needs the transport to receive operators' calls.
-        let may = |word: &str| name == "boot" || (name == "stopped" && word == "GrpcTransport");
-        let known = OF_BOOT.iter().filter(|word| !may(word) && text.contains(**word));
-        wrong.extend(known.map(|word| format!("{name} names {word}")));
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join(", "));
 }
 
 #[test]

@@ -1,0 +1,171 @@
+//! Checks the README's invariants by the names that code would need to break them.
+
+use super::{ROOTS, broker, is_within, sources};
+
+/// Names that only certain modules may contain.
+struct Rule {
+    /// How the invariant begins in the README.
+    invariant: &'static str,
+    roots: &'static [&'static str],
+    /// Identifiers or paths, separated by spaces.
+    names: &'static str,
+    /// Modules, each with its submodules. Each must contain one of the names, so that a rename fails the rule.
+    only_in: &'static [&'static str],
+}
+
+const CLUSTER: &str = "../cluster/src";
+const NODE: [&str; 4] = [ROOTS[0], ROOTS[1], ROOTS[2], CLUSTER];
+
+const RULES: &[Rule] = &[
+    Rule {
+        invariant: "`cluster` never sees",
+        roots: &[CLUSTER],
+        names: "warren_core warren_proto::node warren_proto::queue warren_proto::record amqp vhost queue_name",
+        only_in: &[],
+    },
+    Rule {
+        invariant: "The broker never decodes a Raft message",
+        roots: &ROOTS,
+        names: "RawNode eraftpb prost_raft raft::prelude",
+        only_in: &[],
+    },
+    Rule {
+        invariant: "Only `boot` opens the store",
+        roots: &ROOTS,
+        names: "rocksdb RocksStore LogStore Replicas::open log::Write Writer::start GrpcTransport",
+        only_in: &["boot"],
+    },
+    // `recovery` names the type of the handle that `boot` gives it.
+    Rule {
+        invariant: "Only `boot` opens the store",
+        roots: &ROOTS,
+        names: "warren_cluster::offline offline::Replicas",
+        only_in: &["boot", "recovery"],
+    },
+    Rule {
+        invariant: "Only `replicas` starts and ends",
+        roots: &ROOTS,
+        names: "QueueActor TransientActor",
+        only_in: &["replicas/actor", "queue/actor", "queue/transient/actor"],
+    },
+    // The modules of `queue` receive these messages.
+    Rule {
+        invariant: "Only `replicas` starts and ends",
+        roots: &ROOTS,
+        names: "Inbound::Stop Inbound::Retire",
+        only_in: &[
+            "replicas",
+            "queue/actor",
+            "queue/replica",
+            "queue/supervisor",
+            "queue/transient",
+        ],
+    },
+    Rule {
+        invariant: "State machines read no clock",
+        roots: &["core/src"],
+        names: "Instant SystemTime UNIX_EPOCH rand RandomState OsRng Role is_leader",
+        only_in: &[],
+    },
+    Rule {
+        invariant: "State machines read no clock",
+        roots: &["core/src"],
+        names: "fs env process TcpStream TcpListener UdpSocket stdin stdout stderr println eprintln .await",
+        only_in: &[],
+    },
+    Rule {
+        invariant: "No message waits for an exchange's actor",
+        roots: &ROOTS,
+        names: "ExchangeActor",
+        only_in: &["replicas/actor", "replicas/exchange"],
+    },
+    // The results of actix's asynchronous handlers.
+    Rule {
+        invariant: "No handler that changes state awaits",
+        roots: &NODE,
+        names: "ResponseFuture ResponseActFuture AtomicResponse ActorResponse Response::fut",
+        only_in: &[],
+    },
+    Rule {
+        invariant: "A panic ends the queue",
+        roots: &NODE,
+        names: "process::exit process::abort",
+        only_in: &["fatal"],
+    },
+    Rule {
+        invariant: "A panic ends the queue",
+        roots: &NODE,
+        names: "catch_unwind",
+        only_in: &["contain", "log/writer"],
+    },
+    // The handshake uses the secret as the key of an HMAC, and `grpc` refuses an empty one.
+    Rule {
+        invariant: "The cluster secret is never sent",
+        roots: &[CLUSTER],
+        names: ".expose Secret::expose secret.0",
+        only_in: &["transport/handshake", "transport/grpc"],
+    },
+];
+
+/// Invariants that have a test of their own in the parent module.
+const TESTED_IN_PARENT: [&str; 2] = ["`session` and `model` know no", "The broker's modules do not use"];
+
+/// Whether `text` contains `name`, and not just as a part of a longer identifier.
+fn contains_name(text: &str, name: &str) -> bool {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.match_indices(name).any(|(at, _)| {
+        let has_prefix = name.starts_with(is_word) && text[..at].ends_with(is_word);
+        !has_prefix && !text[at + name.len()..].starts_with(is_word)
+    })
+}
+
+#[test]
+fn names_appear_only_where_the_invariants_allow() {
+    let mut wrong = Vec::new();
+    for rule in RULES {
+        let mut unused = rule.only_in.to_vec();
+        for (file, text) in rule.roots.iter().copied().flat_map(sources) {
+            for name in rule.names.split(' ').filter(|name| contains_name(&text, name)) {
+                unused.retain(|module| !is_within(&file, module));
+                if !rule.only_in.iter().any(|module| is_within(&file, module)) {
+                    wrong.push(format!("{} ...: but {file}.rs names {name}", rule.invariant));
+                }
+            }
+        }
+        wrong.extend(
+            unused
+                .iter()
+                .map(|module| format!("outdated rule: {module} names none of {}", rule.names)),
+        );
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn the_readme_says_what_checks_each_invariant() {
+    let readme = std::fs::read_to_string(broker().join("README.md")).expect("the README is there");
+    let (_, table) = readme
+        .split_once("| invariant | checked by |\n|---|---|\n")
+        .expect("it has the table");
+    let checked: Vec<&str> = RULES
+        .iter()
+        .map(|rule| rule.invariant)
+        .chain(TESTED_IN_PARENT)
+        .collect();
+    for invariant in &checked {
+        assert!(table.contains(invariant), "not in the README: {invariant}");
+    }
+    for row in table.lines().map_while(|line| line.strip_prefix("| ")) {
+        let (invariant, checks) = row.split_once(" | ").expect("a row has two cells");
+        let has_rule = checked.iter().any(|start| invariant.starts_with(start));
+        assert_eq!(checks.starts_with("tidy"), has_rule, "{invariant}");
+        assert!(has_rule || checks.contains(": `"), "no suite is named for: {invariant}");
+    }
+}
+
+#[test]
+fn names_are_found_as_whole_words() {
+    assert!(contains_name("offline::Replicas::open(path)", "Replicas::open"));
+    assert!(contains_name("secret.expose()", ".expose"));
+    assert!(!contains_name("operand random", "rand"));
+}

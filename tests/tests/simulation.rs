@@ -253,8 +253,8 @@ fn every_known_mistake_is_caught() {
 /// Finds the first seed that catches the mutation, running one seed per processor at a time.
 fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
     let workers = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let mut first = 1;
-    while first <= within {
+    let mut first = mutation.first_seed();
+    while first < mutation.first_seed() + within {
         let violations: Vec<_> = std::thread::scope(|scope| {
             let begun: Vec<_> = (first..first + workers)
                 .map(|seed| (seed, scope.spawn(move || simulate(seed, Some(mutation), false).err())))

@@ -276,7 +276,7 @@ impl Inner {
         self.submit(Change::ForceQueueRecovery {
             group,
             survivors: vec![own],
-            obeyed: replicas
+            known_epoch: replicas
                 .iter()
                 .find(|replica| replica.node == own)
                 .map_or(0, |here| here.recovery_epoch),

@@ -257,9 +257,9 @@ impl<M: Machine> GroupCore<M> {
         let is_void = change.id < self.recovery_epoch();
         let is_known = !self.members.is_empty() || !self.learners.is_empty();
         // A replica that learnt of a forced recovery late may have applied changes that the recovery had voided.
-        let is_led_astray =
+        let has_diverged =
             self.recovery_epoch() > 0 && (self.members != before.voters || self.learners != before.learners);
-        if !is_void && (!is_known || is_led_astray) {
+        if !is_void && (!is_known || has_diverged) {
             self.set_members(&before);
         }
         if !is_void && let Err(error) = self.raw.apply_conf_change(&change) {

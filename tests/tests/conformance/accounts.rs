@@ -101,6 +101,14 @@ fn a_new_secret_is_when_rights_are_looked_at_again() {
         secret: b"another".to_vec(),
         reason: "rotation".into(),
     };
+    // The channel is still waiting for this declaration when the secret arrives.
+    client.send(
+        channel,
+        &QueueDeclare {
+            nowait: true,
+            ..durable("pending")
+        },
+    );
     client.call(0, &update);
     assert_eq!(client.expect::<BasicCancel>(channel).consumer_tag, "lost");
     let filling = client.channel();

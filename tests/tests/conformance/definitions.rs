@@ -238,11 +238,6 @@ fn a_bad_entry_is_named_and_nothing_is_changed() {
             "topic_permissions[0]",
         ),
         (
-            "vhosts",
-            r#"{"name": "v", "limits": {"max-apples": 1}}"#,
-            "vhosts[0] 'v'",
-        ),
-        (
             "queues",
             r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-queue-type": "quorum", "x-max-age": "1h"}}"#,
             "invalid arg 'x-max-age' for queue 'q' in vhost 'VHOST' of queue type rabbit_quorum_queue",

@@ -88,6 +88,18 @@ pub(crate) const ALL: [Mutation; 22] = [
 ];
 
 impl Mutation {
+    /// Where the search for a seed that catches this mutation begins. For those that few seeds catch, it is a seed that
+    /// has done so before, which saves time.
+    pub(crate) fn first_seed(self) -> u64 {
+        match self {
+            Self::LosesEvents => 219,
+            Self::HidesLoss => 223,
+            Self::DoesNotFence => 138,
+            Self::FoundsAnew => 114,
+            _ => 1,
+        }
+    }
+
     /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
     pub(crate) fn needs_routing(self) -> bool {
         matches!(

@@ -384,7 +384,7 @@ impl World {
         let Some(here) = here.filter(|_| 2 * heard <= queue.replicas().len()) else {
             return;
         };
-        let (last_index, obeyed) = (here.core().status().last_index, here.core().recovery_epoch());
+        let (last_index, known_epoch) = (here.core().status().last_index, here.core().recovery_epoch());
         let holds_more = |node: &&NodeId| {
             let other = self.nodes[node].run.as_ref().and_then(|run| run.replica(group));
             hears(**node) && other.is_some_and(|other| other.core().status().commit > last_index)
@@ -402,12 +402,12 @@ impl World {
             .strip_prefix("queue-")
             .and_then(|at| at.parse().ok());
         let at: usize = at.expect("a queue of the workload");
-        self.asked.insert(at, obeyed);
+        self.asked.insert(at, known_epoch);
         self.checker.pardon(at);
         let change = Change::ForceQueueRecovery {
             group,
             survivors: vec![own],
-            obeyed,
+            known_epoch,
         };
         self.ask(own, change);
     }
@@ -433,7 +433,10 @@ impl World {
                 })
             };
             let is_whole = queue.moves().is_none() && queue.replicas().len() >= 3 && queue.recovery_epoch() > 0;
-            let is_done = self.asked.get(at).is_none_or(|obeyed| queue.recovery_epoch() > *obeyed);
+            let is_done = self
+                .asked
+                .get(at)
+                .is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
             is_done && is_whole && self.members.iter().all(obeys)
         };
         let mended: Vec<usize> = self.checker.pardoned().filter(is_mended).collect();

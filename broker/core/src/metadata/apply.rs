@@ -263,8 +263,8 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::ForceQueueRecovery {
             group,
             survivors,
-            obeyed,
-        } => nodes::force_queue_recovery(&mut edit, group, &survivors, obeyed)?,
+            known_epoch,
+        } => nodes::force_queue_recovery(&mut edit, group, &survivors, known_epoch)?,
         Change::SessionEnded { session } => edit.remove_exclusive(session),
         Change::SetPolicy(set) => {
             edit.catalog.space(&set.vhost)?;

@@ -115,7 +115,7 @@ pub enum Change {
         survivors: Vec<NodeId>,
         /// The recovery epoch of the survivors' replicas. If the queue is in another epoch, a later forced recovery
         /// has abandoned these replicas, and the change is refused.
-        obeyed: u64,
+        known_epoch: u64,
     },
     /// The node is no longer part of the cluster, for good. Refused while queues have replicas there.
     NodeForgotten {

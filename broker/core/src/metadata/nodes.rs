@@ -244,7 +244,7 @@ pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,
     survivors: &[NodeId],
-    obeyed: u64,
+    known_epoch: u64,
 ) -> Result<(), Refusal> {
     let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
@@ -254,8 +254,8 @@ pub(super) fn force_queue_recovery(
     if survivors.is_empty() || survivors.len() > SURVIVORS_MAX || distinct.len() < survivors.len() || !are_there {
         return Err(Refusal::Malformed("one or two of the queue's replicas"));
     }
-    if obeyed != queue.recovery_epoch() {
-        return Err(Refusal::GivenUp(queue.resource()));
+    if known_epoch != queue.recovery_epoch() {
+        return Err(Refusal::AbandonedReplica(queue.resource()));
     }
     let placement = Placement::Replicated {
         replicas: survivors.to_vec(),

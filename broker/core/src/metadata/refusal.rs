@@ -145,8 +145,8 @@ pub enum Refusal {
     #[error("the node of the connection is not part of the cluster at present")]
     NodeDown,
     /// These replicas missed a forced recovery, which abandoned them.
-    #[error("{0} has gone on without the majority already, and not with what this node holds of it")]
-    GivenUp(Resource),
+    #[error("{0} was already recovered by force, without this node's replica")]
+    AbandonedReplica(Resource),
     #[error("node '{0}' is part of the cluster already")]
     NodeExists(String),
     #[error("the address {0} is that of node '{1}' already")]
@@ -224,7 +224,7 @@ impl Refusal {
             | Self::TooOld { .. }
             | Self::NodeRuns(_)
             | Self::NodesChanged
-            | Self::GivenUp(_) => Reason::PreconditionFailed,
+            | Self::AbandonedReplica(_) => Reason::PreconditionFailed,
         }
     }
 

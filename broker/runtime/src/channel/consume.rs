@@ -5,9 +5,9 @@ use warren_proto::record::{Delivery, Outcome as Settlement};
 
 use super::Channel;
 use super::client::Client;
-use super::waiting::Reply;
+use super::waiting::{Reply, Waiting};
 use crate::direct_reply::QUEUE;
-use crate::session::{Consumer, Got, Progress, Refusal, Tags, consume};
+use crate::session::{Consumer, Got, Operation, Progress, Refusal, Tags, consume};
 
 /// The arguments of basic.consume.
 pub(super) struct Consume {
@@ -103,7 +103,10 @@ impl Channel {
     pub(crate) fn end_consumer(&mut self, client: &mut Client, id: u32) {
         // Skip a waiting channel, which may be starting or cancelling this consumer. The permissions of a starting
         // consumer have just been checked.
-        if self.waiting.is_some() {
+        if let Some(Waiting::Session(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }, _)) =
+            &self.waiting
+            && *consumer == id
+        {
             return;
         }
         let Some(consumer) = client.session.consumers.remove(&id) else {

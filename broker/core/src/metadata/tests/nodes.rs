@@ -280,15 +280,15 @@ fn survivors_go_on_with_the_queues_that_are_left() {
         (grown.founders(), grown.recovery_epoch()),
         (&[4][..], left.recovery_epoch())
     );
-    let alone = |survivors: &[u64], obeyed| Change::ForceQueueRecovery {
+    let alone = |survivors: &[u64], known_epoch| Change::ForceQueueRecovery {
         group,
         survivors: survivors.to_vec(),
-        obeyed,
+        known_epoch,
     };
-    let obeyed = left.recovery_epoch();
-    assert!(matches!(node.refused(&alone(&[1], obeyed)), Refusal::Malformed(_)));
-    assert!(matches!(node.refused(&alone(&[5], 0)), Refusal::GivenUp(_)));
-    node.apply(&alone(&[5], obeyed));
+    let known_epoch = left.recovery_epoch();
+    assert!(matches!(node.refused(&alone(&[1], known_epoch)), Refusal::Malformed(_)));
+    assert!(matches!(node.refused(&alone(&[5], 0)), Refusal::AbandonedReplica(_)));
+    node.apply(&alone(&[5], known_epoch));
     let alone = node.catalog().queue("/", "234").expect("it is there").clone();
     assert_eq!((alone.replicas(), alone.founders()), (&[5][..], &[5][..]));
     assert!(alone.recovery_epoch() > left.recovery_epoch());

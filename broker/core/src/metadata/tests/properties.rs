@@ -180,7 +180,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => (1..4u64, 0..2u64, 0..9u64).prop_map(|(node, more, until)| {
             Change::ForceRecovery { survivors: (node..=node + more).collect(), until, cluster_id: format!("c{until}") }
         }),
-        1 => (0..8u64, 1..4u64).prop_map(|(group, node)| Change::ForceQueueRecovery { group, survivors: vec![node], obeyed: 0 }),
+        1 => (0..8u64, 1..4u64).prop_map(|(group, node)| Change::ForceQueueRecovery { group, survivors: vec![node], known_epoch: 0 }),
         2 => any_session().prop_map(|session| Change::SessionEnded { session }),
         1 => vhost().prop_map(|name| Change::AddVhost(DescribeVhost { name, ..DescribeVhost::default() })),
         1 => vhost().prop_map(|name| {
@@ -231,11 +231,11 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
         Change::DeleteQueue { group } => Change::DeleteQueue { group: pick(group) },
         Change::ForceQueueRecovery { group, survivors, .. } => {
             let group = pick(group);
-            let obeyed = catalog.queue_by_group(group).map_or(0, |queue| queue.recovery_epoch());
+            let known_epoch = catalog.queue_by_group(group).map_or(0, |queue| queue.recovery_epoch());
             Change::ForceQueueRecovery {
                 group,
                 survivors,
-                obeyed,
+                known_epoch,
             }
         }
         Change::QueueMoved { group, .. } => {

@@ -72,7 +72,8 @@ pub struct Shared {
     pub other_nodes: Arc<dyn OtherNodes>,
     /// The threads that the connections run on.
     pub threads: Arc<[ArbiterHandle]>,
-    /// See [`catch_up`].
+    /// Counts this node's batches of publishes, so that an empty basic.get is retried if it may have overtaken one: see
+    /// [`catch_up`].
     pub publish_counts: Arc<PublishCounts>,
 }
 

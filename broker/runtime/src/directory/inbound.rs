@@ -69,7 +69,7 @@ pub enum Inbound {
     ReplicaQuery(NodeId),
     /// A node reports that it has a replica.
     ReplicaIs {
-        /// The node.
+        /// The node that has the replica.
         node: NodeId,
         /// The placement epoch that the replica knows.
         placement_epoch: u64,

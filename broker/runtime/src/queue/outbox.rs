@@ -34,7 +34,7 @@ pub(super) struct Outbox {
     buffers: FxHashMap<SessionId, Buffer>,
     /// Encoded messages that a full link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
-    /// Effects that wait until the node's `stalled` messages are sent, by node. No list is empty.
+    /// For each node whose link was full: the effects to send after its `stalled` messages. No list is empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,

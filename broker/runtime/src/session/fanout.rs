@@ -49,7 +49,7 @@ pub(crate) struct Fanout {
     pub(crate) confirm: Option<u64>,
     pub(crate) groups: Arc<[u64]>,
     pub(crate) hidden_ttls: HiddenQueueTtls,
-    /// Number of queues that it was sent to.
+    /// How many of the target queues the message has been sent to so far.
     pub(crate) done: usize,
     pub(crate) message: OwnedPublish,
 }

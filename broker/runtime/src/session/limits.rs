@@ -47,8 +47,8 @@ pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 pub const CHANNEL_BYTES: usize = 3 << 10;
 /// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
 pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
-/// A connection may use this much memory for channels and consumers, even if its share is smaller, as long as
-/// [`Limits::declared`] is not used up.
+/// A connection may use this much memory for channels and consumers, even if that exceeds its share of the node-wide
+/// limit [`Limits::declared`], as long as the node is within that limit.
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
 pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;

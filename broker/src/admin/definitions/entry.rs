@@ -18,7 +18,7 @@ pub(super) struct Entry<'a> {
 pub(super) type Checked<T> = Result<T, String>;
 
 impl<'a> Entry<'a> {
-    /// `queues[3] 'orders'`
+    /// Identifies this definition in error messages by section, index and name, such as `queues[3] 'orders'`.
     pub(super) fn label(&self) -> String {
         let name = ["name", "user", "source"]
             .iter()

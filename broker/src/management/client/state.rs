@@ -47,7 +47,7 @@ pub(super) struct State {
     confirms: VecDeque<Confirm>,
     /// Deliveries that the handler has not taken. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
-    /// The body size of the message that waits for room.
+    /// The body size of the next message to publish, while it waits for the node's memory limits to admit it.
     announced: Option<usize>,
     unflushed_bytes: usize,
     back_pressure: BackPressure,

@@ -1,4 +1,4 @@
-//! Runs the handshake over a stream, at either end of any of the three calls.
+//! Runs the handshake over a gRPC stream, as the caller or the callee of `Link`, `Snapshot` or `Admin`.
 
 use std::sync::Arc;
 use std::time::Duration;

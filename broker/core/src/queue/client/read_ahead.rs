@@ -63,7 +63,7 @@ pub(super) enum Change {
 /// end between two settlements of a client that settles many messages at once.
 const MEASUREMENTS: usize = 4;
 
-/// Counts what the client settles until the queue has applied one of its settlements.
+/// Measures how many messages the client settles during one commit: from one settlement until the queue has applied it.
 #[derive(Clone, Copy, Debug)]
 struct Measurement {
     /// The sequence number of the settlement.

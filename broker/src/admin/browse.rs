@@ -33,7 +33,7 @@ const KEYS_MAX: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Projection {
-    /// One [`BrowsedRow`].
+    /// One page ([`BrowsedRow`]) of up to `count` messages, with bodies truncated to `body_max` bytes.
     Messages { count: u64, body_max: u64 },
     /// One [`DeadLettersRow`].
     Origins,

@@ -437,8 +437,9 @@ impl NodeRun {
         self.directory.is_up_to_date()
     }
 
-    /// The reply to a join request of `node`; `None` if this node does not know it as a member. The placement epoch is
-    /// `u64::MAX` for a founding member, or one that was a member with another data directory.
+    /// The reply to a join request of `node`; `None` if this node does not know it as a member. The reply has the
+    /// placement epoch at which `node` was added, or `u64::MAX` if it was a member already: as a founder, or with
+    /// another data directory.
     pub(crate) fn has_joined(&self, node: NodeId, directory: u64) -> Option<Joined> {
         let catalog = self.view.catalog();
         let known = catalog.node(node)?;

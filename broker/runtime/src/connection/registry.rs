@@ -23,7 +23,7 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
-    /// Shared by all registries of the node.
+    /// The node's connection count over all listeners, shared by all its registries.
     total: Total,
 }
 

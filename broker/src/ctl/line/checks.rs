@@ -189,9 +189,9 @@ pub(in crate::ctl) enum Query {
         #[arg(short, long)]
         all: bool,
     },
-    /// Lists the ciphers of encode
+    /// Lists the ciphers that the encode command supports
     ListCiphers,
-    /// Lists the hash functions of encode
+    /// Lists the hash functions that the encode command supports
     ListHashes,
     /// Encrypts a value for RabbitMQ's advanced.config
     Encode(Encrypted),

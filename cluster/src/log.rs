@@ -218,7 +218,7 @@ pub enum Error {
     /// The file system is full. The store can be opened again when there is space.
     #[error("no space is left for the data directory {path}: {reason}")]
     NoSpace {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
         /// The operating system's error.
         reason: String,

@@ -302,7 +302,8 @@ impl<M: Machine> GroupCore<M> {
     fn handle_intact_report(&mut self, report: &LogReport) {
         let raft = &self.raw.raft;
         let matched = raft.prs().get(report.from).map_or(0, |progress| progress.matched);
-        // An empty replica may report a last index of 1: see `poll_log_loss`.
+        // A last index of 1 may mean an empty log: an empty replica reports 1 if it knows that the group exists, so
+        // that its peers do not bootstrap a new one (see `poll_log_loss`).
         let lacks = matched > report.last_index || report.last_index == 1 && matched > 0;
         if raft.state == StateRole::Leader && lacks && self.reset_progress(report) {
             self.active_ticks = ACTIVE_TICKS;
@@ -493,7 +494,8 @@ impl<M: Machine> GroupCore<M> {
             self.raw.mut_store().state.learners.clone_from(&self.learners);
             self.log_loss.state_changed = true;
         }
-        // The members of an earlier recovery epoch are ignored. The replica then waits for another readmission.
+        // The replica may still know no members, because it ignores a member list from before the latest forced
+        // recovery. It then does not vote until a later entry readmits it.
         let knows_members = !self.members.is_empty() || !self.learners.is_empty();
         if (node, incarnation) == (self.node, self.options.incarnation) && self.may_have_lost_log() && knows_members {
             tracing::info!(group = self.group, "the replica has caught up and votes again");

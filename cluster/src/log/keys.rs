@@ -87,7 +87,7 @@ pub(crate) fn states() -> Range<Vec<u8>> {
     vec![TAG_STATE]..vec![TAG_STATE + 1]
 }
 
-/// The group in a state's key, none if it is not one.
+/// Extracts the group id from the key of a stored replica state; `None` for any other key.
 pub(crate) fn state_group(key: &[u8]) -> Option<GroupId> {
     let key: &[u8; 9] = key.try_into().ok()?;
     (key[0] == TAG_STATE).then(|| (&key[1..]).get_u64())

@@ -54,7 +54,7 @@ pub struct Environment {
     pub founds_alone_after: Duration,
     /// See [`Setup::membership`].
     pub membership: Membership,
-    /// See [`Setup::recovery`].
+    /// The latest forced recovery that an operator ordered on this node, if any.
     pub recovery: Option<Recovery>,
     /// Where queues and exchanges run.
     pub arbiters: Vec<ArbiterHandle>,

@@ -130,7 +130,7 @@ impl<T: Figures> Track<T> {
         self.sampled = self.now;
     }
 
-    /// The delta of field `place` from `tick` to the last sample.
+    /// How much the statistic with index `place` has changed between the time `tick` and the last sample.
     fn since(&self, place: usize, tick: u64, now: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(place) else {
             return 0.0;

@@ -29,7 +29,7 @@ pub struct Ask {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {
-    /// One [`NodeRow`].
+    /// The node's totals, as one [`NodeRow`].
     Node,
     /// A [`VhostRow`] for each vhost that has had activity.
     Vhosts,

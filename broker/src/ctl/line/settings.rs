@@ -156,7 +156,7 @@ pub(in crate::ctl) enum Setting {
     CloseAllUserConnections { user: String, reason: String },
     /// Writes users, vhosts, permissions, policies, queues, exchanges and bindings to a file, or to standard output
     ExportDefinitions {
-        /// - is standard output
+        /// The file to write, or - for standard output
         file: Option<String>,
         /// Exports only the virtual host
         #[arg(long = "only-vhost")]
@@ -167,7 +167,7 @@ pub(in crate::ctl) enum Setting {
     },
     /// Imports definitions from a file or from standard input
     ImportDefinitions {
-        /// - is standard input
+        /// The file to read, or - for standard input
         file: Option<String>,
         /// Always JSON
         #[arg(long, default_value = "json", ignore_case = true)]

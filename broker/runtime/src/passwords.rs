@@ -39,7 +39,7 @@ pub struct Passwords {
     checks: Arc<Semaphore>,
 }
 
-/// Locked by the login whose password is being checked.
+/// Makes the logins of one user from one address check their passwords one at a time.
 type Line = tokio::sync::Mutex<()>;
 
 #[derive(Debug)]

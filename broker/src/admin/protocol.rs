@@ -544,7 +544,7 @@ pub struct ExchangeRow {
 #[serde(default)]
 pub struct BindingRow {
     pub source_name: String,
-    /// `exchange`.
+    /// Always `exchange`: only an exchange can be the source of a binding.
     pub source_kind: String,
     pub destination_name: String,
     /// `queue` or `exchange`.

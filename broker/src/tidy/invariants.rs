@@ -7,7 +7,7 @@ struct Rule {
     /// How the invariant begins in the README.
     invariant: &'static str,
     roots: &'static [&'static str],
-    /// Identifiers or paths, separated by spaces.
+    /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by spaces.
     names: &'static str,
     /// Modules, each with its submodules. Each must contain one of the names, so that a rename fails the rule.
     only_in: &'static [&'static str],

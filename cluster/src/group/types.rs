@@ -244,7 +244,7 @@ pub enum Error {
     Version {
         /// The group.
         group: GroupId,
-        /// The entry.
+        /// The log index of the entry whose version is not supported.
         index: u64,
         /// Its version.
         version: u16,

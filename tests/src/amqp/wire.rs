@@ -221,7 +221,7 @@ pub enum Value {
     Timestamp(u64),
     /// `F`
     Table(Table),
-    /// `x`
+    /// Type tag `x`
     Bytes(Vec<u8>),
     /// `V`
     Void,

@@ -258,7 +258,7 @@ mod tests {
         check("all", 8_000, 7_999, (false, 0));
         check("all", 100, 8_000, (true, 100));
         check("any", 8_000, 8_000, (true, 1));
-        // Here the few headers are looked up among the many arguments.
+        // With far fewer headers than binding arguments, the arguments are searched, so the header index is not used.
         check("any", 8_000, 1, (true, 0));
         check("any", 0, 10, (false, 0));
         check("all", 0, 0, (true, 0));

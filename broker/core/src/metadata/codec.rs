@@ -24,8 +24,8 @@ impl Change {
     }
 }
 
-/// Decodes the commands of an entry. Stops at a line without a request: no broker wrote it, so the rest cannot be
-/// trusted either.
+/// Decodes the commands of an entry. Each is a line with a request id and a change. Stops at a line without a valid
+/// request id: no broker wrote it, so the rest cannot be trusted either.
 pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = (Request, Result<Change, Refusal>)> {
     lines(payload).map_while(|line| {
         let (request, change) = line.split_at(line.iter().position(|byte| *byte == b' ')?);

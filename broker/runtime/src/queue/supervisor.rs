@@ -160,7 +160,7 @@ impl SupervisedReplica {
         self.run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
     }
 
-    /// See [`QueueReplica::needs_ticks`].
+    /// Whether the replica is running and needs Raft ticks.
     pub fn needs_ticks(&self) -> bool {
         matches!(&self.state, State::Running(replica) if replica.needs_ticks())
     }

@@ -273,7 +273,8 @@ impl MetadataReplica {
         })
     }
 
-    /// Announces this incarnation to the cluster, and returns the stored state as the first round.
+    /// Announces this incarnation to the cluster. Returns the work that the shell must do for the stored metadata, such
+    /// as starting the exchanges' actors.
     pub fn begin(&mut self) -> Round {
         self.shell.detect_unreachable_members();
         if self.shell.core().members() == [self.setup.directory.node()] {

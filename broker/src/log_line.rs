@@ -78,7 +78,8 @@ impl<W: Write> Write for Line<W> {
     }
 }
 
-/// Makes a [`Document`] around the given writer for each event, for logs in JSON.
+/// The writer factory for JSON logs: for each log event, gets a writer from `F` and wraps it in a [`Document`], which
+/// passes the event on unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Documents<F>(pub F);
 

@@ -189,41 +189,41 @@ impl Wire for Table {
 /// A field table's value, with the letter that precedes it on the wire.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// `t`
+    /// Type tag `t`
     Bool(bool),
-    /// `b`
+    /// Type tag `b`
     I8(i8),
-    /// `B`
+    /// Type tag `B`
     U8(u8),
-    /// `s`
+    /// Type tag `s`
     I16(i16),
-    /// `u`
+    /// Type tag `u`
     U16(u16),
-    /// `I`
+    /// Type tag `I`
     I32(i32),
-    /// `i`
+    /// Type tag `i`
     U32(u32),
-    /// `l`
+    /// Type tag `l`
     I64(i64),
-    /// `L`, which RabbitMQ reads as signed
+    /// Type tag `L`, which RabbitMQ reads as signed
     UpperI64(i64),
-    /// `f`
+    /// Type tag `f`
     F32(f32),
-    /// `d`
+    /// Type tag `d`
     F64(f64),
-    /// `D`
+    /// Type tag `D`
     Decimal(u8, u32),
-    /// `S`
+    /// Type tag `S`
     Text(Vec<u8>),
-    /// `A`
+    /// Type tag `A`
     Array(Vec<Value>),
-    /// `T`, seconds
+    /// Type tag `T`, seconds
     Timestamp(u64),
-    /// `F`
+    /// Type tag `F`
     Table(Table),
     /// Type tag `x`
     Bytes(Vec<u8>),
-    /// `V`
+    /// Type tag `V`
     Void,
 }
 

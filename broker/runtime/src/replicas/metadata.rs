@@ -128,7 +128,7 @@ pub enum News {
     Introduced(Introduction),
     /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
-    /// A node has applied the entry that this one waited for.
+    /// The reply to this node's [`Barrier`] request: the other node has applied the requested log entry.
     BarrierPassed(NodeId, BarrierPassed),
 }
 

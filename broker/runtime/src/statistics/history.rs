@@ -242,7 +242,7 @@ impl Spans {
 pub struct Sample {
     /// In milliseconds since 1970.
     pub timestamp: u64,
-    /// In the order of [`Figures::NAMES`].
+    /// The value of each statistic, in the order of [`Figures::NAMES`].
     pub values: Vec<u64>,
 }
 

@@ -134,12 +134,12 @@ impl PasswordHash {
         }
     }
 
-    /// Takes salt and digest as stored; `None` if the length is wrong for the algorithm.
+    /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the algorithm.
     pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
         (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
     }
 
-    /// Takes salt and digest as definition files have them.
+    /// Builds a hash from its salt and digest in base64, the form used in definition files.
     pub fn from_base64(algorithm: Algorithm, text: &str) -> Option<Self> {
         Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
     }
@@ -169,7 +169,7 @@ impl PasswordHash {
         self.algorithm
     }
 
-    /// Salt and digest.
+    /// The stored form of the hash: the salt followed by the digest.
     pub fn as_bytes(&self) -> &Bytes {
         &self.salted
     }
@@ -219,7 +219,7 @@ pub enum Mechanism {
 }
 
 impl Mechanism {
-    /// In order of preference.
+    /// All SASL mechanisms, in order of preference.
     const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
 
     /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and ANONYMOUS a configured
@@ -331,7 +331,7 @@ impl Credentials {
         credentials.ok_or(Malformed(mechanism))
     }
 
-    /// NUL, user, NUL, password. The leading authorization identity must be empty.
+    /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);
         let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
@@ -344,7 +344,7 @@ impl Credentials {
         })
     }
 
-    /// A field table without its length prefix, with the fields LOGIN and PASSWORD.
+    /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN and PASSWORD.
     fn amqplain(response: &Bytes) -> Option<Self> {
         let table = Table::decode_fields(response).ok()?;
         let text = |name| match table.get(name) {

@@ -190,7 +190,7 @@ impl<'a> Arrival<'a> {
         self.headers.and_then(|headers| headers.get(HISTORY_NO_STORE)) == Some(&Value::Bool(true))
     }
 
-    /// For messages of which only the routing keys matter.
+    /// Creates routing input that has only routing keys, without headers or properties.
     #[inline]
     pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
         static NOTHING: Bytes = Bytes::new();

@@ -93,7 +93,7 @@ pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
 /// Additional routing keys from a message's headers, and the properties to store.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// The keys from both headers.
+    /// The routing keys from the CC and BCC headers.
     pub routing_keys: Vec<String>,
     /// The keys from BCC, encoded as queues store them.
     pub bcc: Vec<u8>,

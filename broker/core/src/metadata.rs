@@ -66,7 +66,7 @@ mod requests;
 mod snapshot;
 mod view;
 
-/// The metadata's group.
+/// The id of the Raft group that replicates the metadata.
 pub const GROUP: GroupId = 1;
 
 /// The result of a change.
@@ -114,7 +114,7 @@ pub enum Effect {
     NodesChanged,
 }
 
-/// The machine. Its whole state is a [`Catalog`].
+/// The metadata's state machine. Its whole state is a [`Catalog`].
 #[derive(Clone, Default)]
 pub struct MetadataMachine {
     catalog: Catalog,
@@ -148,7 +148,7 @@ impl Machine for MetadataMachine {
         Ok(())
     }
 
-    /// The state never refers to log entries.
+    /// No applied log entry has to be kept, because the state never refers to log entries.
     fn is_live(&self, _index: u64) -> bool {
         false
     }

@@ -107,13 +107,13 @@ macro_rules! names {
 }
 
 names! {
-    /// A vhost.
+    /// The name of a vhost.
     VhostName;
-    /// A user.
+    /// The name of a user.
     UserName;
-    /// An exchange within its vhost; the default exchange has the empty name.
+    /// The name of an exchange within its vhost; the default exchange has the empty name.
     ExchangeName;
-    /// A queue within its vhost.
+    /// The name of a queue within its vhost.
     QueueName;
     /// A binding's routing key.
     RoutingKey;

@@ -22,7 +22,7 @@ pub struct Arguments {
     pub len_max: Option<u64>,
     /// The limit for the total size of ready messages. Bodies count; in a quorum queue properties count as well.
     pub bytes_max: Option<u64>,
-    /// What happens when the queue exceeds these limits.
+    /// What happens when the queue exceeds `len_max` or `bytes_max`.
     pub overflow: Overflow,
     /// The highest priority of a classic queue; `None`: the queue ignores priorities.
     pub priority_max: Option<u8>,
@@ -32,7 +32,7 @@ pub struct Arguments {
     pub delivery_limit: Option<u32>,
     /// The initial number of replicas.
     pub group_size: Option<u32>,
-    /// `None`: the node's configuration decides.
+    /// How a new queue's leader is chosen; `None`: the node's configuration decides.
     pub leader_locator: Option<LeaderLocator>,
     pub consumer_timeout_ms: Option<u64>,
     /// How long the sessions of an unreachable node keep their unacked messages.
@@ -93,10 +93,10 @@ pub enum DeadLetterStrategy {
 /// Which node a new queue's leader should be on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderLocator {
-    /// Where the client is connected.
+    /// The leader is on the node to which the declaring client is connected.
     #[default]
     ClientLocal,
-    /// Where the fewest leaders are.
+    /// The leader is on the node with the fewest queue leaders.
     Balanced,
 }
 

@@ -50,7 +50,7 @@ impl Kind {
 pub struct Frame {
     pub kind: Kind,
     pub channel: u16,
-    /// A slice of the buffer the frame was read into.
+    /// The frame's payload: a slice of the buffer the frame was read into.
     pub payload: Bytes,
 }
 

@@ -47,11 +47,11 @@ impl Sink for BytesMut {
 /// ```
 #[derive(Debug, Default)]
 pub struct Output {
-    /// No chunk is empty.
+    /// The buffers to write before `tail`. No chunk is empty.
     chunks: VecDeque<Bytes>,
     /// Bytes in `chunks`.
     chunked_len: usize,
-    /// Comes after all of `chunks`.
+    /// The buffer that collects small writes. It is written after all of `chunks`.
     tail: BytesMut,
 }
 
@@ -71,7 +71,7 @@ impl Output {
         self.chunked_len == 0 && self.tail.is_empty()
     }
 
-    /// Appends a copy.
+    /// Appends a copy of `bytes` to the output.
     #[inline]
     pub fn put_slice(&mut self, bytes: &[u8]) {
         self.tail.put_slice(bytes);

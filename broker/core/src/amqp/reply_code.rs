@@ -100,7 +100,8 @@ impl Fault {
         self
     }
 
-    /// `NAME - explanation`. Beyond 255 bytes it is truncated at a character boundary and ends in `...`.
+    /// Formats the fault as `NAME - explanation`. Text beyond 255 bytes is cut at a character boundary and ends in
+    /// `...`.
     pub fn reply_text(&self) -> ShortStr {
         const ELLIPSIS: &str = "...";
         let mut text = String::with_capacity(LEN_MAX);

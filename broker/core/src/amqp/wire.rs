@@ -7,7 +7,7 @@ use crate::model::encoding::{Error, Reader, put_long_bytes, put_short_bytes};
 use crate::model::short_str::ShortStr;
 use crate::model::table::Table;
 
-/// The counterpart of [`Reader`]. It is only needed for bits: it tracks the octet that they are packed into.
+/// Writes a method's arguments. Tracks the octet into which consecutive bit arguments are packed.
 pub(super) struct Writer<'a> {
     pub(super) out: &'a mut BytesMut,
     /// The mask of the next bit in the last octet of `out`; 0 if the next bit starts a new octet.

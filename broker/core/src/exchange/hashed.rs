@@ -224,7 +224,7 @@ mod tests {
                     moved += 1;
                 }
             }
-            // An even share of 500, with some tolerance.
+            // Only the new bucket's even share of the 500 hashes may move, with some tolerance.
             assert!(moved <= 2 * 500 / (len + 1) + 30, "{moved} of 500 moved at {len}");
         }
         assert!(jump(u64::MAX, u64::MAX) < u64::MAX);

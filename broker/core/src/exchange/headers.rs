@@ -52,7 +52,7 @@ pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
     }
 }
 
-/// Returns whether one matching argument is enough, and whether names that start with `x-` count.
+/// Parses `x-match` into two flags: whether one matching argument is enough, and whether `x-` names are compared.
 fn mode_of(text: &[u8]) -> Option<(bool, bool)> {
     match text {
         b"all" => Some((false, false)),
@@ -77,8 +77,8 @@ impl Rule {
         Self { any, fields, names }
     }
 
-    /// The number of comparisons is limited by the number of the message's headers, however many arguments the binding
-    /// has.
+    /// Whether the message's headers satisfy this binding. The number of comparisons is limited by the number of the
+    /// message's headers, however many arguments the binding has.
     fn matches(&self, headers: &Index<'_>) -> bool {
         let field_matches = |(name, expected_value): &(ShortStr, Value)| match (headers.get(name), expected_value) {
             (None, _) => false,

@@ -54,7 +54,7 @@ enum Operator {
     Divide,
 }
 
-/// The order of the variants is the order in which Erlang compares values of different types.
+/// The value of a selector expression. The variants are in the order in which Erlang compares different types.
 #[derive(Clone, Debug, PartialEq, PartialOrd)]
 enum Value {
     Number(f64),

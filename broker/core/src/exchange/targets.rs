@@ -6,16 +6,18 @@ use imbl::OrdMap;
 
 use super::Target;
 
-/// Larger sets are stored in a tree, so that a change does not copy everything.
+/// The most targets that are stored in an array. Larger sets are stored in a tree, so that a change does not copy
+/// everything.
 const FEW: usize = 16;
 
-/// Most sets have one target or a few, and are stored in an array of exactly that size. Clones share their data.
+/// A set of binding targets. Most sets have one target or a few, and are stored in an array of exactly that size.
+/// Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub struct Targets(Inner);
 
 #[derive(Clone, Debug)]
 enum Inner {
-    /// Sorted by target.
+    /// A small set: each target with its number of bindings, sorted by target.
     Few(Arc<[(Target, u32)]>),
     Many(OrdMap<Target, u32>),
 }

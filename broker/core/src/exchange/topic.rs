@@ -77,7 +77,7 @@ impl Topic {
     }
 
     pub(super) fn matches(&self, key: &str, work: &Work, out: &mut Vec<Target>) {
-        // Bounded, because a key of 255 bytes has at most 256 words.
+        // This allocation is bounded, because a key of 255 bytes has at most 256 words.
         let words: Vec<&str> = words(key).collect();
         let mut walk = Walk {
             words: &words,
@@ -124,7 +124,7 @@ impl Node {
 /// The search for one routing key.
 struct Walk<'a> {
     words: &'a [&'a str],
-    /// Counts each visited node.
+    /// The message's routing cost, to which each visited trie node is added.
     work: &'a Work,
     out: &'a mut Vec<Target>,
     /// Avoids repeated searches. Maps the address of the trie node after a pattern's second `#` to the earliest word of

@@ -12,7 +12,8 @@ use super::Target;
 /// Binding targets that are selected in proportion to their weights. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WeightedTargets {
-    /// Sorted by target. Every change copies the whole list; a lookup is a binary search.
+    /// The targets with their ranges, sorted by target. Every change copies the whole list; a lookup is a binary
+    /// search.
     targets: Arc<[WeightedTarget]>,
 }
 

@@ -34,7 +34,7 @@ impl Work {
         self.add(&self.steps, steps)
     }
 
-    /// Adds comparisons of headers. Returns false in the same case as [`Work::take`].
+    /// Counts header comparisons. Returns false if the work limit is exceeded and routing must stop.
     pub fn compare(&self, comparisons: usize) -> bool {
         self.add(&self.comparisons, comparisons)
     }
@@ -44,7 +44,7 @@ impl Work {
         !self.is_too_much()
     }
 
-    /// Adds the cost of copying targets. Returns false in the same case as [`Work::take`].
+    /// Counts the cost of copying targets. Returns false if the work limit is exceeded and routing must stop.
     pub fn copy(&self, targets: usize) -> bool {
         self.take(targets / TARGETS_PER_STEP)
     }

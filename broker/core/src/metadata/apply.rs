@@ -93,7 +93,7 @@ fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
     Ok(Outcome::Done)
 }
 
-/// Nothing is changed before the last check of a command has passed.
+/// Checks one change and applies it to the catalog. Nothing is modified until all checks have passed.
 fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     match change {
         Change::Bootstrap(bootstrap) => self::bootstrap(edit, bootstrap),
@@ -411,7 +411,7 @@ fn check_alive(catalog: &Catalog, run: NodeIncarnation) -> Result<(), Refusal> {
     }
 }
 
-/// See [`Change::NodeUp`].
+/// What a node reports about itself when it comes up: the fields of [`Change::NodeUp`].
 struct Announcement {
     run: NodeIncarnation,
     name: String,
@@ -444,7 +444,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     }
     let known = edit.catalog.nodes.get(&run.node).cloned();
     let since = match &known {
-        // An old command that arrives late.
+        // Ignore a late announcement from an earlier incarnation of the node.
         Some(known) if known.run.incarnation > run.incarnation => return,
         Some(known) if known.run == run && known.live => known.since,
         Some(known) if known.live => {

@@ -106,7 +106,7 @@ fn check_sizes(kind: Kind, table: &Table) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The value of any integer type.
+/// The number in an integer field of any width; `None` for other types.
 fn integer(value: &Value) -> Option<i128> {
     #[expect(clippy::wildcard_enum_match_arm, reason = "every other type is no integer")]
     Some(match value {
@@ -296,7 +296,7 @@ fn check_longstr(key: &str, table: &Table, resource: impl Fn() -> Resource) -> R
     }
 }
 
-/// Refuses a field that was declared with another value.
+/// Refuses a redeclaration in which a field differs from the existing queue's or exchange's.
 pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
     field: &str,
     received: T,

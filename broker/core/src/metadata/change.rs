@@ -14,7 +14,7 @@ use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
-    /// Has no effect on a cluster that has been bootstrapped.
+    /// Creates the first vhost and user. Has no effect on a cluster that has been bootstrapped.
     Bootstrap(Bootstrap),
     AddVhost(DescribeVhost),
     /// Replaces a vhost's description, tags, default queue type and deletion protection.
@@ -143,7 +143,7 @@ pub enum Change {
         limits: Limits,
     },
     SetTopicPermission(SetTopicPermission),
-    /// Without `exchange`, clears the permissions for all exchanges.
+    /// Clears a user's topic permission for `exchange`, or for all exchanges of the vhost if none is given.
     ClearTopicPermission {
         user: UserName,
         vhost: VhostName,
@@ -226,7 +226,7 @@ pub struct DescribeVhost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddUser {
     pub name: UserName,
-    /// `None`: no login with a password.
+    /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
     pub tags: Vec<String>,
@@ -286,17 +286,18 @@ pub struct DeleteExchange {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeclareQueue {
     pub vhost: VhostName,
-    /// For a server-named queue, the proposer has already generated the name.
+    /// The queue's name. For a server-named queue, the proposer has already generated the name.
     pub name: QueueName,
     /// The durable flag that the client sent. An exclusive queue is stored as not durable regardless.
     pub durable: bool,
     pub auto_delete: bool,
     /// The declaring session, if the queue is exclusive.
     pub exclusive_owner: Option<SessionId>,
-    /// With `x-queue-type` filled in where the vhost has a default; absent means classic.
+    /// The queue's arguments, with `x-queue-type` filled in where the vhost has a default; absent means classic.
     #[serde(with = "super::codec::table")]
     pub arguments: Table,
-    /// Only looked at if the queue is new. See [`DeclareQueue::is_transient`] for which kind it must be.
+    /// The nodes that host the queue, if it is new. Must be transient exactly if [`DeclareQueue::is_transient`] is
+    /// true.
     pub placement: Placement,
 }
 

@@ -15,7 +15,7 @@ use super::view::{BindingKey, Catalog, Space};
 use crate::exchange;
 use crate::model::Value;
 
-/// Names are short strings.
+/// The maximum length of a name in bytes, which is that of an AMQP short string.
 const NAME_LEN_MAX: usize = 255;
 
 /// Whether a client may declare a queue with this name, existing or not.

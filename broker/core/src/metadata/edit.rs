@@ -136,7 +136,7 @@ impl Edit<'_> {
                 self.out.push(Effect::QueueConfigured(queue));
             }
         }
-        // Cached routes still refer to the old queues and exchanges.
+        // Invalidate cached routes, which still refer to the old queues and exchanges.
         self.routes_changed();
     }
 
@@ -213,7 +213,7 @@ impl Edit<'_> {
         self.catalog.permissions.insert((user, vhost), Arc::new(permission));
     }
 
-    /// The caller has checked that an exchange with a hidden queue has a placement.
+    /// Adds an exchange. The caller has checked that an exchange with a hidden queue has a placement.
     pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
         let DeclareExchange {
             vhost,
@@ -327,7 +327,7 @@ impl Edit<'_> {
         self.catalog.remove_load(&known);
         self.catalog.add_load(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
-        // Cached routes hold the old placement.
+        // Invalidate cached routes, which hold the old placement.
         self.routes_changed();
     }
 

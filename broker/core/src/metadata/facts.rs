@@ -32,7 +32,7 @@ pub struct NodeIncarnation {
 /// Where a queue's state lives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// A Raft group.
+    /// The queue is replicated by its own Raft group.
     Replicated {
         /// The nodes that may hold a replica; not empty.
         replicas: Vec<NodeId>,
@@ -47,7 +47,7 @@ pub enum Placement {
         /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
         recovery_epoch: u64,
     },
-    /// In the memory of one node. The queue ends with that incarnation.
+    /// The queue lives in the memory of one node, and ends with that node's incarnation.
     Transient { home: NodeIncarnation },
 }
 
@@ -84,7 +84,7 @@ pub struct Queue {
     pub vhost: VhostName,
     pub name: QueueName,
     pub kind: Kind,
-    /// False for every exclusive queue, whatever was asked for.
+    /// Whether the queue is durable. Always false for an exclusive queue, whatever the client declared.
     pub durable: bool,
     pub auto_delete: bool,
     /// For an exclusive queue, the only connection that may use it. The queue is deleted when that connection ends.
@@ -274,20 +274,20 @@ impl Queue {
 
 /// An exchange as declared, with the routes that this node's exchange actor has published for it.
 pub struct Exchange {
-    /// Never reused: a redeclared exchange is a new one.
+    /// The exchange's unique id. Never reused: a redeclared exchange gets a new one.
     pub id: u64,
     pub vhost: VhostName,
     pub name: ExchangeName,
     pub kind: exchange::Kind,
     pub durable: bool,
     pub auto_delete: bool,
-    /// Only other exchanges may publish to it.
+    /// Whether the exchange accepts messages only from other exchanges, not from clients.
     pub internal: bool,
     pub arguments: PackedTable,
     pub policies: EffectivePolicies,
     /// The alternate exchange for unroutable messages, set by an argument or a policy.
     pub alternate: Option<ExchangeName>,
-    /// Shared by all versions of the exchange.
+    /// The matcher for the current bindings. Updated copies of this exchange share it.
     routes: Arc<ArcSwap<Matcher>>,
 }
 
@@ -424,7 +424,7 @@ pub struct Binding {
     pub target: Target,
     pub routing_key: RoutingKey,
     pub arguments: PackedTable,
-    /// Its estimated memory, see `memory.rs`.
+    /// The binding's estimated memory use in bytes: see `memory.rs`.
     pub(super) memory: usize,
 }
 
@@ -445,7 +445,7 @@ pub struct Vhost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub name: UserName,
-    /// Absent: no login with a password.
+    /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
     /// Rights outside AMQP: `administrator`, `monitoring`, `impersonator`, ...
@@ -472,9 +472,9 @@ impl User {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its latest incarnation.
+    /// The node's latest incarnation.
     pub run: NodeIncarnation,
-    /// Whether that incarnation is considered alive.
+    /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
     /// The log position since which this incarnation knows the cluster to have been up continuously.
     pub since: u64,

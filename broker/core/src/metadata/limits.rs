@@ -20,17 +20,17 @@ const MAX_QUEUES: &str = "max-queues";
 pub struct Limits(pub BTreeMap<String, i64>);
 
 impl Limits {
-    /// Connections at a time, in the whole cluster.
+    /// The limit on open connections in the whole cluster, if any.
     pub fn connections_max(&self) -> Option<u64> {
         self.of(MAX_CONNECTIONS)
     }
 
-    /// Channels at a time, in the whole cluster.
+    /// The limit on open channels in the whole cluster, if any.
     pub fn channels_max(&self) -> Option<u64> {
         self.of(MAX_CHANNELS)
     }
 
-    /// Queues of any kind.
+    /// The limit on the number of queues of all types, if any.
     pub fn queues_max(&self) -> Option<u64> {
         self.of(MAX_QUEUES)
     }

@@ -21,7 +21,7 @@ use super::refusal::Refusal;
 /// The hard limit for a group's size. It is more than any queue needs.
 const REPLICAS_MAX: usize = 32;
 
-/// See [`super::Change::PlaceQueue`]. Does nothing if the queue does not exist or is transient.
+/// Sets a queue's target replicas and preferred leader. Does nothing if the queue does not exist or is transient.
 pub(super) fn place_queue(
     mut edit: Edit<'_>,
     group: GroupId,
@@ -60,7 +60,7 @@ pub(super) fn place_queue(
         known.founders().to_vec()
     };
     let placement = if all.len() == wanted.len() {
-        // No replica has to be removed.
+        // No replica has to be removed, so the target replicas become the placement at once, without a move.
         Placement::Replicated {
             replicas: std::mem::take(&mut wanted),
             leader,
@@ -85,7 +85,7 @@ pub(super) fn place_queue(
     Ok(())
 }
 
-/// See [`super::Change::QueueMoved`]. A report for an earlier placement epoch is ignored.
+/// Completes a queue's move: only its target replicas remain. A report for an earlier placement epoch is ignored.
 pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
     let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return;
@@ -113,7 +113,7 @@ pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
     }
 }
 
-/// See [`super::Change::DrainNode`].
+/// Sets whether a node is draining, which moves leaders and clients off it.
 pub(super) fn drain_node(edit: Edit<'_>, node: NodeId, draining: bool) -> Result<(), Refusal> {
     let known = edit.catalog.nodes.get(&node).cloned();
     let known = known.ok_or(Refusal::Malformed("not a node of the cluster"))?;

@@ -53,7 +53,7 @@ pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
     (format!("{first}.{count}.{survivors:016x}"), nth_recovery_epoch(count))
 }
 
-/// See [`super::Change::JoinNode`].
+/// Adds a node to the cluster, or lets a known node rejoin. Idempotent.
 pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, directory: u64) -> Result<(), Refusal> {
     if node == 0 || name.is_empty() || address.is_empty() {
         return Err(Refusal::Malformed("a node without a name or an address"));
@@ -126,7 +126,7 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     }
 }
 
-/// Whether that node may be forgotten.
+/// Checks that `node` may be removed from the cluster for good.
 pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
     if let Some(known) = catalog.nodes.get(&node).filter(|known| known.live) {
         return Err(Refusal::NodeRuns(known.name.clone()));
@@ -170,7 +170,7 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     edit.out.push(Effect::NodesChanged);
 }
 
-/// See [`super::Change::ForceRecovery`].
+/// Applies a forced recovery after quorum loss: the cluster continues with the survivors and forgets all other nodes.
 pub(super) fn force_recovery(
     mut edit: Edit<'_>,
     survivors: &[NodeId],
@@ -239,7 +239,7 @@ fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
     edit.place_queue(queue.group, placement);
 }
 
-/// See [`super::Change::ForceQueueRecovery`]. Does nothing if the queue does not exist.
+/// Applies a forced recovery of one queue from its surviving replicas. Does nothing if the queue does not exist.
 pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,

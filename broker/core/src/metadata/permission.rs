@@ -11,11 +11,11 @@ use crate::pattern::{self, Pattern};
 /// The kinds of access that operations ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// Create and delete.
+    /// Creating or deleting a queue or exchange.
     Configure,
-    /// Publish to, bind to.
+    /// Publishing to an exchange, or using a queue or exchange as a binding's destination.
     Write,
-    /// Consume from, bind from.
+    /// Consuming from a queue, or using an exchange as a binding's source.
     Read,
 }
 
@@ -41,7 +41,7 @@ pub struct Permission {
 #[derive(Clone, Debug)]
 struct Expression {
     text: String,
-    /// `None` if the text is not a valid regular expression. It then matches nothing.
+    /// The compiled expression; `None` if the text is not a valid regular expression. It then matches nothing.
     pattern: Option<Pattern>,
 }
 
@@ -60,7 +60,8 @@ impl Expression {
 }
 
 impl Permission {
-    /// Takes any text, so that a log written by another build always applies; see [`Permission::check`].
+    /// Compiles the three expressions. Accepts invalid ones, so that a log written by another build always applies;
+    /// [`Permission::check`] reports them.
     pub fn new(configure: &str, write: &str, read: &str) -> Self {
         Self {
             configure: Expression::new(configure),
@@ -127,7 +128,7 @@ impl Topic {
 }
 
 impl TopicPermission {
-    /// Takes any text, as [`Permission::new`] does.
+    /// Compiles the write and read expressions. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
         Self {
             write: Topic::new(write, user, vhost),
@@ -145,7 +146,7 @@ impl TopicPermission {
         Ok(())
     }
 
-    /// The expression as it was set.
+    /// The expression's original text, with its variables unexpanded.
     pub fn text(&self, access: Access) -> &str {
         &self.topic(access).text
     }

@@ -121,12 +121,13 @@ impl SetPolicy {
 #[derive(Clone)]
 pub struct Policy {
     pub set: SetPolicy,
-    /// `None` if the pattern is invalid. Then the policy matches nothing.
+    /// The compiled pattern; `None` if the pattern is invalid. Then the policy matches nothing.
     compiled: Option<Pattern>,
 }
 
 impl Policy {
-    /// Takes any pattern, so that a log written by another build always applies; see [`SetPolicy::check`].
+    /// Compiles the policy's pattern. Accepts an invalid one, so that a log written by another build always applies;
+    /// [`SetPolicy::check`] reports it.
     pub(super) fn new(set: SetPolicy) -> Self {
         let compiled = Pattern::new(&set.pattern).ok();
         Self { set, compiled }

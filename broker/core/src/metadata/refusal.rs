@@ -72,7 +72,7 @@ pub enum Refusal {
     ExchangeInUse(Resource),
     #[error("unknown exchange type '{0}'")]
     UnknownExchangeType(String),
-    /// `term` is printed as RabbitMQ prints it.
+    /// An argument has an invalid value. The reason in `term` is printed as RabbitMQ prints it.
     #[error("invalid arg '{key}' for {resource}: {term}")]
     InvalidArgument {
         key: String,
@@ -85,7 +85,7 @@ pub enum Refusal {
         resource: Resource,
         kind: Kind,
     },
-    /// A size that is out of bounds.
+    /// A stream's segment size or filter size is out of bounds.
     #[error("{0}")]
     InvalidSize(String),
     #[error("invalid type '{type_name}' for arg '{key}' in {resource}")]

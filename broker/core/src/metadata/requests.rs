@@ -30,9 +30,9 @@ pub(super) struct Requests {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AppliedRequests {
     pub(super) incarnation: u64,
-    /// Every number up to this one has been applied.
+    /// The watermark: all requests with numbers up to and including this one have been applied.
     pub(super) floor: u64,
-    /// The other applied numbers, all greater than `floor + 1`.
+    /// The numbers of requests that were applied after a gap, all greater than `floor + 1`.
     pub(super) ahead: OrdSet<u64>,
     /// The reason and the text of the latest refusals, by request number.
     pub(super) refused: OrdMap<u64, (Reason, String)>,

@@ -22,17 +22,17 @@ use super::{Effect, codec};
 /// The size limit for a chunk that has more than one row.
 const CHUNK_LEN_MAX: usize = 1 << 20;
 
-/// A row refers only to what earlier rows contain.
+/// One line of a metadata snapshot. A row refers only to what earlier rows contain.
 #[derive(Serialize, Deserialize)]
 enum Row {
-    /// The first row.
+    /// The snapshot's first row, with the cluster-wide values.
     Header {
         /// The agreed entry version. Every build that supports it must be able to read the other rows.
         version: u16,
         cluster_id: String,
         routing_version: u64,
     },
-    /// See [`AppliedRequests`].
+    /// Which requests of one node were applied, for deduplicating retries: see [`AppliedRequests`].
     Requests {
         node: NodeId,
         incarnation: u64,
@@ -336,7 +336,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
     Ok(())
 }
 
-/// See [`Catalog::changes_since`].
+/// Appends the effects that lead from the catalog `old` to `new`, for [`Catalog::changes_since`].
 pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
     for queue in old
         .all_queues()

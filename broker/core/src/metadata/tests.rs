@@ -520,7 +520,7 @@ fn undecodable_commands_are_ignored() {
     ] {
         assert!(node.apply_payload(payload).is_empty());
     }
-    // A command that this build does not know is answered.
+    // A command that this build does not know is refused as malformed.
     let answer = node.apply_payload(br#"{"node":0,"incarnation":0,"id":0} {"Unknown":{}}"#);
     assert!(matches!(
         answer.as_slice(),

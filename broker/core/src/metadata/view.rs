@@ -31,7 +31,7 @@ pub enum Unroutable {
     /// There is no exchange of that name.
     #[error("no exchange")]
     NoExchange,
-    /// See [`Work`](crate::exchange::Work).
+    /// Routing the message exceeded the cost limit: see [`Work`](crate::exchange::Work).
     #[error("too many routing keys and patterns to compare")]
     TooMuchWork,
 }
@@ -101,7 +101,7 @@ impl View {
 /// The metadata at one log position. A clone shares everything.
 #[derive(Clone, Default)]
 pub struct Catalog {
-    /// Empty until the cluster has been bootstrapped.
+    /// The cluster's id; empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
     pub(super) routing_version: u64,
     /// The agreed entry version; 0 in an empty catalog.
@@ -114,7 +114,7 @@ pub struct Catalog {
     pub(super) permissions: OrdMap<(UserName, VhostName), Arc<Permission>>,
     /// Topic permissions. No entry is empty.
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
-    /// By vhost, component and name; global parameters have neither vhost nor component.
+    /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<str>>,
     pub(super) vhosts: OrdMap<VhostName, Space>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
@@ -140,12 +140,12 @@ pub struct Load {
 #[derive(Clone)]
 pub(super) struct Space {
     pub(super) vhost: Arc<Vhost>,
-    /// Keyed by whether it is an operator policy, and by name.
+    /// The vhost's policies, keyed by (is an operator policy, name).
     pub(super) policies: OrdMap<(bool, String), Arc<Policy>>,
     pub(super) exchanges: OrdMap<ExchangeName, Arc<Exchange>>,
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
-    /// The same bindings, ordered by destination first.
+    /// The vhost's bindings, indexed by destination.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
     /// The estimated memory of its queues, exchanges and bindings, see `memory.rs`.
     pub(super) memory: usize,
@@ -155,7 +155,7 @@ pub(super) struct Space {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindingKey {
     source: ExchangeName,
-    /// `None` sorts before every destination: the start of a source's bindings.
+    /// The binding's destination. `None` sorts first, and so starts a range scan over one source's bindings.
     destination: Option<Destination>,
     routing_key: RoutingKey,
     /// The arguments' encoded fields in the order of their names.
@@ -562,12 +562,12 @@ impl Catalog {
             .flat_map(|space| space.queues.values())
     }
 
-    /// The length of [`Catalog::queues`], in constant time.
+    /// The number of queues in a vhost, in constant time.
     pub fn queue_count(&self, vhost: &str) -> usize {
         self.vhosts.get(vhost).map_or(0, |space| space.queues.len())
     }
 
-    /// The length of [`Catalog::exchanges`], in constant time.
+    /// The number of exchanges in a vhost, in constant time.
     pub fn exchange_count(&self, vhost: &str) -> usize {
         self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
     }

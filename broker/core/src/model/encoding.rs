@@ -33,7 +33,7 @@ impl From<short_str::Error> for Error {
 pub(crate) struct Reader<'a> {
     source: &'a Bytes,
     at: usize,
-    /// Exclusive; at most `source.len()`.
+    /// The offset at which reading must stop, exclusive; at most `source.len()`.
     end: usize,
     bits: u8,
     /// The next bit's mask; 0 if the next bit starts a new octet.
@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// Consecutive bits share an octet, the first in its lowest bit.
+    /// Reads one bit. Consecutive bits share an octet, the first in its lowest bit.
     pub(crate) fn bit(&mut self) -> Result<bool, Error> {
         if self.bit == 0 {
             self.bits = self.octet()?;

@@ -39,7 +39,7 @@ mod flag {
 pub struct Glance {
     pub delivery_mode: Option<u8>,
     pub priority: Option<u8>,
-    /// Milliseconds as a decimal number; not validated here.
+    /// The message's TTL in milliseconds as a decimal number; not validated here.
     pub expiration: Option<ShortStr>,
     pub reply_to: Option<ShortStr>,
     pub user_id: Option<ShortStr>,
@@ -141,7 +141,7 @@ fn short_str(properties: &Bytes, at: Range<usize>) -> Result<ShortStr, Error> {
     Ok(ShortStr::try_from(short_bytes(properties, at))?)
 }
 
-/// `at` comes from `walk`, so it starts with the length octet.
+/// The contents of the short string in the byte range `at`, without its length octet.
 fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
     properties.slice(at.start + 1..at.end)
 }
@@ -155,14 +155,14 @@ pub struct Properties {
     pub content_type: Option<ShortStr>,
     pub content_encoding: Option<ShortStr>,
     pub headers: Option<Table>,
-    /// 1 transient, 2 persistent.
+    /// Whether the message is transient (1) or persistent (2).
     pub delivery_mode: Option<u8>,
     pub priority: Option<u8>,
     pub correlation_id: Option<ShortStr>,
     pub reply_to: Option<ShortStr>,
     pub expiration: Option<ShortStr>,
     pub message_id: Option<ShortStr>,
-    /// Seconds since 1970.
+    /// The message's timestamp, in seconds since 1970.
     pub timestamp: Option<u64>,
     /// The property `type`.
     pub kind: Option<ShortStr>,

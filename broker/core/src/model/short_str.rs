@@ -34,7 +34,7 @@ impl ShortStr {
         Self(Bytes::new())
     }
 
-    /// Copies `text`.
+    /// Copies `text` into a short string. Fails if it is longer than 255 bytes.
     pub fn new(text: &str) -> Result<Self, Error> {
         check_len(text.len())?;
         Ok(Self(Bytes::copy_from_slice(text.as_bytes())))
@@ -125,7 +125,7 @@ impl Borrow<str> for ShortStr {
     }
 }
 
-/// For string literals. Panics if the literal is too long.
+/// Converts a string literal. Panics if the literal is too long.
 impl From<&'static str> for ShortStr {
     fn from(text: &'static str) -> Self {
         assert!(
@@ -207,7 +207,7 @@ impl PartialOrd for ShortStr {
     }
 }
 
-/// Bytewise, which for UTF-8 is also the order of `str`.
+/// Compares bytewise, which for UTF-8 is also the order of `str`.
 impl Ord for ShortStr {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.cmp(&other.0)

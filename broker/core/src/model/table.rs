@@ -26,7 +26,7 @@ pub struct Table(pub Vec<(ShortStr, Value)>);
 pub struct PackedTable(Bytes);
 
 impl PackedTable {
-    /// Its size in bytes.
+    /// The size of the encoded table in bytes.
     pub fn encoded_len(&self) -> usize {
         self.0.len()
     }
@@ -66,7 +66,7 @@ pub enum Value {
     U16(u16),
     I32(i32),
     U32(u32),
-    /// Encoded as `l`; `L` is read as well.
+    /// A signed 64-bit integer. Written with the type tag `l`; the tag `L` is read as well.
     I64(i64),
     F32(f32),
     F64(f64),
@@ -235,7 +235,7 @@ impl Value {
         }
     }
 
-    /// A long string that is UTF-8.
+    /// The text, if the value is a long string with valid UTF-8.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::LongStr(text) => std::str::from_utf8(text).ok(),
@@ -243,7 +243,7 @@ impl Value {
         }
     }
 
-    /// An integer of any width.
+    /// The number, if the value is an integer of any width.
     pub fn as_i64(&self) -> Option<i64> {
         match *self {
             Self::I8(value) => Some(value.into()),
@@ -288,7 +288,7 @@ impl Value {
         1 + inside
     }
 
-    /// See [`Table::detach`].
+    /// Deep-copies the value, so that storing it does not keep the whole read buffer alive.
     pub fn detach(&self) -> Self {
         match self {
             Self::LongStr(bytes) => Self::LongStr(Bytes::copy_from_slice(bytes)),

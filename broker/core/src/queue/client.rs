@@ -105,7 +105,7 @@ pub enum Notice {
     Answer(ChannelId, Asked, Reply),
     /// The queue was deleted before it replied.
     Ended(ChannelId, Asked),
-    /// The queue has crashed.
+    /// The channel's request has failed, because the queue has crashed.
     Crashed(ChannelId, Asked),
     /// No reply has arrived in time.
     TimedOut(ChannelId, Asked),
@@ -122,11 +122,11 @@ pub enum Notice {
 /// What to do with a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// Pass it on to the consumer.
+    /// Pass the delivery on to the consumer.
     Deliver,
-    /// Return it to the basic.get of this channel. The number is that of the remaining ready messages.
+    /// Answer this channel's basic.get with the delivery. The number counts the remaining ready messages.
     Got(ChannelId, u64),
-    /// Ignore it: it is a duplicate, or a delivery before it is missing and was requested again.
+    /// Ignore the delivery: it is a duplicate, or an earlier one is missing and was requested again.
     Drop,
     /// Do nothing yet: the client already has as many messages as its prefetch limit permits.
     /// [`QueueClient::next_held`] returns the delivery later.
@@ -167,9 +167,9 @@ struct Consumer {
     attached: bool,
     /// The prefetch limit; 0: none.
     prefetch: u32,
-    /// Set for a consumer of a stream, once it has started.
+    /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
-    /// Set if the session may read ahead of the prefetch limit.
+    /// The read-ahead state, if the session may read ahead of this consumer's prefetch limit.
     read_ahead: Option<ReadAhead>,
 }
 
@@ -184,7 +184,7 @@ struct PendingResync {
     is_resync: bool,
 }
 
-/// The part of a session that talks to one queue. See the module's text.
+/// The part of a session that talks to one queue: batches commands, resends them, and deduplicates deliveries.
 #[derive(Debug)]
 pub struct QueueClient {
     session: SessionId,
@@ -747,7 +747,8 @@ impl QueueClient {
             return;
         }
         if applied < self.applied {
-            // A single event of this kind can be a late one from a former leader.
+            // A late event from a former leader can also report too few applied commands, so wait before concluding
+            // that the queue has lost the session.
             let since = *self.forgotten_since_ms.get_or_insert(now_ms);
             if now_ms >= since.max(self.progress_ms) + FORGOTTEN_MS {
                 out.push(Notice::Forgotten);

@@ -157,7 +157,7 @@ pub enum Effect {
     /// The machine has applied all commands of the session up to `upto`. The publishes among them are confirmed, except
     /// those that are reported as refused.
     Applied {
-        /// The session to tell.
+        /// The session whose commands were applied.
         session: SessionId,
         /// The sequence number of the last applied command.
         upto: u64,
@@ -165,18 +165,17 @@ pub enum Effect {
     /// The queue refused these publishes, or could not decode these commands. Sent again with every [`Effect::Applied`]
     /// until the session has acknowledged it with [`Command::RepliesReceived`].
     Refused {
-        /// The session to tell.
+        /// The session whose commands were refused.
         session: SessionId,
         /// The sequence numbers of the commands.
         range: NumberRange,
     },
     /// A reply to a command.
     Reply {
-        /// The session to tell.
+        /// The session that receives the reply.
         session: SessionId,
         /// The command's sequence number; 0 if the reply answers no command.
         seq: u64,
-        /// The reply.
         reply: queue::Reply,
     },
     /// Delivers a message to a session. The fields are those of [`warren_proto::record::Delivery`].
@@ -196,7 +195,7 @@ pub enum Effect {
         redelivered: bool,
         /// How often the message was delivered before.
         acquired: u32,
-        /// How many of those deliveries failed.
+        /// How many earlier deliveries of the message failed.
         failed: u32,
         /// Where the message is in the log.
         log_ref: LogRef,
@@ -205,7 +204,7 @@ pub enum Effect {
     /// everything again from `expected`. If `expected` is 1 although the session has sent commands before, the machine
     /// was told that the session had ended.
     Gap {
-        /// The session to tell.
+        /// The session that must resend its commands.
         session: SessionId,
         /// The sequence number of the first missing command.
         expected: u64,
@@ -239,7 +238,7 @@ struct Unacked {
     consumer: u32,
     /// How often the message was delivered before this delivery.
     acquired: u32,
-    /// How many of those deliveries failed.
+    /// How many earlier deliveries of the message failed.
     failed: u32,
     /// When it was delivered, in milliseconds since 1970; 0 if the consumer has no acknowledgement timeout.
     delivered_ms: u64,
@@ -286,7 +285,7 @@ pub struct QueueMachine {
     attribute_index: AttributeIndex,
     dead_letters: DeadLetters,
     received_dead_letters: ReceivedDeadLetters,
-    /// Set if the queue is a stream.
+    /// The stream's messages; `None` if the queue is not a stream.
     stream: Option<Box<Stream>>,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
@@ -357,7 +356,7 @@ impl QueueMachine {
         self.version = self.version.max(meta.version);
         if self.term != meta.term {
             if self.term > 0 {
-                // Nobody could use the queue while it had no leader.
+                // Restart the `x-expires` idle time, because nobody could use the queue while it had no leader.
                 self.record_use();
             }
             self.term = meta.term;

@@ -182,10 +182,10 @@ type Check = fn(&Value, &Table) -> Result<(), String>;
 type Merge = fn(i64, i64) -> i64;
 type Read = fn(&mut Arguments, Given<'_>);
 
-/// A row of [`KEYS`].
+/// The rules for one queue argument or policy key: where it is allowed, how it is checked, and what it sets.
 #[derive(Clone, Copy)]
 pub(super) struct Key {
-    /// An argument's name begins with `x-`, and its policy key is the rest.
+    /// The argument's name, which begins with `x-`. The policy key is the name without that prefix.
     pub(super) name: &'static str,
     argument: Option<(Kinds, Check)>,
     policy: Option<PolicyRule>,
@@ -195,7 +195,7 @@ pub(super) struct Key {
 
 #[derive(Clone, Copy)]
 pub(crate) struct PolicyRule {
-    /// Queues of other types ignore the whole policy if it has this key.
+    /// The queue types that support the key. Queues of other types ignore the whole policy if it has this key.
     pub(crate) kinds: Kinds,
     pub(crate) check: fn(&Json) -> bool,
     /// The name of the value in error texts, such as "overflow value".
@@ -213,25 +213,25 @@ const fn key(name: &'static str) -> Key {
 }
 
 impl Key {
-    /// Queues of these types accept the argument, and others refuse it.
+    /// Allows the key as an argument for these queue types, validated by `check`. Other types refuse it.
     const fn argument(mut self, kinds: Kinds, check: Check) -> Self {
         self.argument = Some((kinds, check));
         self
     }
 
-    /// User policies may have the key.
+    /// Allows the key in user policies for these queue types, validated by `check`.
     const fn policy(mut self, kinds: Kinds, check: fn(&Json) -> bool, noun: &'static str) -> Self {
         self.policy = Some(PolicyRule { kinds, check, noun });
         self
     }
 
-    /// Operator policies may have the key as well.
+    /// Allows the key in operator policies too. `merge` combines the user's and the operator's value.
     const fn operator(mut self, merge: Merge) -> Self {
         self.operator = Some(merge);
         self
     }
 
-    /// Determines a setting of queues of these types. `read` also runs if no value is given.
+    /// Registers `read`, which turns the value into a setting for these queue types. It also runs if no value is given.
     const fn read(mut self, kinds: Kinds, read: Read) -> Self {
         self.read = Some((kinds, read));
         self
@@ -253,12 +253,12 @@ fn policy_key(name: &str) -> &str {
     name.strip_prefix("x-").unwrap_or(name)
 }
 
-/// `None` if policies may not have this key.
+/// The validation rule for a policy key; `None` if policies may not have this key.
 pub(crate) fn policy_rule(key: &str) -> Option<PolicyRule> {
     KEYS.iter().find(|known| policy_key(known.name) == key)?.policy
 }
 
-/// `None` if operator policies may not have this key.
+/// The function that merges a user's and an operator's value; `None` if operator policies may not have this key.
 pub(crate) fn operator_merge(key: &str) -> Option<Merge> {
     KEYS.iter().find(|known| policy_key(known.name) == key)?.operator
 }
@@ -346,7 +346,7 @@ impl<'a> Given<'a> {
         matches!(self.arguments.get(self.name), Some(Value::Bool(true)))
     }
 
-    /// `None` if the key is too long for a message.
+    /// The configured text as a routing key; `None` if it is absent or too long.
     fn routing_key(self) -> Option<RoutingKey> {
         self.text().filter(|key| key.len() <= LEN_MAX).map(RoutingKey::from)
     }
@@ -365,7 +365,8 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// The policy wins only in quorum queues. A mode that the queue type does not support gives the default.
+    /// The queue's overflow mode. The policy overrides the argument only in quorum queues. A mode that the queue type
+    /// does not support gives the default.
     fn overflow(self) -> Overflow {
         let overriding = self.policy_text().filter(|_| self.kind == Kind::Quorum);
         match (overriding.or_else(|| self.text()), self.kind) {
@@ -383,7 +384,8 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// `None` unless both the type and the minimum delay are set. The maximum defaults to the minimum.
+    /// The delayed-retry settings; `None` unless both the type and the minimum delay are set. The maximum defaults to
+    /// the minimum.
     fn delayed_retry(self) -> Option<DelayedRetry> {
         let (failed, returned) = match self.text()? {
             "all" => (true, true),

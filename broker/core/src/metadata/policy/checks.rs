@@ -87,7 +87,7 @@ pub(crate) fn text(value: &Value) -> bool {
     value.is_string()
 }
 
-/// A string within the length limit for routing keys.
+/// Whether the value is a string within the length limit for routing keys.
 pub(crate) fn routing_key(value: &Value) -> bool {
     value.as_str().is_some_and(|key| key.len() <= LEN_MAX)
 }
@@ -143,7 +143,7 @@ pub(crate) fn version(value: &Value) -> bool {
     matches!(value.as_u64(), Some(1 | 2))
 }
 
-/// Digits and a unit.
+/// Whether the value is a valid stream retention age: digits and a unit, such as `7D`.
 pub(crate) fn max_age(value: &Value) -> bool {
     value.as_str().and_then(age_ms).is_some()
 }

@@ -47,7 +47,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     );
     node.apply(&up(3, version::NEXT));
 
-    // Proposed before the second node restarted.
+    // Raising the version is refused if the proposal omits a node or predates the second node's restart.
     for nodes in [&[run(1, 1), run(2, 2)][..], &[run(1, 1)], &[]] {
         assert_eq!(node.refused(&raise(nodes)), Refusal::NodesChanged);
         assert_eq!(node.catalog().version(), version::FIRST);

@@ -68,11 +68,11 @@ const MEASUREMENTS: usize = 4;
 struct Measurement {
     /// The sequence number of the settlement.
     seq: u64,
-    /// The value of [`ReadAhead::settled`] before that settlement.
+    /// How many messages the client had settled when the measurement started.
     settled: u64,
 }
 
-/// The state of one consumer. See the module's documentation.
+/// One consumer's read-ahead: the deliveries held beyond its prefetch limit, and how fast its client settles.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     /// The consumer's prefetch limit.
@@ -181,8 +181,8 @@ impl ReadAhead {
         Some(delivery)
     }
 
-    /// The client has settled a message. `next_seq` is the sequence number of the session's next command. Returns
-    /// whether a measurement starts with this settlement.
+    /// Records that the client has settled a message. `next_seq` is the sequence number of the session's next command.
+    /// Returns whether a measurement starts with this settlement.
     pub(super) fn settled(&mut self, next_seq: u64, now_ms: u64) -> bool {
         let starts = self.measurement.is_none();
         self.measurement.get_or_insert(Measurement {
@@ -260,12 +260,12 @@ impl ReadAhead {
         self.rests_until_ms = now_ms + REST_MS;
     }
 
-    /// The channel-wide prefetch limit applies to the consumer from now on.
+    /// Disables read-ahead, because the channel-wide prefetch limit applies to the consumer from now on.
     pub(super) fn forbid(&mut self) {
         self.is_forbidden = true;
     }
 
-    /// The queue has taken back the deliveries up to number `through`. Later ones are new.
+    /// Records that the queue has taken back the deliveries up to number `through`. Later ones are new.
     pub(super) fn taken_back(&mut self, through: u64) {
         (self.is_taking_back, self.may_exceed) = (false, false);
         while self
@@ -278,7 +278,7 @@ impl ReadAhead {
         self.held_bytes = self.held.iter().map(|delivery| delivery.payload.len()).sum();
     }
 
-    /// Whether [`ReadAhead::end`] was called.
+    /// Whether the consumer is ending, so that the queue takes back its unsent deliveries.
     pub(super) fn is_ending(&self) -> bool {
         self.is_ending
     }
@@ -430,7 +430,7 @@ impl QueueClient {
         }
     }
 
-    /// The channel-wide prefetch limit applies to the consumer from now on.
+    /// Disables a consumer's read-ahead, because the channel-wide prefetch limit applies to the consumer from now on.
     pub(super) fn forbid_read_ahead(&mut self, consumer: u32, now_ms: u64) {
         let Some(read_ahead) = self.read_ahead(consumer) else {
             return;

@@ -14,9 +14,9 @@ use super::{PendingResync, QueueClient};
 /// How many bytes leaders may send ahead of what was written to the client's socket, for all readers of a connection.
 /// Each reader may exceed its share by one message.
 const WINDOW_BYTES: u64 = 8 << 20;
-/// The limit in bytes for a single reader.
+/// The most bytes that a leader may send ahead of the client's socket for a single reader.
 const READER_BYTES_MAX: u64 = 2 << 20;
-/// The limits in messages for a single reader.
+/// Bounds on how many messages a leader may send ahead of the client's socket for a single reader.
 const WINDOW_MAX: u64 = 2_000;
 const WINDOW_MIN: u64 = 16;
 
@@ -156,7 +156,7 @@ impl StreamReader {
         }
     }
 
-    /// The request for a leader that may not know the reader or its position.
+    /// Builds a resync request with position and credit, for a leader that may not know the reader or its position.
     pub(super) fn restart(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
         self.is_unconfirmed = false;
         queue::ResyncConsumer {

@@ -123,7 +123,7 @@ fn applied_publishes_are_confirmed() {
         receive(&mut client, &applied(1), 11),
         [Notice::Confirmed(CHANNEL, range(1, 1))]
     );
-    // A repeated event, and one from a former leader.
+    // A repeated event and an outdated one from a former leader are both ignored.
     assert_eq!(receive(&mut client, &applied(1), 11), []);
     assert_eq!(receive(&mut client, &applied(0), 11), []);
     let refused = Events {
@@ -205,7 +205,7 @@ fn a_queue_that_has_lost_the_session_is_detected() {
         sent(&mut client);
         receive(&mut client, &applied(tag), 2);
     }
-    // A late event from a former leader.
+    // A late event from a former leader is ignored.
     assert_eq!(receive(&mut client, &applied(0), 3), []);
     publish(&mut client, 3, b"", 10);
     client.seal(10);

@@ -59,7 +59,7 @@ impl AttributeIndex {
         }
     }
 
-    /// Must be called when a message becomes ready.
+    /// Adds a message that becomes ready to the expiry index and to the total ready size.
     #[inline]
     pub(super) fn mark_ready(&mut self, seq: u64) {
         let Some(attributes) = self.all.get(seq) else { return };
@@ -69,7 +69,7 @@ impl AttributeIndex {
         }
     }
 
-    /// Must be called when a message stops being ready.
+    /// Removes a message that stops being ready from the expiry index and from the total ready size.
     #[inline]
     pub(super) fn mark_not_ready(&mut self, seq: u64) {
         if self.all.is_empty() {

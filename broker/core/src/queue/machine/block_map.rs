@@ -12,7 +12,7 @@ const BLOCK_LEN: u64 = 32;
 
 #[derive(Clone, Debug)]
 pub(super) struct BlockMap<T> {
-    /// By number / 32. No block is empty.
+    /// The blocks, keyed by record number / 32. No block is empty.
     blocks: BTreeMap<u64, Box<Block<T>>>,
     len: usize,
 }
@@ -158,7 +158,7 @@ impl<T: Copy + Default> BlockMap<T> {
         self.blocks.len() * (size_of::<Block<T>>() + TREE_ENTRY)
     }
 
-    /// Ascending by number.
+    /// All records with their numbers, ascending by number.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.blocks.iter().flat_map(|(key, block)| {
             ones(block.present).map(move |slot| (key * BLOCK_LEN + u64::from(slot), &block.slots[slot as usize]))

@@ -28,10 +28,10 @@ pub enum MessageState {
 /// A message and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrowsedMessage {
-    /// Its number in the queue.
+    /// The message's number in the queue.
     pub number: u64,
     pub state: MessageState,
-    /// How often it was delivered before.
+    /// How often the message was delivered before.
     pub deliveries: u32,
     /// When it was published, in milliseconds since 1970; 0 if the queue does not know.
     pub time_ms: u64,

@@ -338,8 +338,8 @@ impl QueueMachine {
         out.push(Effect::QueueEnded);
     }
 
-    /// Replies again to a command that was applied before, and changes nothing. Returns false in the same cases as
-    /// [`Self::apply_command`].
+    /// Replies again to a command that was applied before, and changes nothing. Returns false if a session must not
+    /// send this command, or if it cannot be decoded.
     pub(super) fn repeat_reply(&mut self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
         match command {
             Command::Publish { payload, .. } => return Stored::decode(payload).is_ok(),
@@ -423,7 +423,8 @@ impl QueueMachine {
         }
     }
 
-    /// Returns whether deliveries were left out because of the request's size limit.
+    /// Repeats the deliveries that a resync asks for. Returns whether deliveries were left out because of the request's
+    /// size limit.
     fn redeliver(&self, id: SessionId, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
         let Some(&slot) = self.session_slots.get(&id) else {
             if !self.ended {

@@ -32,7 +32,7 @@ pub(super) struct Consumer {
     /// The slot of the consumer's session.
     pub(super) session: u32,
     pub(super) attach: Attach,
-    /// Increases with every consumer that is attached.
+    /// The consumer's position in the order of attachment; later consumers have higher values.
     pub(super) order: u64,
     /// The number of the consumer's last delivery, counted from 1.
     pub(super) last_id: u64,
@@ -126,7 +126,7 @@ struct Rotation {
 #[derive(Clone, Debug)]
 pub(super) struct Consumers {
     all: Slab<Consumer>,
-    /// Sorted by priority, highest first. Each priority has at most one rotation.
+    /// The round-robin lists of consumers with credit: at most one per priority, highest priority first.
     rotations: Vec<Rotation>,
     /// The number of consumers in all rotations.
     in_rotation: usize,
@@ -344,7 +344,7 @@ impl Consumers {
         limited.map(ahead).sum()
     }
 
-    /// Must be called when the queue is purged.
+    /// Records a purge of the queue, so that [`Consumers::is_purged`] can tell which deliveries preceded it.
     pub(super) fn purged(&mut self) {
         for consumer in self.all.values_mut() {
             consumer.attach.purged_through = consumer.last_id;
@@ -371,7 +371,7 @@ impl Consumers {
         }
     }
 
-    /// Whether [`Consumers::notify_more_waits`] could find a consumer.
+    /// Whether a consumer with an allowance may still have to be told that more messages are ready.
     #[inline]
     pub(super) fn has_unnotified(&self) -> bool {
         !self.unnotified.is_empty()

@@ -22,11 +22,11 @@ pub struct Details {
 /// Messages whose log entries are in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cached {
-    /// Ready messages.
+    /// The number of ready messages whose log entries are in memory.
     pub ready: u64,
-    /// Unacked messages.
+    /// The number of unacked messages whose log entries are in memory.
     pub unacked: u64,
-    /// Total size of their publish payloads, in bytes.
+    /// Total size of the cached messages' publish payloads, in bytes.
     pub bytes: u64,
 }
 

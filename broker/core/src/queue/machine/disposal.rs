@@ -1,10 +1,10 @@
 //! Frees large trees on another thread. They are no longer part of the machine's state, so the time at which they are
 //! freed cannot affect any replica.
 
-/// Fewer records than this are not worth a thread.
+/// Collections with fewer records are dropped in place, because starting a thread would cost more.
 const RECORDS_MIN: usize = 100_000;
 
-/// Drops a collection with this number of records.
+/// Drops a collection of `records` records, on another thread if it is large.
 pub(super) fn dispose(records: usize, collection: impl Send + 'static) {
     if records >= RECORDS_MIN {
         // If no thread can be started, the collection is dropped here.

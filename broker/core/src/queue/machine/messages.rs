@@ -122,7 +122,7 @@ impl QueueMachine {
         if (len_max.is_none() && bytes_max.is_none()) || self.config.settings.overflow == Overflow::DropHead {
             return false;
         }
-        // The message would go to a consumer at once.
+        // The message would go to a consumer at once, so the length limits do not apply.
         if self.consumers.any_credit() {
             return false;
         }
@@ -143,7 +143,8 @@ impl QueueMachine {
         }
     }
 
-    /// Like [`Self::enforce_limits`]. If `overflowed_max` dead letters wait for delivery, further messages are dropped.
+    /// Removes messages from the head while the queue exceeds a length limit. Once `overflowed_max` dead letters wait
+    /// for delivery, further messages are dropped instead of dead-lettered.
     pub(super) fn drop_over_limits(&mut self, overflowed_max: usize) {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
         if self.config.settings.overflow != Overflow::DropHead {

@@ -32,7 +32,7 @@ pub(super) struct Message {
     pub(super) log_ref: LogRef,
     /// How often the message was delivered.
     pub(super) acquired: u32,
-    /// How many of those deliveries failed.
+    /// How many deliveries of the message failed.
     pub(super) failed: u32,
 }
 

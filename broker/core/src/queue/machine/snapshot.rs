@@ -51,7 +51,7 @@ pub enum Error {
     /// The bytes end too early.
     #[error("queue snapshot is cut short")]
     Truncated,
-    /// This part contradicts itself or another part.
+    /// The named part of the snapshot contradicts itself or another part.
     #[error("queue snapshot holds impossible {0}")]
     Invalid(&'static str),
 }

@@ -29,7 +29,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The default size at which a new segment starts.
 const SEGMENT_BYTES: u64 = 500_000_000;
 
-/// Consecutive messages.
+/// The index record for consecutive messages of a stream. Retention drops whole chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     /// The index of the log entry with the chunk's first message.
@@ -91,15 +91,15 @@ pub(super) struct Dropped {
 #[derive(Clone, Debug, Default)]
 struct CurrentEntry {
     index: u64,
-    /// The offsets of their publish payloads in the entry, ascending.
+    /// The byte offsets of the accepted messages' publish payloads in the entry, ascending.
     accepted: Vec<u32>,
     bytes: u64,
 }
 
-/// The messages of a stream. See the module's text.
+/// A stream's index: which log entries hold its messages, and at which stream offsets.
 #[derive(Clone, Debug, Default)]
 pub struct Stream {
-    /// Ascending by offset.
+    /// The retained chunks, ascending by offset.
     chunks: VecDeque<Chunk>,
     /// The offset that the next message gets.
     next: u64,
@@ -173,8 +173,8 @@ impl Stream {
         self.next += 1;
     }
 
-    /// Must be called when the entry is applied. `payload` is the whole entry. Then drops messages that exceed the
-    /// retention limits.
+    /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention limits. `payload` is
+    /// the whole entry.
     pub(super) fn close(&mut self, payload: &[u8], config: &Config, now_ms: u64) -> Dropped {
         if !self.current.accepted.is_empty() {
             self.add_entry(payload, config, now_ms);

@@ -23,7 +23,7 @@ struct World {
     version: u64,
     model: Model,
     machine: QueueMachine,
-    /// Applies the same entries, but is sometimes restored from a snapshot.
+    /// A second machine that applies the same entries, but is sometimes restored from a snapshot.
     restored: QueueMachine,
     /// The commands of all sessions so far, and how many of each were sent.
     sessions: BTreeMap<SessionId, (Vec<Sent>, usize)>,

@@ -51,7 +51,7 @@ struct World {
     config: Config,
     version: u64,
     machine: QueueMachine,
-    /// Applies the same entries, but is sometimes restored from a snapshot.
+    /// A second machine that applies the same entries, but is sometimes restored from a snapshot.
     restored: QueueMachine,
     /// All accepted messages; the index is the offset.
     messages: Vec<Message>,

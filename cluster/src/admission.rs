@@ -35,7 +35,7 @@ pub struct Admission {
 #[derive(Debug, Default)]
 struct State {
     next_number: u64,
-    /// By source address, then in the order of arrival. No inner map is empty.
+    /// The unauthenticated connections, by source address, then in the order of arrival. No inner map is empty.
     connections: BTreeMap<IpAddr, BTreeMap<u64, Admitted>>,
     /// The number of evictions in a row, and the time of the last one.
     evictions: Option<(usize, Instant)>,
@@ -128,7 +128,7 @@ impl State {
         }
         self.evictions = Some((evictions + 1, now));
         if let Some(evicted) = self.remove(source, number) {
-            // Fails if the connection is closing anyway.
+            // Ignore a failed send: the evicted connection is then closing anyway.
             let _ = evicted.evict_tx.send(());
         }
     }

@@ -76,7 +76,7 @@ struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// The longest pause is 3.2 s.
+    /// How often the pause between heartbeats may double. The longest pause is 3.2 s.
     const DOUBLINGS_MAX: u32 = 5;
 
     /// Advances the timer. Returns whether a heartbeat is due.
@@ -145,20 +145,20 @@ pub struct GroupCore<M: Machine> {
     election_in_ticks: u64,
     /// How often this replica has campaigned since a leader last committed an entry or a peer's connectivity changed.
     elections_without_result: u32,
-    /// The state of [`GroupCore::next_random`].
+    /// The state of the pseudo-random generator, [`GroupCore::next_random`].
     random: u64,
-    /// A snapshot staged for this replica and not yet consumed.
+    /// The generation and chunk count of a snapshot that was received but is not installed yet.
     staged: Option<(u32, u32)>,
     effects: Vec<M::Effect>,
-    /// See [`GroupCore::applying`].
+    /// The index of the entry that the machine is applying. Stays set if the machine panics.
     applying: Option<u64>,
     /// A fatal error, which the next [`GroupCore::poll`] returns.
     failed: Option<Error>,
     /// The entries that stopped being live in the latest round.
     freed: Vec<u64>,
-    /// See [`log_loss`].
+    /// The state for recovering from the loss of this replica's log or a peer's: see [`log_loss`].
     log_loss: log_loss::LogLoss,
-    /// See [`GroupCore::poll_forced_recovery`].
+    /// A forced recovery has changed the members or the recovery epoch, and the next poll must persist that.
     members_replaced: bool,
 }
 
@@ -307,7 +307,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(core)
     }
 
-    /// The machine, for reads.
+    /// Read access to the group's state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }
@@ -323,7 +323,7 @@ impl<M: Machine> GroupCore<M> {
         self.applying
     }
 
-    /// The voters.
+    /// The ids of the group's voters, without the learners.
     pub fn members(&self) -> &[NodeId] {
         &self.members
     }
@@ -333,7 +333,7 @@ impl<M: Machine> GroupCore<M> {
         self.role
     }
 
-    /// Figures for operators.
+    /// This replica's role, term and log positions, for operators.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
         Status {
@@ -436,7 +436,7 @@ impl<M: Machine> GroupCore<M> {
             data.extend_from_slice(part);
         }
         self.active_ticks = ACTIVE_TICKS;
-        // Refused only while leadership is being handed over.
+        // raft-rs refuses a leader's proposal only during a leader transfer, so the caller may retry.
         if self.raw.propose(Vec::new(), codec::placeholder(&data)).is_err() {
             return Err(ProposeError::Full);
         }
@@ -539,7 +539,7 @@ impl<M: Machine> GroupCore<M> {
                 self.detect_log_loss();
                 return;
             }
-            // A leader never names a commit index beyond what its follower had acknowledged.
+            // A leader never sends a commit index beyond what its follower acknowledged, so this log has lost entries.
             self.failed = Some(Error::Lost {
                 group: self.group,
                 last_index,

@@ -62,46 +62,46 @@ pub struct Options {
 pub enum Event {
     /// A stream to or from the peer was opened, and the peer has authenticated.
     Opened {
-        /// The peer.
+        /// The peer at the other end of the stream.
         node: NodeId,
-        /// Its incarnation.
+        /// The peer's incarnation on that stream.
         incarnation: u64,
     },
     /// A stream that was `Opened` ended.
     Closed {
-        /// The peer.
+        /// The peer at the other end of the stream.
         node: NodeId,
-        /// Its incarnation.
+        /// The peer's incarnation on that stream.
         incarnation: u64,
-        /// The peer's host closed it, not this end after a timeout.
+        /// Whether the peer's host closed the stream, rather than this end after a timeout.
         by_peer: bool,
     },
     /// The peer's host refused a connection.
     Refused {
-        /// The peer.
+        /// The peer whose host refused the connection.
         node: NodeId,
     },
     /// The process of a stopped node reports that the node's last incarnation has ended.
     Ended {
-        /// The peer.
+        /// The peer that has stopped.
         node: NodeId,
-        /// That incarnation. Earlier ones have ended as well.
+        /// The incarnation that has ended. Earlier ones have ended as well.
         incarnation: u64,
     },
     /// Bytes were received on one of the peer's streams.
     Heard {
-        /// The peer.
+        /// The peer that sent the bytes.
         node: NodeId,
-        /// Its incarnation.
+        /// The peer's incarnation on that stream.
         incarnation: u64,
         /// When the last bytes were received.
         at_ms: u64,
     },
-    /// Time passed.
+    /// Time has passed, so the peers' timeouts must be checked.
     Tick,
 }
 
-/// What changed.
+/// A change of a peer that the failure detector reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The peer has a new state.

@@ -23,9 +23,9 @@ pub mod writer;
 /// One entry of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its place in the log, counted from 1.
+    /// The entry's position in the log, counted from 1.
     pub index: u64,
-    /// The term it was proposed in.
+    /// The term in which the entry was proposed.
     pub term: u64,
     /// The caller's entry type; opaque here.
     pub kind: u8,
@@ -41,11 +41,11 @@ pub enum Write {
     /// First removes all stored entries from the first new index up to `stored_last`. This truncates a conflicting
     /// tail, even one that is longer than its replacement. Does nothing if `entries` is empty.
     Append {
-        /// The group.
+        /// The group that the entries belong to.
         group: GroupId,
         /// The generation that the entries belong to.
         generation: u32,
-        /// What to store.
+        /// The entries to store.
         entries: Vec<LogEntry>,
         /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high a value only costs
         /// time. With too low a value, an overwritten entry can reappear when its replacement is removed.
@@ -53,52 +53,52 @@ pub enum Write {
     },
     /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
     State {
-        /// The group.
+        /// The group whose replica state is replaced.
         group: GroupId,
         /// The whole new state.
         state: ReplicaState,
     },
     /// Removes entries. The ranges may include missing entries.
     Remove {
-        /// The group.
+        /// The group that the entries belong to.
         group: GroupId,
         /// The generation that the entries belong to.
         generation: u32,
-        /// First index inclusive, last exclusive.
+        /// The index ranges of the entries to remove. Each includes its start and excludes its end.
         ranges: Vec<Range<u64>>,
     },
     /// Stores or replaces one part of a machine snapshot.
     SnapshotChunk {
-        /// The group.
+        /// The group that the snapshot belongs to.
         group: GroupId,
         /// The generation that the snapshot belongs to.
         generation: u32,
-        /// The last entry that it covers.
+        /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
-        /// Counted from 0.
+        /// The chunk's position in the snapshot, counted from 0.
         number: u32,
-        /// Opaque here.
+        /// The chunk's bytes, opaque to the store.
         data: Bytes,
     },
     /// Removes every chunk of one machine snapshot.
     RemoveSnapshot {
-        /// The group.
+        /// The group that the snapshot belongs to.
         group: GroupId,
         /// The generation that the snapshot belongs to.
         generation: u32,
-        /// The last entry that it covers.
+        /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
     },
     /// Removes a generation's entries and snapshots. Its number may be used again.
     DropGeneration {
-        /// The group.
+        /// The group that the generation belongs to.
         group: GroupId,
-        /// The generation.
+        /// The generation whose entries and snapshots are removed.
         generation: u32,
     },
     /// Removes all data of a group.
     DropGroup {
-        /// The group.
+        /// The group whose data is removed.
         group: GroupId,
     },
 }
@@ -107,7 +107,7 @@ pub enum Write {
 const REMOVED_SINGLY_MAX: u64 = 1 << 16;
 
 impl Write {
-    /// The group that it changes.
+    /// The group whose data this write changes.
     pub fn group(&self) -> GroupId {
         match self {
             Self::Append { group, .. }
@@ -120,7 +120,7 @@ impl Write {
         }
     }
 
-    /// The approximate number of bytes that it writes to disk.
+    /// The approximate number of bytes that this write puts on disk.
     pub fn len(&self) -> usize {
         const RECORD: usize = 40;
         match self {
@@ -135,7 +135,7 @@ impl Write {
         }
     }
 
-    /// Whether it writes nothing to disk.
+    /// Whether this write puts nothing on disk.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -176,10 +176,10 @@ pub trait LogStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error>;
 
-    /// One entry.
+    /// Reads the entry at `index`; `None` if it is not stored.
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error>;
 
-    /// One part of a machine snapshot.
+    /// Reads one chunk of a machine snapshot.
     fn snapshot_chunk(
         &self,
         group: GroupId,
@@ -200,7 +200,7 @@ pub trait LogStore: Send + Sync + 'static {
 pub struct Identity {
     /// The cluster's name.
     pub cluster: String,
-    /// The node's name within it.
+    /// The node's name within the cluster.
     pub node: String,
 }
 
@@ -210,7 +210,7 @@ pub enum Error {
     /// The directory cannot be made, listed or written to.
     #[error("the data directory {path} cannot be used: {reason}")]
     Unusable {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
         /// The operating system's error.
         reason: String,
@@ -226,15 +226,15 @@ pub enum Error {
     /// The store is already open, in another process or in this one.
     #[error("the data directory {path} is in use by another process")]
     Locked {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
     },
     /// The directory holds something other than a store.
     #[error("the data directory {path} does not hold a Warren store: {reason}")]
     Foreign {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
-        /// What was found.
+        /// What the directory holds instead of a store.
         reason: String,
     },
     /// The store belongs to another cluster or node.
@@ -243,7 +243,7 @@ pub enum Error {
         found.node, found.cluster, expected.node, expected.cluster
     )]
     WrongIdentity {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
         /// The identity recorded in the store.
         found: Identity,
@@ -253,9 +253,9 @@ pub enum Error {
     /// A required entry is missing.
     #[error("group {group}: entry {index} is missing from the log")]
     Missing {
-        /// The group.
+        /// The group whose log lacks the entry.
         group: GroupId,
-        /// The entry.
+        /// The index of the missing entry.
         index: u64,
     },
     /// The store was written by a build from before the first release.
@@ -264,25 +264,25 @@ pub enum Error {
          with the build that wrote it, and import them into a new cluster"
     )]
     OlderFormat {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
-        /// Its version.
+        /// The format version recorded in the store.
         found: u32,
     },
     /// The store was written by a later version.
     #[error("the data directory {path} has format version {found}; this version reads up to {supported}")]
     NewerFormat {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
-        /// Its version.
+        /// The format version recorded in the store.
         found: u32,
-        /// The highest version understood.
+        /// The highest format version that this build reads.
         supported: u32,
     },
     /// The database itself cannot be opened or read.
     #[error("the store in {path} is damaged: {reason}")]
     Damaged {
-        /// The directory.
+        /// The store's data directory.
         path: PathBuf,
         /// The storage engine's error.
         reason: String,
@@ -290,7 +290,7 @@ pub enum Error {
     /// An entry is corrupt.
     #[error("entry {index} of group {group} is corrupt")]
     Corrupt {
-        /// The group.
+        /// The group whose log has the corrupt entry.
         group: GroupId,
         /// The entry's index.
         index: u64,
@@ -298,9 +298,9 @@ pub enum Error {
     /// A replica's state or a chunk of its snapshot is corrupt.
     #[error("the {what} of group {group} is corrupt")]
     CorruptRecord {
-        /// The group.
+        /// The group that the corrupt record belongs to.
         group: GroupId,
-        /// Which record.
+        /// Names the corrupt record, for the error message.
         what: String,
     },
     /// Reading or writing failed.

@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 /// The size limit for a file. A bundle of all public CAs has about 200 KiB.
 const FILE_LEN_MAX: u64 = 4 << 20;
 
-/// PEM files.
+/// The paths of the PEM files that TLS credentials are loaded from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     /// The certificate, followed by any intermediate certificates.
@@ -48,7 +48,7 @@ pub enum Error {
     /// The file cannot be read.
     #[error("{} cannot be read: {source}", path.display())]
     Unreadable {
-        /// The file.
+        /// The file that cannot be read.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -56,9 +56,9 @@ pub enum Error {
     /// The file's content is invalid.
     #[error("{} {reason}", path.display())]
     Unfit {
-        /// The file.
+        /// The file whose content is invalid.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file's content.
         reason: String,
     },
 }

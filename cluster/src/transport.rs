@@ -45,7 +45,7 @@ pub struct Identity {
     pub name: String,
     /// This node's id, unique in the cluster. Never 0.
     pub node: NodeId,
-    /// Grows with every start of this node.
+    /// This node's incarnation, which grows with every start.
     pub incarnation: u64,
     /// Identifies this node's data directory: the first incarnation that used it. 0 if unknown.
     pub data_dir_id: u64,
@@ -70,7 +70,7 @@ pub struct Identity {
 pub struct Secret(Bytes);
 
 impl Secret {
-    /// Takes the bytes as they are.
+    /// Uses `bytes` as the cluster secret, unchanged.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self(bytes.into())
     }
@@ -93,7 +93,7 @@ pub struct Peer {
     pub node: NodeId,
     /// The peer's node name.
     pub name: String,
-    /// `host:port`; the host is looked up again at each connect.
+    /// The peer's address as `host:port`; the host is looked up again at each connect.
     pub address: String,
 }
 
@@ -123,8 +123,8 @@ pub struct Envelope {
     pub port: Port,
     /// The id of the destination mailbox within `port`.
     pub to: u64,
-    /// At most [`PAYLOAD_LEN_MAX`] bytes. A received payload may be a slice of a buffer of about 1 MiB, so copy it if
-    /// you keep it for long.
+    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload may be a slice of a buffer of about 1
+    /// MiB, so copy it if you keep it for long.
     pub payload: Bytes,
 }
 
@@ -184,10 +184,10 @@ pub enum SendError {
     /// The send queue is full, possibly because the link is down. [`Inbox::link_writable`] signals when to retry.
     #[error("the link's send queue is full")]
     Full(Envelope),
-    /// Longer than [`PAYLOAD_LEN_MAX`]: never to be retried.
+    /// The payload is longer than [`PAYLOAD_LEN_MAX`], so a retry cannot succeed.
     #[error("an envelope's payload is longer than {PAYLOAD_LEN_MAX} bytes")]
     TooLong(Envelope),
-    /// No such node is configured, or it is this one.
+    /// The destination is not a configured node, or is this node itself.
     #[error("no such peer")]
     NoPeer(Envelope),
 }
@@ -216,22 +216,23 @@ pub enum SnapshotPart {
 /// The header of an incoming snapshot, which precedes its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
-    /// The group.
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// The Raft message that announces it, opaque here.
+    /// The Raft message that announces the snapshot, opaque to the transport.
     pub message: Bytes,
 }
 
 /// A snapshot to send. Its parts are produced one at a time, as fast as the peer reads them, on a thread that may
 /// block.
 pub struct OutgoingSnapshot {
-    /// The group.
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// The Raft message that announces it, opaque here.
+    /// The Raft message that announces the snapshot, opaque to the transport.
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
-    /// Called once, on any thread, and must not block. `Ok` means that the peer's sink has finished.
+    /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means that the peer's sink
+    /// has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
@@ -242,7 +243,7 @@ pub trait SnapshotSink: Send {
     /// The next chunk of the machine's state.
     fn state(&mut self, chunk: Bytes) -> Result<(), BoxError>;
 
-    /// The next log entries.
+    /// Receives the next log entries that accompany the snapshot.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
     /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the transfer is acknowledged
@@ -345,7 +346,7 @@ impl Options {
 /// Traffic counters for the link to and from one peer, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// The peer.
+    /// The peer at the other end of the link.
     pub node: NodeId,
     /// Whether the outgoing stream is open.
     pub open: bool,
@@ -373,12 +374,12 @@ pub enum Error {
     /// The address is in use, or is not a local one.
     #[error("cannot listen for other nodes on {address}: {source}")]
     Listen {
-        /// The address.
+        /// The address that the transport could not listen on.
         address: SocketAddr,
         /// The operating system's error.
         source: std::io::Error,
     },
-    /// Node ids begin with 1.
+    /// The named node has the id 0, but node ids begin with 1.
     #[error("node {0:?} has the id 0")]
     NoId(String),
     /// Two nodes share an id or a name.

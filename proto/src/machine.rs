@@ -11,7 +11,7 @@ use crate::version;
 pub struct Meta {
     /// The entry's log index.
     pub index: u64,
-    /// The term it was proposed in.
+    /// The term in which the entry was proposed.
     pub term: u64,
     /// The proposing leader's wall clock, in milliseconds since 1970; never less than that of an earlier entry.
     pub time_ms: u64,

@@ -34,9 +34,9 @@ use crate::queue;
 pub struct SessionId {
     /// The node that the client is connected to.
     pub node: u64,
-    /// Which process of that node: a number that grows with every start.
+    /// Identifies the process that accepted the connection: a number that grows with every start of the node.
     pub incarnation: u64,
-    /// Counts the connections of that process from 1.
+    /// The connection's number within its node's process, counted from 1.
     pub id: u64,
 }
 
@@ -136,7 +136,7 @@ impl Outcome {
 pub struct NumberRange {
     /// The lowest number.
     pub first: u64,
-    /// How many numbers; at least 1.
+    /// How many numbers the range has; at least 1.
     pub len: u32,
 }
 
@@ -177,13 +177,13 @@ pub struct Publish<'a> {
     pub priority: Option<u8>,
     /// The expiration property, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// Set if the message is a dead letter.
+    /// For a dead letter: the queue that it comes from, and its number there.
     pub origin: Option<Origin>,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never see them.
     pub bcc: &'a [u8],
-    /// At most 255 bytes.
+    /// The exchange that the message was published to; at most 255 bytes.
     pub exchange: &'a [u8],
-    /// At most 255 bytes.
+    /// The routing key that the message was published with; at most 255 bytes.
     pub routing_key: &'a [u8],
     /// Property flags and values exactly as in the content header frame, without class, weight and body size.
     pub properties: &'a [u8],
@@ -211,9 +211,9 @@ pub struct Stored<'a> {
     pub priority: Option<u8>,
     /// The expiration property, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// Set if the message is a dead letter.
+    /// For a dead letter: the queue that it comes from, and its number there.
     pub origin: Option<Origin>,
-    /// See [`Publish::bcc`] and [`short_strings`].
+    /// The routing keys of the BCC header, which consumers never see. [`short_strings`] reads them.
     pub bcc: &'a [u8],
     /// The exchange that the message was published to.
     pub exchange: &'a [u8],
@@ -287,7 +287,7 @@ pub fn put_short_string(out: &mut Vec<u8>, string: &[u8]) {
 /// One decoded command of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command<'a> {
-    /// A message.
+    /// Publishes a message to the queue.
     Publish {
         /// Where the publish payload starts, in bytes from the start of the log entry's payload. The queue finds the
         /// body there later.
@@ -297,7 +297,7 @@ pub enum Command<'a> {
     },
     /// A consumer's session settles messages.
     Settle {
-        /// How it settles them.
+        /// Whether the messages are acknowledged, discarded or requeued.
         outcome: Outcome,
         /// The messages' sequence numbers in the queue (not delivery tags), ascending within each range.
         ranges: Vec<NumberRange>,
@@ -328,7 +328,7 @@ pub enum Command<'a> {
     SessionDown(SessionId),
     /// All processes of a node up to an incarnation have ended, and their sessions with them (system command).
     NodeDown {
-        /// The node.
+        /// The node whose processes have ended.
         node: u64,
         /// The last incarnation that has ended.
         incarnation: u64,
@@ -336,9 +336,9 @@ pub enum Command<'a> {
     /// A node has been unreachable for longer than the queue waits, though its process may still run: the queue
     /// requeues what the sessions of that process hold (system command).
     NodeUnreachable {
-        /// The node.
+        /// The node that is unreachable.
         node: u64,
-        /// The last incarnation that this applies to.
+        /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
     /// Lets time pass (system command): whatever is due by the entry's time happens, such as the expiry of messages.
@@ -559,9 +559,9 @@ pub fn system(command: &Command<'_>) -> Bytes {
 pub struct Batch<'a> {
     /// The session that sent the batch.
     pub session: SessionId,
-    /// The sequence number of its first command; 0 for system commands.
+    /// The sequence number of the batch's first command; 0 for system commands.
     pub first_seq: u64,
-    /// How many commands it holds.
+    /// How many commands the batch holds.
     pub count: u32,
     offset: usize,
     commands: &'a [u8],
@@ -744,7 +744,7 @@ pub struct Delivery {
     pub redelivered: bool,
     /// How often the message was delivered before.
     pub acquired: u32,
-    /// How many of those deliveries failed.
+    /// How many earlier deliveries of the message failed.
     pub failed: u32,
     /// The publish payload; [`Stored::decode`] reads it.
     pub payload: Bytes,

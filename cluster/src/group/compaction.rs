@@ -241,7 +241,7 @@ pub(super) fn restore<M: Machine>(
     Ok((parts.iter().map(|part| part.len() as u64).sum(), stamp))
 }
 
-/// Ascending numbers as ranges.
+/// Merges ascending numbers into ranges of consecutive numbers.
 fn to_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for number in numbers {

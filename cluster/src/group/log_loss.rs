@@ -251,8 +251,8 @@ impl<M: Machine> GroupCore<M> {
         let mut pair = [report.from, self.node];
         pair.sort_unstable();
         let lags_behind = self.may_have_lost_log() && self.raw.raft.raft_log.last_index() <= report.applied;
-        // This replica only knows the initial members, or those of a snapshot. The group may have shrunk to a pair
-        // since.
+        // Trust the peer's report that the two are the only voters: this replica only knows the initial members, or
+        // those of a snapshot, and the group may have shrunk since.
         if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
             self.set_members(&ConfState {
                 voters: pair.to_vec(),
@@ -358,7 +358,7 @@ impl<M: Machine> GroupCore<M> {
         };
         let mut others = self.members.iter().filter(|member| **member != self.node);
         if self.raw.raft.raft_log.last_index() == 0 && others.all(heard) {
-            // The others may still need this replica's report.
+            // Send one more log report, which the other voters may still need to bootstrap.
             self.log_loss.report_due = true;
             self.clear_log_loss();
         }

@@ -49,7 +49,7 @@ pub enum Reconfiguration {
 /// The target of a reconfiguration.
 #[derive(Clone, Copy, Debug)]
 pub struct TargetMembers<'a> {
-    /// Its voters.
+    /// The voters that the group should end up with.
     pub voters: &'a [NodeId],
     /// The preferred successor if the leader has to leave; 0 for any voter.
     pub preferred_leader: NodeId,
@@ -57,7 +57,7 @@ pub struct TargetMembers<'a> {
     pub placement_epoch: u64,
 }
 
-/// The next step of a leader.
+/// A leader's next step towards the target members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Change(ConfChangeType, NodeId),

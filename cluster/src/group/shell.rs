@@ -42,11 +42,11 @@ pub struct Io {
 
 /// Forwards events from other threads to a group's mailbox.
 pub trait Events: Persisted {
-    /// See [`Event::SnapshotSent`].
+    /// Tells the group that its snapshot transfer to node `to` has ended, and whether it succeeded.
     fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool);
 }
 
-/// Hands the writer's calls to [`Events`].
+/// Forwards the log writer's notifications of persisted writes to [`Events`].
 struct Listener(Arc<dyn Events>);
 
 impl Persisted for Listener {
@@ -66,7 +66,7 @@ struct Messenger {
 impl Persisted for Messenger {
     fn persisted(&self, group: GroupId, number: u64) {
         for (to, envelope) in &self.messages {
-            // Raft retransmits lost messages.
+            // Ignore a failed send, because Raft retransmits lost messages.
             let _ = self.transport.send(*to, envelope.clone());
         }
         self.events.persisted(group, number);
@@ -86,13 +86,13 @@ fn envelope(group: GroupId, message: Bytes) -> Envelope {
 pub enum Output<E> {
     /// An effect of an applied entry.
     Machine(E),
-    /// See [`Effect::Restored`].
+    /// The machine's state was replaced by a peer's snapshot.
     Restored,
-    /// See [`Effect::Members`].
+    /// The group's members have changed.
     Members,
-    /// See [`Effect::Role`].
+    /// This replica's role, term or leader has changed.
     Role {
-        /// Its role now.
+        /// This replica's current role.
         role: Role,
         /// The current term.
         term: u64,
@@ -146,7 +146,7 @@ impl<M: Machine> GroupShell<M> {
         })
     }
 
-    /// The core, for reads.
+    /// Read access to the replica's Raft state and machine.
     pub fn core(&self) -> &GroupCore<M> {
         &self.core
     }
@@ -161,7 +161,7 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// The core.
+    /// Mutable access to the replica's Raft state and machine.
     pub fn core_mut(&mut self) -> &mut GroupCore<M> {
         &mut self.core
     }
@@ -180,8 +180,8 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// See [`GroupCore::reconfigure`]: only nodes that are reachable and among `ready` are added. [`GroupShell::poll`]
-    /// must follow.
+    /// Takes the next step towards the members in `goal`, like [`GroupCore::reconfigure`]. Only adds nodes that are
+    /// reachable and among `ready`. [`GroupShell::poll`] must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
         let peers = self.io.transport.peers();
         let is_up = |node: NodeId| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
@@ -194,7 +194,7 @@ impl<M: Machine> GroupShell<M> {
         self.core.handle(event);
     }
 
-    /// See [`GroupCore::propose`].
+    /// Proposes one entry whose payload is the concatenation of `parts`. `now_ms` is this node's clock.
     pub fn propose(&mut self, parts: &[Bytes], now_ms: u64) -> Result<(), ProposeError> {
         self.core.propose(parts, now_ms)?;
         if self.timed.is_none() {
@@ -249,7 +249,7 @@ impl<M: Machine> GroupShell<M> {
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Send { to, message } => {
-                    // Raft retransmits lost messages.
+                    // Ignore a failed send, because Raft retransmits lost messages.
                     let _ = self.io.transport.send(to, envelope(self.group, message));
                 }
                 Effect::SendStored { to, message } => once_stored.push((to, envelope(self.group, message))),
@@ -278,7 +278,7 @@ impl<M: Machine> GroupShell<M> {
                     out.push(Output::Members);
                 }
                 Effect::Role { role, term, leader } => {
-                    // Another leader may have replaced what was proposed.
+                    // Stop measuring the commit latency: another leader may have replaced the timed entry.
                     self.timed = None;
                     out.push(Output::Role { role, term, leader });
                 }

@@ -109,7 +109,7 @@ struct Staging {
     writer: Arc<dyn Submit>,
     store: Arc<dyn LogStore>,
     receiving: Receiving,
-    /// Taken once the snapshot is complete.
+    /// The callback that tells the replica of the staged snapshot. Taken once the snapshot is complete.
     deliver: Option<Box<dyn FnOnce(Event) + Send>>,
 }
 

@@ -41,7 +41,7 @@ pub(super) struct LogView {
     group: GroupId,
     /// The replica state that is persisted beside the entries. Its `commit` lags behind the commit index in raft-rs.
     pub(super) state: ReplicaState,
-    /// The contiguous end of the log, up to `last_index`.
+    /// The cached entries: the contiguous end of the log, up to `last_index`.
     cache: VecDeque<LogEntry>,
     cache_bytes: usize,
     cache_bytes_max: usize,
@@ -50,7 +50,7 @@ pub(super) struct LogView {
     /// This cache's share of `caches_size`.
     counted_bytes: usize,
     last_index: u64,
-    /// Entries up to here are in the store.
+    /// The index up to which entries are written to the store.
     persisted: u64,
     /// The last few entries that were read back, newest at the end.
     reads: VecDeque<LogEntry>,
@@ -311,7 +311,7 @@ impl LogView {
                     return Err(missing(expected));
                 }
             }
-            // With an empty result, raft-rs would retry forever.
+            // Report missing entries as an error: with an empty result, raft-rs would retry forever.
             if stored.is_empty() && low < high {
                 return Err(missing(low));
             }
@@ -432,7 +432,7 @@ impl Storage for LogView {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let state = &self.state;
         if !state.voters.contains(&to) && !state.learners.contains(&to) {
-            // The receiver would reject a snapshot that does not list it as a member.
+            // Ask for a new snapshot: the receiver would reject one that does not list it as a member.
             self.snapshot_wanted.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }

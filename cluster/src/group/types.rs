@@ -19,7 +19,7 @@ pub struct Options {
     pub appends_in_flight_max: usize,
     /// Proposed but not committed bytes after which proposals are refused.
     pub uncommitted_bytes_max: u64,
-    /// Applied entries kept in memory, in bytes.
+    /// The size limit for the cache of applied entries, in bytes.
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
@@ -76,7 +76,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// See [`Options::panics_on`].
+    /// For tests: panics if `payload` contains the bytes in [`Options::panics_on`].
     pub(super) fn panic_if_told(&self, payload: &[u8]) {
         if let Some(bytes) = &self.panics_on {
             let found = payload.windows(bytes.len().max(1)).any(|window| window == bytes);
@@ -115,16 +115,16 @@ pub enum Event {
     Campaign,
     /// A peer's snapshot is completely staged under `generation`.
     SnapshotStaged {
-        /// The Raft message that announced it.
+        /// The Raft message that announced the snapshot.
         message: Bytes,
-        /// Where its entries and chunks are.
+        /// The generation number under which the snapshot's entries and chunks are stored.
         generation: u32,
-        /// How many chunks of machine state.
+        /// The number of chunks of machine state in the snapshot.
         chunks: u32,
     },
     /// A snapshot's transfer has ended.
     SnapshotSent {
-        /// The receiver.
+        /// The node that the snapshot was sent to.
         to: NodeId,
         /// Whether the whole snapshot arrived.
         ok: bool,
@@ -138,16 +138,16 @@ pub enum Event {
 pub enum Effect<E> {
     /// A Raft message for a peer. May be dropped.
     Send {
-        /// The receiver.
+        /// The node to send the message to.
         to: NodeId,
-        /// Encoded, opaque to the transport.
+        /// The encoded Raft message, opaque to the transport.
         message: Bytes,
     },
     /// A Raft message that is sent once the next [`Effect::Write`] is persisted, because it acknowledges that write.
     SendStored {
-        /// The receiver.
+        /// The node to send the message to.
         to: NodeId,
-        /// Encoded, opaque to the transport.
+        /// The encoded Raft message, opaque to the transport.
         message: Bytes,
     },
     /// Work for the writer. `number` comes back as [`Event::Persisted`] when this write and all earlier ones are
@@ -157,7 +157,7 @@ pub enum Effect<E> {
         writes: Vec<Write>,
         /// Whether the writes must be synced to disk before they are reported as persisted.
         sync: bool,
-        /// `None` if no [`Event::Persisted`] is needed.
+        /// The number that [`Event::Persisted`] reports for this write; `None` if no such event is needed.
         number: Option<u64>,
     },
     /// An effect of an applied entry.
@@ -168,7 +168,7 @@ pub enum Effect<E> {
     Members,
     /// This replica's role, term or leader has changed.
     Role {
-        /// Its role now.
+        /// This replica's current role.
         role: Role,
         /// The current term.
         term: u64,
@@ -177,13 +177,13 @@ pub enum Effect<E> {
     },
     /// Send the stored snapshot and the entries live below it.
     SendSnapshot {
-        /// The receiver.
+        /// The node to send the snapshot to.
         to: NodeId,
-        /// The Raft message to announce it with.
+        /// The Raft message that announces the snapshot.
         message: Bytes,
-        /// The snapshot as stored.
+        /// The stored replica state, which says where the snapshot is in the store.
         state: ReplicaState,
-        /// The entries to send with it, as ascending ranges of their indexes.
+        /// The live entries to send with the snapshot, as ascending ranges of their indexes.
         live: Vec<std::ops::Range<u64>>,
     },
 }
@@ -208,15 +208,15 @@ pub enum Error {
     /// raft-rs refused to go on.
     #[error("group {group}: {source}")]
     Raft {
-        /// The group.
+        /// The group whose replica has failed.
         group: GroupId,
-        /// Its reason.
+        /// The error that raft-rs returned.
         source: raft::Error,
     },
     /// The stored snapshot is incomplete.
     #[error("group {group}: chunk {chunk} of the snapshot at {index} is missing")]
     SnapshotMissing {
-        /// The group.
+        /// The group whose replica has failed.
         group: GroupId,
         /// The snapshot's index.
         index: u64,
@@ -229,9 +229,9 @@ pub enum Error {
          the store lost what it had acknowledged"
     )]
     Lost {
-        /// The group.
+        /// The group whose replica has failed.
         group: GroupId,
-        /// The log's end.
+        /// The index of the last entry in this replica's log.
         last_index: u64,
         /// The commit index from the leader, up to which this replica had acknowledged entries.
         commit: u64,
@@ -242,11 +242,11 @@ pub enum Error {
          start it with the build, or the settings, that the cluster runs with"
     )]
     Version {
-        /// The group.
+        /// The group whose replica has failed.
         group: GroupId,
         /// The log index of the entry whose version is not supported.
         index: u64,
-        /// Its version.
+        /// The entry's unsupported version.
         version: u16,
         /// The newest entry version that this node supports.
         supported: u16,
@@ -254,9 +254,9 @@ pub enum Error {
     /// The machine cannot be restored from the stored snapshot.
     #[error("group {group}: {source}")]
     Restore {
-        /// The group.
+        /// The group whose replica has failed.
         group: GroupId,
-        /// The machine's reason.
+        /// Why the machine rejected the snapshot.
         source: crate::machine::RestoreError,
     },
 }
@@ -280,28 +280,28 @@ pub fn check_version(group: GroupId, index: u64, version: u16, versions: &Versio
 pub struct Cache {
     /// The first entry in memory.
     pub first_index: u64,
-    /// Size of these entries in bytes.
+    /// The size of the entries in memory, in bytes.
     pub bytes: u64,
     /// Entries read from disk since the replica was opened.
     pub reads: u64,
 }
 
-/// Figures for operators.
+/// A replica's role, term and log positions, for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// See [`Role`].
+    /// This replica's current role.
     pub role: Role,
     /// The leader of this term, if known.
     pub leader: Option<NodeId>,
     /// The current term.
     pub term: u64,
-    /// The log's end.
+    /// The index of the last entry in this replica's log.
     pub last_index: u64,
     /// The commit index.
     pub commit: u64,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// Where the stored snapshot ends.
+    /// The index of the last entry that the stored snapshot covers.
     pub snapshot_index: u64,
     /// How long a recent proposal of this replica took until it was applied; 0 if there was none.
     pub commit_latency: Duration,

@@ -48,7 +48,7 @@ pub(crate) fn entry(group: GroupId, generation: u32, index: u64) -> EntryKey {
     key
 }
 
-/// The index in an entry's key, none if it is not one.
+/// Extracts the log index from an entry's key; `None` for any other key.
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     let key: &EntryKey = key.try_into().ok()?;
     Some((&key[12..]).get_u64())

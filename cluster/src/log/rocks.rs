@@ -64,7 +64,8 @@ pub struct RocksStore {
     db: Arc<DB>,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
-    /// Holds a reference to the database, so its thread stops before the database is closed.
+    /// The thread that reclaims disk space. It holds a reference to the database, so it stops before the database is
+    /// closed.
     upkeep: Upkeep,
 }
 

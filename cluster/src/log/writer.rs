@@ -30,7 +30,7 @@ const SLOW: Duration = Duration::from_secs(1);
 
 /// Writes of one group that are persisted atomically.
 pub struct Request {
-    /// Applied in order, after the group's earlier requests. All must belong to the same group.
+    /// The writes, applied in order after the group's earlier requests. All must belong to the same group.
     pub writes: Vec<Write>,
     /// Whether the writes must be on the disk before `done`.
     pub sync: bool,
@@ -49,7 +49,7 @@ impl Request {
 /// The callback for a persisted request, with its arguments.
 #[derive(Clone)]
 pub struct Done {
-    /// Called on the writer's thread.
+    /// The listener to notify when the request is persisted. Called on the writer's thread.
     pub listener: Arc<dyn Persisted>,
     /// The group to pass to `listener`.
     pub group: GroupId,
@@ -75,7 +75,7 @@ pub trait Submit: Send + Sync {
     fn submit(&self, request: Request) -> Result<(), Stopped>;
 }
 
-/// Counters since the start.
+/// Counts of what the log writer has written since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Requests persisted.
@@ -116,7 +116,7 @@ impl Writer {
         })
     }
 
-    /// See [`Submit::submit`].
+    /// Queues a request; never waits for the disk.
     ///
     /// The queue has no bound of its own: each group bounds its uncommitted entries.
     pub fn submit(&self, request: Request) -> Result<(), Stopped> {
@@ -142,7 +142,7 @@ impl Writer {
         self.shared.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// Counters since the start.
+    /// Counts of what the log writer has written since it started.
     pub fn stats(&self) -> Stats {
         self.shared.lock().stats
     }
@@ -288,7 +288,7 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> 
     true
 }
 
-/// Waits for more requests if that is worth it.
+/// Delays a sync briefly so that more requests can share it, if the group commit policy allows that.
 fn gather<'a>(
     shared: &'a Shared,
     gathering: &mut Gathering,

@@ -218,7 +218,7 @@ impl AdminRows {
         error.map(Err)
     }
 
-    /// All rows at once.
+    /// Reads the whole answer and returns its rows.
     pub async fn collect(mut self) -> Result<Vec<String>, AdminError> {
         let mut rows = Vec::new();
         while let Some(row) = self.next().await {

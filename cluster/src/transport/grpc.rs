@@ -244,7 +244,7 @@ impl GrpcTransport {
             .name("warren-links".to_owned())
             .spawn(move || {
                 if open_rx.recv().is_err() {
-                    // The node could not start.
+                    // The transport was dropped before it was opened, because the node could not start.
                     return;
                 }
                 runtime.block_on(run(owned, listener, stop_rx));
@@ -320,7 +320,7 @@ impl Transport for GrpcTransport {
 }
 
 impl Bound {
-    /// The sending end.
+    /// The transport through which this node sends to its peers.
     pub fn transport(&self) -> Arc<GrpcTransport> {
         Arc::clone(&self.transport)
     }
@@ -342,7 +342,7 @@ impl Bound {
 }
 
 impl Handle {
-    /// The sending end.
+    /// The transport through which this node sends to its peers.
     pub fn transport(&self) -> Arc<GrpcTransport> {
         Arc::clone(&self.transport)
     }
@@ -589,7 +589,7 @@ pub(super) fn client(channel: tonic::transport::Channel) -> TransportClient<toni
 }
 
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing that these mutexes guard is left half-changed by a panic.
+    // Ignore poisoning: a panic leaves nothing that these mutexes guard half-changed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -134,9 +134,9 @@ pub(super) struct Authenticated {
     pub(super) name: String,
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
-    /// The data directory id that it reports; 0 if unknown.
+    /// The data directory id that the other end reports; 0 if unknown.
     pub(super) data_dir_id: u64,
-    /// The view of the cluster that it reports.
+    /// The view of the cluster that the other end reports.
     pub(super) introduction: Introduction,
 }
 
@@ -159,7 +159,7 @@ pub(super) struct ProvenCaller {
 }
 
 impl Caller {
-    /// A node that calls another.
+    /// Starts the handshake of a node that calls another node.
     pub(super) fn node(identity: &Identity, purpose: Purpose, name: &str, node: NodeId) -> Self {
         Self {
             secret: identity.secret.clone(),
@@ -170,7 +170,7 @@ impl Caller {
         }
     }
 
-    /// An operator's tool that calls some node of the cluster.
+    /// Starts the handshake of an operator's tool, which may call any node of the cluster.
     pub(super) fn tool(cluster: &str, secret: Secret) -> Self {
         let hello = Hello {
             protocol: PROTOCOL,
@@ -239,7 +239,7 @@ pub(super) struct Callee {
     /// Why the caller will be refused. The refusal is deferred until the caller has authenticated, so that this node
     /// still learns the caller's view of the cluster.
     refused: Option<Refusal>,
-    /// None: the caller is a tool.
+    /// The entry versions to check the caller against; `None` if the caller is an operator's tool.
     versions: Option<Versions>,
     ours: Signed,
     theirs: Signed,
@@ -330,7 +330,8 @@ impl Callee {
 /// Builds this node's hello for the node `to`, which is 0 for a tool.
 fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
     let view = identity.membership.view();
-    // A node can know the epoch of a forced recovery before it has applied the entry with the cluster id.
+    // Send a known recovery epoch even without a cluster id: a node can know the epoch before it has applied the entry
+    // with the id.
     let knows = !view.cluster_id.is_empty() || view.recovery_epoch > 0;
     Hello {
         protocol: PROTOCOL,

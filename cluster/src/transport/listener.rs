@@ -201,7 +201,7 @@ impl AsyncRead for Metered {
 
 impl AsyncWrite for Metered {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        // A caller that does not read must not escape its limits.
+        // Check the handshake limits on writes too, or a caller could escape them by not reading.
         self.check_handshake_limits(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }

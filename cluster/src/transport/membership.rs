@@ -18,7 +18,7 @@ pub struct MembershipView {
     pub cluster_id: String,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
-    /// The cluster's nodes, as far as this one knows.
+    /// The cluster's nodes, as far as this node knows.
     pub nodes: BTreeSet<NodeId>,
     /// The node has applied everything that was committed before it started, so a node that is missing from `nodes` is
     /// not a member.
@@ -86,21 +86,21 @@ impl Membership {
 /// What an authenticated node reports about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// Its id.
+    /// The reporting node's id.
     pub node: NodeId,
-    /// Its name.
+    /// The reporting node's name.
     pub name: String,
-    /// Where its peers reach it, as `host:port`; empty if not reported.
+    /// Where peers reach the reporting node, as `host:port`; empty if not reported.
     pub address: String,
-    /// Identifies its data directory: the first incarnation that used it. 0 if not reported.
+    /// Identifies the reporting node's data directory: the first incarnation that used it. 0 if not reported.
     pub data_dir_id: u64,
-    /// See [`MembershipView::cluster_id`].
+    /// The id of the reporting node's cluster; empty if it knows of no cluster.
     pub cluster_id: String,
-    /// See [`MembershipView::recovery_epoch`]; `None` if not reported.
+    /// The epoch of the reporting node's latest forced recovery; 0 if there was none, `None` if not reported.
     pub recovery_epoch: Option<u64>,
-    /// Whether it lists this node as a member of its cluster; `None` if not reported.
+    /// Whether the reporting node lists this node as a member of its cluster; `None` if not reported.
     pub lists_us: Option<bool>,
-    /// Its clock at the handshake, in milliseconds since 1970; 0 if not reported.
+    /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
 }
 

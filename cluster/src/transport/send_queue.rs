@@ -49,7 +49,7 @@ struct State {
     waiting: VecDeque<Envelope>,
     /// Bytes of the front envelope that were sent already; the rest follows.
     front_sent: usize,
-    /// Payload and overhead of `waiting`.
+    /// The size of the queued envelopes in bytes, including their overhead.
     bytes: usize,
     token: StreamToken,
     open: bool,

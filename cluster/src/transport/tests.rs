@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// A timeout that never expires during a test.
 const NEVER_MS: u64 = 600_000;
 
-/// What an inbox saw.
+/// A recorded call to an inbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Seen {
     Envelope(NodeId, Envelope),
@@ -29,7 +29,7 @@ enum Seen {
     SinkEvent(SinkEvent),
 }
 
-/// What a sink saw.
+/// A recorded event of a snapshot sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SinkEvent {
     Begun(NodeId, GroupId),

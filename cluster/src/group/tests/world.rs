@@ -85,7 +85,7 @@ impl Machine for Tape {
 pub(super) struct Replica {
     pub(super) store: Arc<MemoryStore>,
     pub(super) core: Option<GroupCore<Tape>>,
-    /// Handed to the writer, not yet written.
+    /// The requests that were handed to the log writer and are not written yet.
     pub(super) writes: VecDeque<Waiting>,
     /// Messages to send when the next write is persisted.
     pub(super) once_stored: Vec<(NodeId, Bytes)>,
@@ -135,13 +135,13 @@ pub(super) struct World {
     pub(super) random: u64,
     /// The number of process starts.
     pub(super) runs: u64,
-    /// See [`Options::may_have_lost_log`].
+    /// Whether replicas that open without stored state must assume that they lost their log.
     pub(super) may_have_lost_log: bool,
     /// The recovery epoch for new replicas.
     pub(super) recovery_epoch: u64,
-    /// See [`Options::added_since_epoch`].
+    /// For new replicas: the earliest placement epoch that can have added them to the group.
     pub(super) added_since_epoch: u64,
-    /// See [`Options::bootstrap_after_ticks`].
+    /// How many ticks an empty replica in the log-loss state waits before it bootstraps a new group.
     pub(super) bootstrap_after_ticks: u64,
 }
 
@@ -400,7 +400,7 @@ impl World {
         }
     }
 
-    /// One random step among those that are possible.
+    /// Performs one simulation step, chosen at random among the possible ones.
     pub(super) fn step(&mut self) {
         let node = self.any();
         match self.pick(10) {

@@ -113,7 +113,7 @@ impl Drop for Upkeep {
         self.shared.lock().stop = true;
         self.shared.wake.notify_one();
         if let Some(thread) = self.thread.take() {
-            // Otherwise the join would wait for a running compaction. Cancelling it loses no data.
+            // Cancel running compactions, or the join would wait for them. This loses no data.
             self.shared.db.cancel_all_background_work(true);
             if thread.join().is_err() {
                 tracing::error!("the log's upkeep panicked");

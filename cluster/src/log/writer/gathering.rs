@@ -73,7 +73,7 @@ impl Gathering {
         if bytes <= BATCH_BYTES_MIN {
             self.latency = (self.latency * 7 + took) / 8;
         }
-        // Small batches say little about how fast the disk writes large ones.
+        // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
         if bytes >= self.batch_bytes_max / 2 {
             let intended = BATCH_TIME.max(LATENCIES * self.latency);
             let in_time = bytes as f64 * intended.as_secs_f64() / took.as_secs_f64().max(1e-6);

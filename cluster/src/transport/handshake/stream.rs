@@ -207,7 +207,7 @@ fn refused_by(shared: &Shared, caller: &str, reason: &str) -> Option<Result<Auth
     None
 }
 
-/// Returns `None` if the caller has disconnected.
+/// Sends a handshake message to the caller. Returns `None` if the caller has disconnected.
 async fn send<A: CalleeMessage>(
     responses: &mpsc::Sender<Result<A, Status>>,
     kind: callee_handshake::Kind,
@@ -216,13 +216,13 @@ async fn send<A: CalleeMessage>(
     responses.send(Ok(message)).await.ok()
 }
 
-/// `None`: the stream has ended. `Some(None)`: not a part of a handshake.
+/// Reads the caller's next handshake message. `None`: the stream has ended. `Some(None)`: another kind of message.
 async fn next<Q: CallerMessage>(requests: &mut Streaming<Q>) -> Option<Option<caller_handshake::Kind>> {
     let request = requests.message().await.ok()??;
     Some(request.into_handshake().and_then(|handshake| handshake.kind))
 }
 
-/// The first message of a caller.
+/// Builds the message with the caller's hello, which opens the stream.
 pub(in crate::transport) fn first_message<Q: CallerMessage>(caller: &Caller) -> Q {
     Q::from_handshake(CallerHandshake {
         kind: Some(caller_handshake::Kind::Hello(caller.hello())),

@@ -39,7 +39,7 @@ pub(super) struct Connection {
     stream: TcpStream,
     pub(super) input: Input,
     pub(super) output: Output,
-    /// `product version`, from the server properties.
+    /// The server's product name and version, from its server properties.
     pub(super) server: String,
     pub(super) frame_max: u32,
     address: String,
@@ -74,7 +74,8 @@ impl Input {
         Ok(frame)
     }
 
-    /// Reads once. There is always room for a whole frame, because the unparsed remainder is less than one frame.
+    /// Reads once from the socket. The buffer always has room for a whole frame, because the unparsed remainder is less
+    /// than one frame.
     fn poll_read(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);

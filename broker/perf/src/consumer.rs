@@ -75,7 +75,7 @@ impl Consumer {
                             if self.pending_consumes == 0
                                 && let Some(ready) = self.ready.take()
                             {
-                                // A dropped receiver no longer needs the signal.
+                                // A failed send is ignored: it means that nobody waits for the ready signal any more.
                                 let _unheard = ready.send(());
                             }
                         }

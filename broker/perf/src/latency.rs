@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Longer latencies are clamped to this.
+/// The highest latency that is recorded. Longer ones are clamped to it.
 const MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A histogram of microseconds with three significant digits. It grows on demand, so many connections need little

@@ -75,7 +75,7 @@ pub fn measure(options: &Options) -> Result<Report, Error> {
     runtime(options.threads)?.block_on(run::run(options))
 }
 
-/// For one thread, the current-thread runtime is cheapest: it has no cross-thread wake-ups.
+/// Builds the tokio runtime. A single thread gets the current-thread runtime, which saves cross-thread wake-ups.
 fn runtime(threads: u32) -> io::Result<Runtime> {
     if threads == 1 {
         Builder::new_current_thread().enable_all().build()

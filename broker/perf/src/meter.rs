@@ -37,7 +37,7 @@ impl Count {
 pub(super) struct Meter {
     pub(super) published: Count,
     pub(super) confirmed: Count,
-    /// Refused by the server.
+    /// Publishes that the server refused.
     pub(super) nacked: Count,
     pub(super) consumed: Count,
     pub(super) redelivered: Count,
@@ -101,7 +101,7 @@ impl Recorder<'_> {
     }
 }
 
-/// Sums over connections.
+/// The message counters, summed over all connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) published: Total,

@@ -6,7 +6,8 @@ use clap::{Parser, ValueEnum};
 
 use super::{Error, uri::Uri};
 
-/// Shorter bodies carry no timestamp, so their publish-to-delivery latency is not measured.
+/// The bytes that the timestamp and sequence number take in a body. Shorter bodies carry no timestamp, so their
+/// publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
 /// Generates load on an AMQP 0-9-1 broker and reports throughput and latency.

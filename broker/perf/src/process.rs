@@ -6,9 +6,9 @@ const TICKS_PER_S: f64 = 100.0;
 /// Seconds of user and system time so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Cpu {
-    /// `None` where there is no `/proc`.
+    /// The load generator's own CPU seconds; `None` where there is no `/proc`.
     pub(super) own: Option<f64>,
-    /// The sum over the watched processes; `None` if there are none, or one of them has ended.
+    /// The total CPU seconds of the watched processes; `None` if there are none, or one of them has ended.
     pub(super) watched: Option<f64>,
 }
 

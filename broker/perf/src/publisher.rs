@@ -29,7 +29,7 @@ pub(super) struct Publisher {
     pub(super) left: Option<u64>,
     /// The unconfirmed messages; `None` if confirms are off.
     pub(super) window: Option<Window>,
-    /// Messages per second.
+    /// This publisher's rate limit, in messages per second.
     pub(super) rate: Option<f64>,
     pub(super) meter: Arc<Meter>,
     pub(super) stop: Stop,

@@ -26,9 +26,9 @@ pub struct Report {
     /// Messages still unconfirmed after the final wait.
     pub unconfirmed: u64,
     pub redelivered: u64,
-    /// From publish to confirm.
+    /// The time from a publish to its confirm.
     pub confirm_latency: Option<Summary>,
-    /// From publish to delivery.
+    /// The time from a publish to its delivery.
     pub deliver_latency: Option<Summary>,
     /// User and system time of this program while it measured.
     pub cpu_s: Option<f64>,
@@ -168,7 +168,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats a number with thousands separators: `1,234,567`.
 pub(super) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);

@@ -143,7 +143,7 @@ fn window_stops_at_a_message_that_is_never_confirmed() {
 }
 
 proptest! {
-    /// The model is a set of unconfirmed tags.
+    /// Checks the window of unconfirmed messages against a simple model: a set of their tags.
     #[test]
     fn window_agrees_with_a_set(steps in prop::collection::vec((0..3u8, 0..40u64), 1..200)) {
         let mut window = Window::new(20);

@@ -13,7 +13,7 @@ pub struct Uri {
 }
 
 impl Uri {
-    /// `host:port`, with an IPv6 address in brackets.
+    /// The broker's address as `host:port`, with an IPv6 address in brackets.
     pub fn address(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -23,7 +23,7 @@ impl Uri {
     }
 }
 
-/// Omits the password.
+/// Formats the URI without its password.
 impl std::fmt::Debug for Uri {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "amqp://{}@{}/{}", self.user, self.address(), self.vhost)

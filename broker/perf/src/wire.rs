@@ -54,7 +54,7 @@ pub(super) fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<Frame<'_>>, fr
     }
 }
 
-/// The per-message methods.
+/// The methods that the server sends for every message, which are parsed without the regular codec.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Hot {
     Deliver { tag: u64, redelivered: bool },

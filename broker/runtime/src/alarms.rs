@@ -29,14 +29,14 @@ pub use self::reserve::Reserve;
 /// The longest and the shortest interval between two measurements.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// The interval during an alarm.
+/// The interval between two measurements during an alarm.
 const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
 /// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes before they can have
 /// used up what is left.
 const FILL_RATE_MAX: u64 = 2 << 30;
 /// The disk alarm is raised early, leaving this many seconds of writes above the limit.
 const WRITE_MARGIN_S: u64 = 2;
-/// The margin is at most 1/8 of the file system.
+/// Limits the extra free space that a high write rate requires to 1/8 of the file system.
 const WRITE_MARGIN_PART: u64 = 8;
 /// After this time without a report, a node's alarm ends: the node is down or cut off.
 const REPORT_TIMEOUT_MS: u64 = 10_000;
@@ -239,7 +239,6 @@ impl Alarms {
         }
     }
 
-    /// The memory watermark.
     pub fn memory_watermark(&self) -> Watermark {
         self.state().memory
     }
@@ -290,7 +289,7 @@ impl Alarms {
             .collect()
     }
 
-    /// Another node has reported its alarms.
+    /// Records the alarms that another node has reported.
     pub fn report(&self, from: NodeId, alarms: node::Alarms) {
         let node::Alarms { memory, disk } = alarms;
         let now_ms = self.now_ms();
@@ -461,7 +460,7 @@ mod tests {
         let mut write_rate = WriteRate::default();
         for (now_ms, written, expected) in [
             (0, 500 * MIB, 0),
-            // Too soon after the last measurement.
+            // A sample that comes too soon after the last one does not change the write rate.
             (500, 600 * MIB, 0),
             (1_000, 700 * MIB, 200),
             (6_000, 700 * MIB, 100),

@@ -107,17 +107,18 @@ pub(crate) struct Channel {
     is_fanning_out: bool,
     /// Class and method id of the method being handled or waited for, for channel.close or connection.close.
     method: (u16, u16),
-    /// Set in transaction mode.
+    /// The open transaction; `None` unless the channel is in transaction mode.
     transaction: Option<Box<Transaction>>,
-    /// The channel is in [`Client::channels_with_confirms`].
+    /// Whether the channel is listed in [`Client::channels_with_confirms`], to write confirms at the end of the turn.
     has_confirms: bool,
-    /// Buffer, to save allocations.
+    /// A reusable buffer for the confirms that are about to be written.
     confirm_frames: Vec<Confirm>,
-    /// basic.qos without `global`: the limit of each consumer that starts later.
+    /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
     prefetch: u16,
-    /// basic.qos with `global`: the limit of all consumers together.
+    /// The prefetch limit of all consumers together, set by basic.qos with `global`.
     window: Window,
-    /// The channel is in [`Client::channels_to_rebalance`].
+    /// Whether the channel is listed in [`Client::channels_to_rebalance`], to divide its prefetch limit again at the
+    /// end of the turn.
     is_rebalancing: bool,
     /// Consumer ids by consumer tag.
     consumers: BTreeMap<ShortStr, u32>,
@@ -158,7 +159,7 @@ impl Channel {
         self.waiting = Some(Waiting::ChannelCount);
     }
 
-    /// The other nodes have answered, and the limit allows this channel.
+    /// Ends the wait for the other nodes' channel counts, once they show that the user may open this channel.
     pub(crate) fn has_channel_count(&mut self) {
         if let Some(Waiting::ChannelCount) = self.waiting {
             self.waiting = None;
@@ -463,7 +464,7 @@ impl Channel {
             .ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
-    /// One queue's verdict on the publishes with these sequence numbers.
+    /// Handles one queue's acceptance or refusal of the publishes with these sequence numbers.
     pub(crate) fn on_verdict(&mut self, client: &mut Client, range: NumberRange, verdict: Verdict) {
         if let Some(transaction) = &mut self.transaction {
             if verdict == Verdict::Lost {
@@ -556,7 +557,7 @@ impl Channel {
     }
 }
 
-/// See [`KEPT_SLICE_MIN`].
+/// Copies `bytes` if they are shorter than [`KEPT_SLICE_MIN`], so that they do not keep a whole read buffer in memory.
 fn for_keeping(bytes: Bytes) -> Bytes {
     if bytes.len() < KEPT_SLICE_MIN {
         Bytes::copy_from_slice(&bytes)

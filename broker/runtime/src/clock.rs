@@ -31,7 +31,7 @@ const SKEW_MIN_MS: u64 = 10_000;
 
 /// How far the other nodes' clocks were ahead of this one's at their last reports.
 static OTHERS: Mutex<BTreeMap<NodeId, i64>> = Mutex::new(BTreeMap::new());
-/// What is added to this node's clock, in milliseconds.
+/// The milliseconds that are added to this node's clock to make it agree with the other nodes.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 
 /// The time, in milliseconds since 1970.
@@ -123,13 +123,13 @@ pub fn wall_ms() -> u64 {
 
 /// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.
 struct Clock {
-    /// The wall clock at the beginning.
+    /// The wall-clock time when this clock was created.
     start_ms: u64,
-    /// The accumulated slew.
+    /// The sum of the gradual adjustments towards the wall clock so far.
     slew_ms: AtomicI64,
     /// The elapsed time at the last sample of the wall clock.
     sampled_ms: AtomicU64,
-    /// The wall clock's offset at that sample.
+    /// The difference between the wall clock and this clock when the wall clock was last sampled.
     off_ms: AtomicI64,
 }
 
@@ -157,7 +157,8 @@ impl Clock {
             let off_ms = wall_ms()
                 .cast_signed()
                 .saturating_sub(self.time(passed_ms).cast_signed());
-            // The step stays this small even after a long idle time, or concurrent readers would see a jump.
+            // Limit each adjustment to that of one sampling interval, even after a long idle time, or concurrent
+            // readers would see a jump.
             let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
             self.slew_ms
                 .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);

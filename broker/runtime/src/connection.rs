@@ -128,7 +128,7 @@ enum Ending {
     Done,
 }
 
-/// The core of a client connection. See the module's documentation.
+/// The protocol state of one client connection. It takes bytes, events and the time, and does no IO itself.
 pub struct Connection {
     phase: Phase,
     ending: Ending,
@@ -142,12 +142,13 @@ pub struct Connection {
     openings: u32,
     /// Size of the frames that channels hold.
     held_bytes: usize,
-    /// This connection's part of [`Limits::buffers`].
+    /// The memory of this connection's buffers, counted towards the node-wide limit [`Limits::buffers`].
     buffers: HeldMemory,
     back_pressure: back_pressure::BackPressure,
-    /// This connection's part of [`Limits::declared`].
+    /// The memory of this connection's channels and consumers, counted towards the node-wide limit
+    /// [`Limits::declared`].
     declared: HeldMemory,
-    /// This connection's part of [`Limits::unread`].
+    /// The output that the client has not read, counted towards the node-wide limit [`Limits::unread`].
     unread: HeldMemory,
     /// When the output was last empty.
     unread_since_ms: u64,
@@ -160,7 +161,7 @@ pub struct Connection {
     resumable: Vec<u16>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
-    /// Buffer, to save allocations.
+    /// A reusable buffer for the session's notices to the channels.
     notices: Vec<Notice>,
     addresses: Addresses,
     accepted_ms: u64,
@@ -175,7 +176,7 @@ pub struct Connection {
     channel_max: u16,
     /// The identity that the client claims, kept while its password is being checked.
     identity: Option<handshake::Identity>,
-    /// The SASL mechanism of the login; empty until it has succeeded.
+    /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     mechanism: &'static str,
     /// `None` without TLS and before the TLS handshake is complete.
     tls: Option<TlsInfo>,
@@ -278,12 +279,12 @@ impl Connection {
         self.counts = counts;
     }
 
-    /// The virtual host and user for [`Effect::CountConnections`].
+    /// The virtual host and user whose connections [`Effect::CountConnections`] asks the other nodes to count.
     pub(crate) fn counted(&self) -> (VhostName, UserName) {
         (self.client.session.vhost.clone(), self.client.session.user.clone())
     }
 
-    /// Sets the registry of requesters that all connections of the node share.
+    /// Sets the registry of direct reply-to consumers that all connections of the node share.
     pub fn share_replies(&mut self, registry: Arc<Registry>) {
         self.client.session.replies = RegistryHandle::new(registry);
     }
@@ -333,7 +334,8 @@ impl Connection {
                         Ok(None) => return,
                         Err(error) => {
                             self.fault(0, Fault::from(error));
-                            // The start of the next frame cannot be found, so connection.close-ok could not be read.
+                            // Close without waiting for connection.close-ok: after a malformed frame, the start of the
+                            // next one cannot be found.
                             self.refuse();
                         }
                     }
@@ -741,7 +743,7 @@ impl Connection {
     }
 }
 
-/// The size of a held frame, for the limit.
+/// The bytes that a frame counts towards the limit on frames held for waiting channels.
 fn held_len(frame: &Frame) -> usize {
     frame.payload.len() + size_of::<Frame>()
 }

@@ -41,14 +41,14 @@ const TOKEN_LEN: usize = 8 + 8 + 8 + 2 + 16;
 pub struct Token {
     /// The requester's connection.
     pub session: SessionId,
-    /// The number of its channel.
+    /// The number of the requester's channel.
     pub channel: u16,
     /// Random bytes, so that the name cannot be guessed.
     pub secret: [u8; 16],
 }
 
 impl Token {
-    /// The generated name: 78 characters, safe in URLs.
+    /// Encodes the token as a reply-to name: 78 characters, safe in URLs.
     pub fn name(&self) -> String {
         let mut bytes = Vec::with_capacity(TOKEN_LEN);
         for number in [self.session.node, self.session.incarnation, self.session.id] {
@@ -87,11 +87,11 @@ pub fn is_reply_name(name: &str) -> bool {
 /// A reply on its way to the requester. It owns its bytes: slices of a larger buffer would keep that in memory.
 #[derive(Debug)]
 pub struct Reply {
-    /// The requester.
+    /// Identifies the requester's channel, to which the reply goes.
     pub token: Token,
-    /// The virtual host where it was published. It must be the requester's.
+    /// The virtual host in which the reply was published. It must be the requester's.
     pub vhost: VhostName,
-    /// Encoded as in a content header.
+    /// The message's properties, encoded as in a content header.
     pub properties: Bytes,
     /// The message's body.
     pub body: Bytes,
@@ -104,7 +104,6 @@ pub struct Reply {
 pub struct AcceptedReply {
     /// The requester's channel.
     pub channel: ChannelId,
-    /// The message.
     pub reply: Reply,
     /// Counts the reply towards [`UNREAD_MAX`] until it was written to the socket.
     pub guard: CountGuard,

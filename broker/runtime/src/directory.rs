@@ -43,7 +43,7 @@ pub use inbound::{Inbound, Room};
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub enum SessionEvent {
-    /// From a queue's leader.
+    /// Confirms, answers and deliveries from a queue's leader.
     Events(Events),
     /// The leader of a watched queue changed, or what was sent to it may have been lost.
     Leader {
@@ -68,11 +68,11 @@ pub enum SessionEvent {
     Reply(Box<AcceptedReply>),
     /// Another node's answer to a channel's query whether a direct reply-to requester exists.
     ReplyQueueIs {
-        /// The channel.
+        /// The channel that asked.
         channel: ChannelId,
-        /// The generated name.
+        /// The requester's generated reply-to name.
         queue: String,
-        /// Whether the requester is there.
+        /// Whether the requester still consumes replies.
         exists: bool,
     },
     /// The connection must be closed.
@@ -102,9 +102,9 @@ pub enum Leader {
     /// No leader is known at the moment.
     #[default]
     Unknown,
-    /// An actor of this node.
+    /// The leader is on this node and has this mailbox.
     Local(Post<Inbound>),
-    /// Another node.
+    /// The leader is on the given other node.
     Remote(NodeId),
 }
 
@@ -114,7 +114,7 @@ pub enum NotSent {
     /// Back-pressure: try again in a moment.
     #[error("the mailbox or the link is full")]
     Full,
-    /// Wait for [`SessionEvent::Leader`].
+    /// No leader is known: wait for [`SessionEvent::Leader`].
     #[error("the queue has no known leader")]
     NoLeader,
 }
@@ -127,7 +127,7 @@ pub struct Directory {
     transport: Arc<dyn Transport>,
     next_session: AtomicU64,
     groups: Mutex<FxHashMap<GroupId, Group>>,
-    /// Whether the view has caught up with everything that was committed before this incarnation started.
+    /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
     sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
     /// Sessions of this node that have ended, with the queues that do not know it yet.
@@ -190,7 +190,7 @@ impl Directory {
         &self.statistics
     }
 
-    /// This node.
+    /// This node's id.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -357,7 +357,7 @@ impl Directory {
             return;
         };
         if let Some(entry) = self.groups().get_mut(&group) {
-            // Replicas that are still down will report their crash again.
+            // Forget the known crashes: replicas that are still down will report theirs again.
             entry.crashed.clear();
         }
         for replica in queue.replicas() {
@@ -413,7 +413,7 @@ impl Directory {
     fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
         let leader = {
             let mut groups = self.groups();
-            // The entry may have been removed with its last watcher.
+            // Recreate the group's entry if it was removed with its last watching session.
             let entry = groups.entry(group).or_default();
             if entry.leader.is_none() {
                 entry.leader = self.home(group);
@@ -444,7 +444,7 @@ impl Directory {
         }
     }
 
-    /// A queue led from this node has applied the end of a session.
+    /// Acknowledges the end of a session to the session's node, once a queue led from this node has applied it.
     pub fn end_applied(&self, group: GroupId, session: SessionId) {
         if session.node == self.node {
             self.end_acknowledged(group, session);
@@ -458,7 +458,7 @@ impl Directory {
         }
     }
 
-    /// A queue has acknowledged the end of a session of this node.
+    /// Stops resending the end of a local session to a queue, which has acknowledged it.
     pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
         let known = {
             let mut ending = self.ending();
@@ -484,7 +484,7 @@ impl Directory {
         }
     }
 
-    /// An actor for this group runs on this node now, or is about to.
+    /// Records the mailbox of the group's actor, which runs on this node or is about to.
     pub fn register(&self, group: GroupId, mailbox: Post<Inbound>) {
         let mut groups = self.groups();
         let entry = groups.entry(group).or_default();
@@ -679,12 +679,12 @@ impl Directory {
         self.ask(group);
     }
 
-    /// Records that the view has caught up with everything that was committed before this incarnation started.
+    /// Records that this node's view of the metadata has everything that was committed before this incarnation started.
     pub fn caught_up(&self) {
         self.up_to_date.store(true, Ordering::Release);
     }
 
-    /// Whether the view's placements are recent enough to act on.
+    /// Whether this node's view of the metadata is recent enough to act on its queue placements.
     pub fn is_up_to_date(&self) -> bool {
         self.up_to_date.load(Ordering::Acquire)
     }
@@ -752,7 +752,7 @@ impl Directory {
         is_taken
     }
 
-    /// Tells a node that this one leads; returns whether the link took it.
+    /// Tells `node` that this node leads the group. Returns whether the link accepted the message.
     pub fn tell_leader(&self, node: NodeId, group: GroupId, leader_epoch: LeaderEpoch) -> bool {
         self.tell(node, leader_is(group, leader_epoch, self.node))
     }

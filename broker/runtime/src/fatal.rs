@@ -66,7 +66,7 @@ fn stop_for_store(reason: &dyn Display) -> ! {
 /// restarts as a stopped node without data instead.
 pub fn forgotten(reason: &str) -> ! {
     if let (Stage::Leaves, Some(data_dir)) = (Stage::of_process(), DATA_DIR.get()) {
-        // The node asked to be removed.
+        // An operator told this node to leave the cluster, so it restarts without its data.
         let error = reset::after_leaving(data_dir);
         tracing::error!(%error, "the node has left its cluster, and keeps its data");
     }

@@ -19,7 +19,7 @@ const FOR_CLIENTS_MIN: u64 = 128;
 /// How many sockets of each kind may be open, so that together they never use the reserved file descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sockets {
-    /// AMQP connections.
+    /// The maximum number of AMQP connections.
     pub amqp: usize,
     /// AMQP connections beyond the connection limit, which are accepted only to send them an error.
     pub refused: usize,

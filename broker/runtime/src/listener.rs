@@ -140,7 +140,7 @@ impl ListenerControl {
             }
             changes
         });
-        // Fails if the listener has stopped.
+        // The wait only fails if the listener has stopped, so the error is ignored.
         let _ = self.is_open.clone().wait_for(|is_open| *is_open != suspends).await;
     }
 }
@@ -187,7 +187,7 @@ impl Listener {
         self.address
     }
 
-    /// Suspends and resumes this listener.
+    /// The handle that suspends and resumes this listener.
     pub fn door(&self) -> &ListenerControl {
         &self.door
     }
@@ -291,7 +291,8 @@ impl Accepting {
                         Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
                     }
                 }
-                // Mostly a lack of descriptors: the client waits in the backlog meanwhile.
+                // Accepting mostly fails for lack of file descriptors. The client waits in the backlog until the next
+                // attempt.
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     sleep(back_off).await;
@@ -307,7 +308,7 @@ impl Accepting {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
-        // Further clients wait in the listener's backlog meanwhile.
+        // While this client waits for admission, further ones stay in the listener's backlog.
         let admitted = self.admission.admit(peer.ip()).await;
         let refusal = (count >= max).then(|| {
             let text = format!("connection refused: node connection limit ({max}) is reached");

@@ -15,10 +15,10 @@ pub type Post<M> = Arc<dyn Mailbox<M>>;
 /// Why a mailbox did not take a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// It is at capacity.
+    /// The mailbox is at capacity.
     #[error("the mailbox is full")]
     Full,
-    /// Its owner has ended.
+    /// The mailbox's receiver has ended.
     #[error("the mailbox is closed")]
     Closed,
 }
@@ -63,7 +63,7 @@ impl<M> Mailbox<M> for Post<M> {
     }
 }
 
-/// [`Mailbox::always`] for an actor's address.
+/// Sends a message to an actor's address even if its mailbox is full, like [`Mailbox::always`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the callers bound what they send, each says by what"

@@ -26,7 +26,7 @@ use crate::replicas::metadata::News;
 /// Dispatches messages from the links to the actors' mailboxes.
 pub struct NodeInbox {
     pub directory: Arc<Directory>,
-    /// The actor of this node's replicas.
+    /// The mailbox of the actor that runs the metadata replica and manages this node's queue replicas.
     pub metadata: Post<News>,
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
@@ -72,7 +72,7 @@ impl NodeInbox {
             }
             Kind::LeaderQuery(query) => self.directory.deliver(query.group, Inbound::LeaderQuery(from)),
             Kind::SessionGone(gone) => {
-                // Only the session's own node may end it.
+                // Only the node that a session is on may report that the session has ended.
                 if gone.node == from {
                     let session = SessionId {
                         node: gone.node,
@@ -161,7 +161,7 @@ impl Inbox for NodeInbox {
             // Dropping is safe: Raft retransmits, and sessions and requesters retry.
             Port::RAFT => self.directory.deliver(to, Inbound::raft(payload)),
             Port::QUEUE | Port::RESYNC if self.directory.mailbox(to).is_none() => {
-                // Without a replica, this node cannot redirect the sender to the leader.
+                // Tell the sender that this node has no replica, and so cannot redirect it to the leader.
                 self.directory.tell(from, Kind::NoReplica(NoReplica { group: to }));
             }
             Port::QUEUE | Port::METADATA => self.directory.deliver(to, Inbound::batch(from, payload)),

@@ -23,9 +23,9 @@ use warren_core::auth::{Algorithm, LoginAttempt, PasswordHash};
 
 /// The size of the cache of verified passwords. The oldest are evicted first.
 const KNOWN_MAX: usize = 10_000;
-/// A refusal takes this many times as long as a check.
+/// Refusing a login takes this many times as long as a password check.
 const REFUSAL_FACTOR: u32 = 3;
-/// The assumed duration of a check until one has been measured.
+/// The assumed duration of a password check until one has been measured.
 const CHECK_TIME: Duration = Duration::from_millis(20);
 /// Logins wait in one line per address and user. When there are this many lines, the empty ones are removed.
 const LINES_KEPT: usize = 1_024;
@@ -46,7 +46,7 @@ type Line = tokio::sync::Mutex<()>;
 struct State {
     /// For each password that was right: the salted SHA-256 digest of the user's password hash and the password.
     known: FxHashSet<[u8; 32]>,
-    /// The same digests, oldest first.
+    /// The digests of the verified passwords in `known`, oldest first, for eviction.
     order: VecDeque<[u8; 32]>,
     lines: FxHashMap<(IpAddr, String), Weak<Line>>,
     /// How long the last check took.

@@ -57,7 +57,7 @@ fn step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
 }
 
 impl Reserve {
-    /// The reserve in this directory, which must exist.
+    /// Describes the reserve file of `data_dir`. The directory must exist.
     pub fn of(data_dir: &Path) -> Self {
         // An in-memory file system gets no reserve, because the file would use up memory.
         let bytes = match host::disk_bytes(data_dir) {

@@ -37,7 +37,7 @@ impl Capabilities {
 /// consumers without a prefetch limit or with automatic acknowledgement.
 #[derive(Clone, Copy, Debug)]
 struct Unwritten {
-    /// Position of its last byte, counted from the connection's first byte.
+    /// The position of the message's last byte in the output, counted from the connection's first byte.
     end: u64,
     receipt: Receipt,
 }
@@ -102,13 +102,13 @@ impl Client {
         self.written_bytes + self.output.len() as u64
     }
 
-    /// To be called after a delivery was put into the output and its queue must be told when it is written.
+    /// Remembers the delivery that was just put into the output, so that its queue is told when it is written.
     pub(crate) fn track_delivery(&mut self, receipt: Receipt) {
         let end = self.output_end();
         self.unwritten_deliveries.push_back(Unwritten { end, receipt });
     }
 
-    /// To be called after a direct reply was put into the output.
+    /// Keeps the direct reply that was just put into the output counted as unread until it is written.
     pub(crate) fn track_reply(&mut self, guard: CountGuard) {
         self.unwritten_replies.push_back((self.output_end(), guard));
     }

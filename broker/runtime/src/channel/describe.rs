@@ -11,7 +11,7 @@ pub struct ChannelInfo {
     pub messages_unacknowledged: u64,
     /// Number of publishes that were not confirmed yet.
     pub messages_unconfirmed: u64,
-    /// Whether it is in confirm mode.
+    /// Whether the channel is in confirm mode.
     pub confirm: bool,
     /// Number of messages and of settlements in the open transaction. `None`: not in transaction mode.
     pub transaction: Option<(u64, u64)>,

@@ -13,7 +13,7 @@ use crate::session::Session;
 impl Channel {
     pub(super) fn set_prefetch(&mut self, client: &mut Client, count: u16, global: bool) {
         if !global {
-            // Applies to each consumer that starts later.
+            // Without `global`, the prefetch limit applies to each consumer that starts later.
             self.prefetch = count;
         } else {
             for consumer in self.set_limit(&client.session, count) {
@@ -48,13 +48,13 @@ impl Channel {
         Some(allowance)
     }
 
-    /// The consumer's queue has more messages for it than its allowance permits.
+    /// Handles a queue's report that it has more messages for the consumer than the allowance permits.
     pub(crate) fn on_backlog(&mut self, client: &mut Client, consumer: u32) {
         self.window.on_backlog(consumer);
         self.schedule_rebalance(client);
     }
 
-    /// The consumer's queue has applied its last allowance, or was deleted or has not answered.
+    /// Ends the wait for the consumer's queue to apply an allowance: it has done so, was deleted or has not answered.
     pub(super) fn on_allowance_applied(&mut self, client: &mut Client, consumer: u32) {
         self.window.on_applied(consumer);
         self.schedule_rebalance(client);

@@ -99,7 +99,7 @@ impl Message {
         body.freeze()
     }
 
-    /// A copy in memory of its own. Slices of the read buffer would keep the whole buffer in memory as long as the
+    /// Copies the message out of the read buffer. Slices would keep the whole buffer in memory as long as the
     /// transaction is open.
     fn detach(&self) -> Self {
         let body = self.whole_body();

@@ -29,9 +29,9 @@ pub(super) struct Transaction {
     messages: Vec<Routed>,
     /// The uncommitted settlements with their delivery tags, in order of arrival.
     settlements: Vec<(Settlement, u64, UnackedMessage)>,
-    /// The messages' part of [`Client::transaction_bytes`].
+    /// The bytes that this transaction's messages add to the connection's total, [`Client::transaction_bytes`].
     bytes: usize,
-    /// Set between tx.commit and its answer.
+    /// The commit in progress, between tx.commit and its answer.
     commit: Option<Commit>,
     /// The last sequence number that was given to a publish or settlement of a commit.
     last_number: u64,
@@ -55,7 +55,7 @@ impl Transaction {
     pub(super) fn publish(&mut self, client: &mut Client, routed: Routed) -> Result<(), Fault> {
         let message = &routed.message;
         let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
-        // The commit copies a direct reply for all its requesters at once.
+        // A direct reply counts once per requester, because the commit copies it for all of them at once.
         let cost = len * routed.targets.requesters.len().max(1) + size_of_val(&*routed.targets.groups);
         let (size, max) = (
             client.transaction_bytes.saturating_add(cost),
@@ -81,8 +81,8 @@ impl Transaction {
         self.settlements.push((outcome, tag, message));
     }
 
-    /// A part of the commit is being sent to this number of queues. Returns the sequence number under which they
-    /// confirm it.
+    /// Records that a publish or settlement of the commit awaits answers from this many queues. Returns the sequence
+    /// number under which they confirm it.
     pub(super) fn expect_answers(&mut self, queues: u32) -> u64 {
         if let Some(commit) = &mut self.commit {
             commit.missing += u64::from(queues);
@@ -91,7 +91,8 @@ impl Transaction {
         self.last_number
     }
 
-    /// A queue has confirmed (`taken`) or refused the parts with these sequence numbers.
+    /// Records that a queue has confirmed (`taken`) or refused the publishes or settlements with these sequence
+    /// numbers.
     pub(super) fn answered(&mut self, range: NumberRange, taken: bool) {
         if let Some(commit) = &mut self.commit {
             commit.missing = commit.missing.saturating_sub(u64::from(range.len));
@@ -99,7 +100,8 @@ impl Transaction {
         }
     }
 
-    /// A queue has ended before it confirmed the parts with these sequence numbers. Its settlements no longer matter.
+    /// Records that a queue has ended before it confirmed the publishes or settlements with these sequence numbers. The
+    /// settlements no longer matter.
     pub(super) fn lost(&mut self, range: NumberRange) {
         let Some(commit) = &mut self.commit else { return };
         for number in range.numbers() {
@@ -123,7 +125,7 @@ fn not_transactional() -> Fault {
 }
 
 impl Channel {
-    /// tx.select
+    /// Handles tx.select: puts the channel into transaction mode.
     pub(super) fn select_transaction(&mut self, client: &mut Client) -> Result<(), Fault> {
         if self.ledger.is_confirming() {
             let text = "cannot switch from confirm to tx mode";
@@ -146,7 +148,8 @@ impl Channel {
         let catalog = client.session.catalog();
         for routed in &mut messages {
             let groups = &mut routed.targets.groups;
-            // A deleted queue would never confirm. A message that has lost all its queues is not returned: it was routed.
+            // Skip deleted queues, which would never confirm. A message that has lost all its queues is not returned to
+            // the publisher, because it was routed.
             let exists = |group: &u64| catalog.queue_by_group(*group).is_some();
             if !groups.iter().all(exists) {
                 *groups = groups.iter().copied().filter(exists).collect();
@@ -180,7 +183,7 @@ impl Channel {
         self.finish_commit(client).transpose().map(|_| ())
     }
 
-    /// tx.rollback
+    /// Handles tx.rollback: drops the held publishes and makes the settled deliveries unsettled again.
     pub(super) fn roll_back(&mut self, client: &mut Client) -> Result<(), Fault> {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         transaction.take_messages(client);

@@ -30,12 +30,12 @@ pub(crate) enum Reply {
     None,
     /// Reply with this method.
     Method(Method),
-    /// Reply with the method that belongs to the [`Answer`].
+    /// Build the reply method from the session's [`Answer`] to the request.
     ByAnswer,
 }
 
 impl Reply {
-    /// Replies with the method that belongs to the [`Answer`], unless the client has set no-wait.
+    /// Builds the reply from the session's [`Answer`] to the request, or sends none if the client has set no-wait.
     pub(super) fn unless(no_wait: bool) -> Self {
         if no_wait { Self::None } else { Self::ByAnswer }
     }
@@ -144,7 +144,8 @@ impl Channel {
         Ok(())
     }
 
-    /// All connections of this node have read what their clients had sent. See [`crate::session::catch_up`].
+    /// Continues a waiting basic.get once all connections of this node have read what their clients had sent. See
+    /// [`crate::session::catch_up`].
     pub(crate) fn on_caught_up(&mut self, client: &mut Client) {
         if let Some((operation, reply)) = self.take_operation() {
             let progress = client.session.on_caught_up(self.id, operation);

@@ -55,7 +55,7 @@ impl Share {
 pub(super) struct Window {
     /// The channel-wide limit; 0: none.
     limit: u16,
-    /// By consumer id.
+    /// Each consumer's share of the limit, by consumer id.
     shares: BTreeMap<u32, Share>,
     /// Number of unsettled messages from consumers that have ended. They count towards the limit.
     unacked_of_ended: u32,
@@ -143,7 +143,7 @@ impl Window {
         }
     }
 
-    /// The consumer's queue has more messages for it than its allowance permits.
+    /// Records that the consumer's queue has more messages for it than its allowance permits.
     pub(super) fn on_backlog(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             share.has_backlog = true;
@@ -151,7 +151,7 @@ impl Window {
         }
     }
 
-    /// The queue has applied an allowance, or was deleted or has not answered.
+    /// Ends the wait for the consumer's queue to apply an allowance: it has done so, was deleted or has not answered.
     pub(super) fn on_applied(&mut self, id: u32) {
         let Some(share) = self.shares.get_mut(&id) else { return };
         share.unanswered = share.unanswered.saturating_sub(1);
@@ -219,7 +219,7 @@ impl Window {
             share.allowance = share.allowance.min(capacity);
         }
         let allowed: u64 = self.shares.values().map(|share| u64::from(share.allowance)).sum();
-        // Cannot saturate: each allowance has at most 16 bits now.
+        // The conversion to `u32` cannot saturate: each allowance has at most 16 bits now.
         let mut excess = u32::try_from(allowed.saturating_sub(u64::from(capacity))).unwrap_or(u32::MAX);
         // Takes unused allowance first, then what exceeds the fair share, then anything.
         excess -= self.reclaim(excess, |share| share.unacked.min(share.allowance));

@@ -109,13 +109,13 @@ pub struct ConnectionActor {
     started: Instant,
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
-    /// Held until the client has logged in.
+    /// The connection's slot among those that have not authenticated yet. Released when the client has logged in.
     ticket: Option<Ticket>,
     /// The socket's send buffer is full, and a future waits until it has room.
     awaits_writable: bool,
-    /// [`EndTurn`] is in the mailbox.
+    /// Whether an [`EndTurn`] message is already in the mailbox.
     is_end_scheduled: bool,
-    /// Timers for channels that wait for another node's answer about a requester.
+    /// Timeouts of channels that have asked another node whether a direct reply-to requester exists.
     reply_timers: FxHashMap<ChannelId, SpawnHandle>,
 }
 
@@ -396,7 +396,7 @@ impl Shell for ConnectionActor {
                     context.spawn(work.into_actor(self).map(move |count, actor, context| {
                         actor.contained(context, |actor, context| {
                             actor.begin(context).on_other_counts(channel, count);
-                            // Handles what was received meanwhile.
+                            // Handle the input that was buffered while the connection waited for this result.
                             actor.core.on_input(&mut actor.input, 0);
                         });
                     }));
@@ -407,7 +407,7 @@ impl Shell for ConnectionActor {
                     context.spawn(work.map(|is_right, actor, context| {
                         actor.contained(context, |actor, context| {
                             actor.begin(context).on_password_checked(is_right);
-                            // Handles what was received meanwhile.
+                            // Handle the input that was buffered while the connection waited for this result.
                             actor.core.on_input(&mut actor.input, 0);
                         });
                     }));
@@ -439,7 +439,7 @@ impl Shell for ConnectionActor {
                     let work = async move { metadata.submit(Change::SessionEnded { session }).await }.into_actor(self);
                     context.spawn(work.map(|outcome, actor, context| {
                         if let Err(error) = outcome {
-                            // The periodic search for orphaned queues deletes them later.
+                            // A warning is enough: the periodic search for orphans deletes the exclusive queues later.
                             tracing::warn!(%error, "exclusive queues of an ended connection remain for a while");
                         }
                         actor.begin(context).on_session_ended();
@@ -523,7 +523,8 @@ impl StreamHandler<()> for ConnectionActor {
         });
     }
 
-    /// The socket is closed, but the session may not have ended yet. By default the actor would stop here.
+    /// Keeps the actor running after the socket has closed, because the session may not have ended yet. By default the
+    /// actor would stop here.
     fn finished(&mut self, _context: &mut Context<Self>) {}
 }
 

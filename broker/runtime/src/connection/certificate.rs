@@ -10,7 +10,7 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::time::Time;
 
-/// commonName, X.520.
+/// The object identifier of the commonName attribute (X.520).
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
 /// The contents of a certificate.
@@ -20,7 +20,7 @@ pub struct Certificate {
     pub subject: String,
     /// The distinguished name of its issuer.
     pub issuer: String,
-    /// `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    /// The validity period, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub validity: String,
     /// End of the validity, in seconds since 1970.
     pub valid_until: u64,

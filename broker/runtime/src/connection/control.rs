@@ -35,7 +35,7 @@ impl Connection {
         }
     }
 
-    /// A frame on channel 0.
+    /// Handles a frame on channel 0.
     pub(super) fn on_control_frame(&mut self, frame: &Frame) {
         if frame.kind != Kind::Method {
             let fault = Fault::new(

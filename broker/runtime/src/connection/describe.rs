@@ -12,7 +12,6 @@ use crate::channel::ChannelInfo;
 /// A connection and its channels.
 #[derive(Clone, Debug)]
 pub struct Description {
-    /// The connection.
     pub connection: ConnectionInfo,
     /// Its channels, ordered by number.
     pub channels: Vec<ChannelInfo>,
@@ -23,13 +22,13 @@ pub struct Description {
 pub struct ConnectionInfo {
     /// Identifies the connection in the cluster.
     pub session: SessionId,
-    /// `peer -> local`.
+    /// The connection's name, made of its two addresses: `peer -> local`.
     pub name: String,
-    /// The node that it is connected to.
+    /// The node that the client is connected to.
     pub node: String,
-    /// Empty before login.
+    /// The user that the client logged in as; empty before login.
     pub user: UserName,
-    /// Empty before connection.open.
+    /// The client's virtual host; empty before connection.open.
     pub vhost: VhostName,
     /// The client's address.
     pub peer: SocketAddr,
@@ -43,7 +42,7 @@ pub struct ConnectionInfo {
     pub protocol: &'static str,
     /// The SASL mechanism that was used.
     pub auth_mechanism: &'static str,
-    /// `None`: without TLS.
+    /// The result of the TLS handshake; `None` without TLS.
     pub tls: Option<TlsInfo>,
     /// Heartbeat interval in seconds; 0: no heartbeats.
     pub timeout_s: u16,
@@ -71,6 +70,6 @@ pub struct ConnectionInfo {
     pub memory: u64,
     /// Whether the socket is being read. If not, the client has exceeded a limit and is being slowed down.
     pub reading: bool,
-    /// In milliseconds since 1970.
+    /// When the client connected, in milliseconds since 1970.
     pub connected_at_ms: u64,
 }

@@ -27,7 +27,8 @@ impl Connection {
         for channel in self.channels.values() {
             self.client.session.tally.end_channel(channel.tally());
         }
-        // Each queue releases the session's messages and consumers when it is told that the session has ended.
+        // The channels can simply be dropped: each queue releases the session's messages and consumers when it is told
+        // that the session has ended.
         self.channels.clear();
         self.client.session.consumers.clear();
         self.client.unfinished_bytes = 0;
@@ -43,7 +44,7 @@ impl Connection {
         }
     }
 
-    /// The exclusive queues were deleted, or the metadata group did not answer.
+    /// Completes the session's end, once its exclusive queues are deleted or the metadata group has failed to answer.
     pub fn on_session_ended(&mut self) {
         if let Ending::Deleting { .. } = self.ending {
             self.finish_session();

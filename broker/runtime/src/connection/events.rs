@@ -129,7 +129,8 @@ impl Connection {
         }
     }
 
-    /// All connections of the node have read their input, as [`Effect::CatchUp`](super::Effect::CatchUp) has asked for.
+    /// Continues a channel's basic.get once all connections of the node have read their input, as
+    /// [`Effect::CatchUp`](super::Effect::CatchUp) has asked for.
     pub fn on_caught_up(&mut self, id: ChannelId) {
         if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
             channel.on_caught_up(&mut self.client);

@@ -73,7 +73,8 @@ impl Connection {
         }
         self.unread.set(bytes);
         let is_stalled = now_ms >= self.unread_since_ms.max(self.written_ms) + SEND_TIMEOUT_MS;
-        // Answers to basic.get cannot wait in the log, so they can take the node far beyond its limit.
+        // Freeing memory is urgent when the node is far beyond its limit. Answers to basic.get can cause that, because
+        // they cannot wait in the log.
         let is_urgent = self.unread.is_node_above(2) && self.unread.exceeded_limit().is_some();
         if is_urgent || (is_stalled && self.unread.share().is_some_and(|share| bytes >= share)) {
             let (peer, limit) = (self.addresses.peer, "limits.client_memory_max");

@@ -28,7 +28,7 @@ pub(super) struct Requests {
     started: Vec<(u16, u64)>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,
-    /// The channel that was just taken from `waiting`.
+    /// The channel whose request may start next, because it was just taken from `waiting`.
     next: Option<u16>,
 }
 

@@ -49,7 +49,7 @@ pub trait Shell {
         core.end_turn(leaders);
         self.perform(io);
         self.write(io);
-        // Written deliveries may have added settlements or credit for queues.
+        // Flush again: writing deliveries to the socket may have added settlements or credit for queues.
         let (core, leaders) = self.parts();
         core.flush(leaders);
         self.perform(io);

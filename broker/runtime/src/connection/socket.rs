@@ -152,7 +152,7 @@ impl Stream for Readiness {
             State::Ended => return Poll::Ready(None),
         }
         if self.next_turn.is_none() {
-            // An error is reported by the next read.
+            // A socket error counts as readiness here, because the next read reports it.
             if !has_work && self.socket.poll_read_ready(context).is_pending() {
                 self.yielded = false;
                 self.gate.waker.replace(Some(context.waker().clone()));
@@ -219,7 +219,7 @@ mod tests {
                 while socket.try_read(&mut [0; 2]).is_err() {
                     ready.next().await.expect("the gate is open");
                 }
-                // The runtime waits for a socket only after a read has found it empty.
+                // Read the socket until it is empty: only then does the runtime wait for it again.
                 assert!(socket.try_read(&mut [0; 2]).is_err());
             }
             turns.get()

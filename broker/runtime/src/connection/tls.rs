@@ -40,11 +40,11 @@ pub(super) struct Tls {
 /// The result of the TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsInfo {
-    /// `tlsv1.2` or `tlsv1.3`.
+    /// The negotiated TLS version: `tlsv1.2` or `tlsv1.3`.
     pub protocol: &'static str,
-    /// `any` if the cipher suite does not determine it.
+    /// The key exchange algorithm; `any` if the cipher suite does not determine it.
     pub key_exchange: &'static str,
-    /// For example `aes_256_gcm`.
+    /// The negotiated cipher, for example `aes_256_gcm`.
     pub cipher: &'static str,
     /// The client's verified certificate, if it has presented one.
     pub peer: Option<Certificate>,
@@ -125,7 +125,7 @@ impl Tls {
     /// Closes this side of the TLS session, if the socket accepts the message without blocking.
     pub(super) fn close(&mut self, socket: &TcpStream) {
         self.session.send_close_notify();
-        // A client that no longer reads will not get the message.
+        // A failed write is ignored: a client that no longer reads does not get the TLS close notification.
         let _unsent = self.flush(socket);
     }
 

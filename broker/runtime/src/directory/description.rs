@@ -9,15 +9,15 @@ use warren_proto::record::SessionId;
 /// A queue's replica as operators see it.
 #[derive(Clone, Debug, Default)]
 pub struct Description {
-    /// The group.
+    /// The queue's group id.
     pub group: GroupId,
-    /// The describing node.
+    /// The node that has this replica.
     pub node: NodeId,
     /// `leader`, `follower` or `candidate`.
     pub role: &'static str,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The Raft figures; none for a transient queue.
+    /// The replica's Raft status; `None` for a transient queue.
     pub raft: Option<Status>,
     /// The voters of its group, as this replica knows them; none for a transient queue.
     pub voters: Vec<NodeId>,
@@ -25,13 +25,13 @@ pub struct Description {
     pub learners: Vec<NodeId>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     pub may_have_lost_log: bool,
-    /// See [`warren_cluster::group::GroupCore::is_pair`].
+    /// Whether the group has two voters, and no third one can have been added without this replica's knowledge.
     pub is_pair: bool,
-    /// See [`warren_cluster::group::GroupCore::recovery_epoch`].
+    /// The epoch of the group's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// Voters that could lead at once, as the leader sees them.
     pub caught_up_voters: Vec<NodeId>,
-    /// Figures of the queue machine.
+    /// The statistics of the queue's state machine.
     pub stats: Stats,
     /// The queue's consumers.
     pub consumers: Vec<ConsumerDescription>,

@@ -45,16 +45,16 @@ pub enum Inbound {
     Resync(queue::Resync),
     /// A node's incarnation has certainly ended.
     RunEnded {
-        /// The node.
+        /// The node whose incarnation has ended.
         node: NodeId,
-        /// All its incarnations up to this one have ended.
+        /// The node's latest ended incarnation. All earlier ones have ended too.
         incarnation: u64,
     },
-    /// Messages to and from that node may have been lost.
+    /// Messages to and from the given node may have been lost.
     LinkReset(NodeId),
-    /// The link to that node has room again.
+    /// The link to the given node has room again.
     LinkWritable(NodeId),
-    /// That node asks who the leader is.
+    /// The given node asks who leads the group.
     LeaderQuery(NodeId),
     /// The queue's settings changed.
     Configured(Arc<Queue>),
@@ -91,7 +91,7 @@ pub enum Inbound {
     },
     /// Show messages to an operator. Only the leader answers.
     Browse {
-        /// Where to begin.
+        /// The position in the queue at which browsing begins.
         from: BrowseFrom,
         /// Receives one part of the messages.
         answer: oneshot::Sender<BrowsedPart>,

@@ -71,7 +71,7 @@ impl Directory {
         }
     }
 
-    /// Another node has a reply for a requester here.
+    /// Delivers a direct reply from another node to its requester on this node.
     pub fn reply_arrived(&self, message: &DirectReply) {
         let Some(token) = Token::parse(&message.queue) else {
             return;

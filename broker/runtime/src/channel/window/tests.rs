@@ -11,9 +11,9 @@ struct Queue {
     allowance: u32,
     unsettled: u32,
     has_reported: bool,
-    /// In transit from the channel: a new allowance, or `None` for a settled message.
+    /// Commands in transit from the channel to the queue: a new allowance, or `None` for a settled message.
     commands: VecDeque<Option<u32>>,
-    /// In transit to the channel.
+    /// Events in transit from the queue to the channel.
     events: VecDeque<Event>,
 }
 

@@ -275,7 +275,7 @@ fn replies_are_only_sent_to_incarnations_that_may_be_alive() {
     let name = with_other_node(&mut broker);
     for (name, is_sent) in [
         (name, true),
-        // A later incarnation that the metadata do not contain yet.
+        // A requester on a later incarnation of the other node, which the metadata do not contain yet.
         (name_of_incarnation(2, 8), true),
         (name_of_incarnation(2, 6), false),
         (name_of_incarnation(3, 1), false),

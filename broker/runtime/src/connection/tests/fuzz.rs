@@ -39,7 +39,7 @@ const CLIENTS: usize = 3;
 const CHANNELS: u16 = 3;
 /// Delivery tags below this number are relative: 0 is the last delivery, 1 the one before.
 const RELATIVE_TAGS: u64 = 4;
-/// Names that are listed several times are chosen more often.
+/// The queue names to draw from. Those that are listed several times are chosen more often.
 const QUEUES: [&str; 12] = [
     "q",
     "q",

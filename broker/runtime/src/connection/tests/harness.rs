@@ -190,7 +190,7 @@ pub(super) struct Broker {
     /// Direct replies in transit. [`Broker::deliver_replies`] delivers them.
     pub(super) sent_replies: Vec<Reply>,
     pub(super) counts: Arc<ConnectionCounts>,
-    /// The counts of the other nodes.
+    /// The connection and channel counts that the other nodes report.
     pub(super) other_nodes: LimitUsage,
     /// A client and a queue to which it has published a message that the broker has not read yet.
     pub(super) unread: Option<(usize, String)>,

@@ -44,7 +44,7 @@ mod tests;
 /// The state of a group on this node. A group that is gone has no state.
 #[derive(Clone, Debug)]
 pub enum State {
-    /// Its actor was started.
+    /// The replica's actor was started.
     Running {
         /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
         /// not affect it.
@@ -81,12 +81,12 @@ pub struct Stored {
     pub recovery_epoch: u64,
 }
 
-/// What happens to a group.
+/// An input to [`Replicas`]: a metadata change, or the completed deletion of a replica's data.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The metadata report the queue's placement. The queue may be new, and the placement may be unchanged.
     Placed {
-        /// The queue.
+        /// The queue's metadata, including its placement.
         queue: Arc<Queue>,
         /// The state of the queue's replica in this node's store, if there is one.
         stored: Option<Stored>,
@@ -214,7 +214,7 @@ impl Replicas {
                     false => Next::Nothing,
                 };
             }
-            // Group ids are never reused.
+            // Group ids are never reused, so a placement of a deleted queue can be ignored.
             Some(State::Deleting) => {}
         }
     }

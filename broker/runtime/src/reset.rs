@@ -20,7 +20,7 @@ use crate::stage::Stage;
 
 /// The name of the marker file for a pending reset.
 const MARK: &str = "reset";
-/// This file exists from a reset until the node is a member of a cluster again.
+/// The name of the marker file that exists from a reset until the node is in a cluster again.
 pub const BLANK: &str = "blank";
 
 /// Deletes a node's data. The incarnation stays, because the next one must be greater.
@@ -32,7 +32,7 @@ pub fn empty(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Makes the next start delete the node's data.
 pub fn mark(data_dir: &Path) -> anyhow::Result<()> {
-    // Two threads may learn at the same time that the node has left its cluster.
+    // Serializes writes of the marker: two threads may learn at the same time that the node has left its cluster.
     static MARKING: Mutex<()> = Mutex::new(());
     let _alone = MARKING.lock().unwrap_or_else(PoisonError::into_inner);
     let path = data_dir.join(MARK);

@@ -131,7 +131,7 @@ pub struct Consumer {
     reported: u64,
     /// The size of the largest message sent to the client.
     largest: u64,
-    /// Its estimated memory.
+    /// The consumer's estimated memory, in bytes.
     bytes: usize,
 }
 
@@ -207,7 +207,7 @@ impl Consumers {
     }
 }
 
-/// One client's use of the broker. See the module's documentation.
+/// One client's protocol-independent state: its user, vhost, consumers and the queues that it uses.
 pub struct Session {
     pub limits: Arc<Limits>,
     pub(crate) id: SessionId,
@@ -339,7 +339,7 @@ impl Session {
         self.effects.push(Effect::Submit(channel, Box::new(change)));
     }
 
-    /// A delivery was written to the client. Its queue may send more.
+    /// Records that a delivery was written to the client: settles it if it needs no ack, and gives its queue credit.
     pub fn delivered(&mut self, receipt: Receipt) {
         let Receipt {
             consumer,

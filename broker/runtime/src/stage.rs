@@ -27,7 +27,7 @@ const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 /// Whether this process has served clients. Later errors are not reported as a failure of the operator's start command.
 static SETTLED: AtomicBool = AtomicBool::new(false);
 
-/// The node serves clients now.
+/// Records that the node serves clients, so that later errors do not count as a failed start command.
 pub fn settle() {
     SETTLED.store(true, Ordering::Relaxed);
 }
@@ -61,7 +61,7 @@ impl Stage {
         std::env::var_os(VARIABLE).is_some() && !SETTLED.load(Ordering::Relaxed)
     }
 
-    /// Restarts this process in that stage. Returns only if that fails.
+    /// Restarts this process in the stage `self`. Returns only if that fails.
     pub fn enter(&self) -> io::Error {
         match serde_json::to_string(self) {
             Ok(told) => this_process().env(VARIABLE, told).exec(),

@@ -122,7 +122,7 @@ impl Handler<Inbound> for QueueActor {
 impl Handler<SessionEvent> for QueueActor {
     type Result = ();
 
-    /// An event for the session through which the queue sends its dead letters.
+    /// Handles an event for the session through which the queue sends its dead letters.
     fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
         let result = self.replica.handle_dead_letter_event(event, now_ms());
         self.after(result, ctx);

@@ -37,7 +37,7 @@ mod outgoing;
 /// one call of [`DeadLetterPublisher::work`].
 const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
-/// When to send a dead letter again that a target has refused, or that had no target.
+/// How long to wait before sending a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
 /// The shortest time between two log lines about dead-letter cycles.
 const CYCLE_LOG_MS: u64 = 60_000;
@@ -227,7 +227,7 @@ impl DeadLetterPublisher {
         let at_least_once = self.is_at_least_once();
         let queue = Arc::clone(&self.queue);
         let Some(session) = &mut self.session else { return };
-        // A policy has removed the dead-letter exchange in the meantime.
+        // A policy has removed the dead-letter exchange in the meantime, so the dead letter is not sent.
         let Some(exchange) = &queue.settings.dead_letter_exchange else {
             return session.delivered.push(id);
         };
@@ -349,7 +349,7 @@ impl DeadLetterPublisher {
                 session.handle_notices(&mut notices, Some(group), now_ms);
                 session.notices = notices;
             }
-            // The session belongs to no user.
+            // The dead-letter session belongs to no user, so it ignores deletions of users and vhosts.
             SessionEvent::Deleted(_) => {}
             // The cluster has counted this node as dead and ended its sessions.
             SessionEvent::Close { .. } => session.is_lost = true,

@@ -104,7 +104,7 @@ impl Outbox {
             Effect::SessionEnded { session } => self.directory.end_applied(self.group, session),
             Effect::QueueEnded => self.has_ended = true,
             _ => {
-                // A message that a basic.get returns may be deleted right afterwards.
+                // A message that a basic.get returns may be deleted right afterwards, so it must be read now.
                 let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
                 self.add_to_session(effect, term, is_kept, payload);
             }
@@ -116,7 +116,8 @@ impl Outbox {
         self.add_to_session(effect, term, true, payload);
     }
 
-    /// `is_kept` says whether the message will still be in the log later.
+    /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept` says whether the
+    /// message will still be in the log later.
     fn add_to_session(
         &mut self,
         effect: Effect,
@@ -188,7 +189,8 @@ impl Outbox {
         self.local_bytes > LOCAL_BURST_BYTES
     }
 
-    /// Must be called once other actors have had their turn.
+    /// Allows the next burst of deliveries to sessions of this node. Must be called once other actors have had their
+    /// turn.
     pub(super) fn end_pause(&mut self) {
         self.local_bytes = 0;
     }

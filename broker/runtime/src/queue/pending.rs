@@ -25,9 +25,9 @@ type BatchId = (SessionId, u64);
 
 #[derive(Default)]
 pub(super) struct PendingBatches {
-    /// Settlements, starts and ends of consumers, system commands.
+    /// The batches that go first: settlements, starts and ends of consumers, system commands.
     urgent: VecDeque<Bytes>,
-    /// Publishes, and what their sessions have sent after them.
+    /// The batches that can be throttled: publishes, and what their sessions have sent after them.
     bulk: VecDeque<Bytes>,
     /// How many batches at the front of `bulk` are not throttled, because a command behind them reads ready messages.
     unthrottled: usize,

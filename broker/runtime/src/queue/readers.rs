@@ -125,7 +125,7 @@ impl DecodedEntry {
     }
 }
 
-/// A session and its number for the consumer.
+/// Identifies a reader: its session, and its consumer id in that session.
 type Key = (SessionId, u32);
 
 /// A stream's consumers on the leader, with their positions and credit.
@@ -143,7 +143,7 @@ pub(super) struct Readers {
     /// The bytes that were read until `read_ms`, minus the allowance for the time that has passed since then.
     read: usize,
     read_ms: u64,
-    /// The stream's next offset at the time of the last call.
+    /// The stream's next offset at the last call of [`Readers::work`], to detect new messages.
     known_next: u64,
 }
 
@@ -301,7 +301,7 @@ impl Readers {
             } else {
                 reader.not_before_ms = 0;
             }
-            // An entry without matching messages also costs something.
+            // An entry without matching messages also counts against the read budget.
             self.read += MESSAGE_COST;
             while reader.position < end && reader.has_credit() && sent < READER_BYTES {
                 let nth = usize::try_from(reader.position - cursor.first).unwrap_or(usize::MAX);

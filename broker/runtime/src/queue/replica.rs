@@ -96,7 +96,7 @@ pub struct QueueReplica {
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
-    /// `None` if reports leave out the head message's timestamp.
+    /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
 }
@@ -237,7 +237,7 @@ impl QueueReplica {
             Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::RunEnded { node, incarnation } => {
-                // A replica that becomes the leader later finds these sessions in `check_sessions`.
+                // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
                 if self.role == Role::Leader {
                     self.end_sessions_of(node, incarnation);
                 }
@@ -292,7 +292,7 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
+    /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         self.shell.handle(Event::Tick);
         self.drive(now_ms)
@@ -334,8 +334,8 @@ impl QueueReplica {
         Some((deadline, check_ms))
     }
 
-    /// Must be called at the times that [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's
-    /// deadline has passed and no entry was requested for it yet.
+    /// Does the work that waited for the queue's timer. Must be called at the times that [`QueueReplica::next_wake`]
+    /// returns. `is_due` says whether the machine's deadline has passed and no entry was requested for it yet.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
         self.outbox.end_pause();
         if is_due && self.role == Role::Leader {
@@ -389,7 +389,8 @@ impl QueueReplica {
         self.queue.group
     }
 
-    /// Does everything that is possible now. Must be called after each message, tick or timer.
+    /// Proposes waiting commands, performs effects, sends dead letters and reports statistics. Must be called after
+    /// each message, tick or timer.
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
         self.transfer_leadership(now_ms);
         self.report_unreachable_nodes(now_ms);
@@ -448,7 +449,7 @@ impl QueueReplica {
         }
     }
 
-    /// Sends what full links had delayed.
+    /// Sends the replies and deliveries that were deferred because a link was full.
     fn send_deferred(&mut self) -> Result<(), Error> {
         if !self.outbox.can_send_deferred() {
             return Ok(());
@@ -517,7 +518,7 @@ impl QueueReplica {
                     self.pending.put_back(entry);
                     break;
                 }
-                // The sessions send these batches again to the next leader.
+                // The batches can be dropped: their sessions resend them to the next leader.
                 Err(ProposeError::NotLeader) => {
                     self.pending.clear();
                     break;
@@ -529,7 +530,7 @@ impl QueueReplica {
             _ if self.pending.is_empty() => None,
             true => Some(now_ms + self.pending.throttle_ms()),
             false if now_ms < interval_ends_ms => Some(interval_ends_ms),
-            // The next commit, or the return of a peer, lets the leader go on.
+            // No timer is needed: the next commit, or the return of a peer, triggers the next proposal.
             false => None,
         };
     }
@@ -593,7 +594,7 @@ impl QueueReplica {
             }
             Role::Elected => {}
             Role::Follower => {
-                // The sessions send these batches again to the next leader.
+                // The waiting batches can be dropped: their sessions resend them to the next leader.
                 self.pending.clear();
                 if leader != Some(self.io.node) {
                     self.directory.leader_is(self.group(), self.leader_epoch(term), leader);
@@ -669,7 +670,7 @@ impl QueueReplica {
     /// Ends all sessions of the processes of `node` up to `incarnation`.
     fn end_sessions_of(&mut self, node: NodeId, incarnation: u64) {
         let has_ended = |session: SessionId| session.node == node && session.incarnation <= incarnation;
-        // Batches that are not applied yet could still create such a session.
+        // Batches that are not applied yet could still create a session of an ended process.
         let is_busy = !self.pending.is_empty() || self.shell.core().in_flight() > 0;
         if is_busy || self.shell.core().machine().sessions().any(has_ended) {
             self.pending.push(system(&Command::NodeDown { node, incarnation }));
@@ -741,7 +742,7 @@ impl QueueReplica {
             tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
             return;
         }
-        // A late batch from an ended process would create a session that nobody ends.
+        // Drop a late batch from an ended process: it would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;
         }
@@ -776,7 +777,7 @@ impl QueueReplica {
     fn resync(&mut self, request: queue::Resync) -> Result<(), Error> {
         if self.role != Role::Leader {
             if self.role == Role::Follower {
-                // The session may have nothing else to send, and so no other way to find the leader.
+                // Tell the session who leads: it may have nothing else to send, and so no other way to find out.
                 self.tell_leader(request.node);
             }
             // Only a session's latest request needs an answer.

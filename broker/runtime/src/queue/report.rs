@@ -7,7 +7,7 @@ use warren_core::queue::machine::{LogRef, QueueMachine};
 
 use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
 
-/// The values that the state machine does not know.
+/// The queue statistics that come from the replica and not from its state machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplicaStats {
     /// Deliveries to consumers of a stream since this replica started.
@@ -18,7 +18,7 @@ pub(crate) struct ReplicaStats {
     /// Messages read from disk since this replica started.
     pub(crate) disk_reads: u64,
     pub(crate) head_timestamp: Option<u64>,
-    /// `None` for a transient queue.
+    /// The status of the Raft group; `None` for a transient queue.
     pub(crate) raft: Option<Status>,
 }
 

@@ -30,10 +30,10 @@ use crate::metadata::client::MetadataClient;
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
 const CRASHES_MAX: usize = 3;
-/// See [`CRASHES_MAX`].
+/// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
 const CRASHES_WITHIN_MS: u64 = 60_000;
 
-/// What a replica needs, whenever it is opened.
+/// The node's services and options that are needed to open or reopen a replica.
 #[derive(Clone)]
 pub struct Environment {
     /// Locates queues, sessions and leaders.
@@ -68,7 +68,7 @@ pub struct SupervisedReplica {
     restarts: u64,
     /// Whether the other nodes were told that the replica stays down.
     is_announced: bool,
-    /// See [`SupervisedReplica::with_head_timestamp`].
+    /// Whether the leader's statistics include the timestamp of the queue's head message.
     reports_head_timestamp: bool,
 }
 
@@ -155,7 +155,7 @@ impl SupervisedReplica {
         }
     }
 
-    /// See [`QueueReplica::tick`].
+    /// Passes a Raft tick to the replica, if it is running.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         self.run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
     }
@@ -165,24 +165,25 @@ impl SupervisedReplica {
         matches!(&self.state, State::Running(replica) if replica.needs_ticks())
     }
 
-    /// See [`QueueReplica::next_wake`].
+    /// When to call [`Self::wake`]: at the machine's next deadline and at the next check. `None` unless the replica is
+    /// running and leads.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         self.run(now_ms, |replica| replica.next_wake(now_ms)).flatten()
     }
 
-    /// See [`QueueReplica::wake`].
+    /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
         self.run(now_ms, |replica| replica.wake(is_due, now_ms))
             .unwrap_or(Ok(()))
     }
 
-    /// See [`QueueReplica::handle_dead_letter_event`].
+    /// Passes an event for the queue's dead-letter session to the replica, if it is running.
     pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
         let result = self.run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));
         result.unwrap_or(Ok(()))
     }
 
-    /// See [`QueueReplica::release_memory`].
+    /// Frees memory that the replica only needs while the queue is active.
     pub fn release_memory(&mut self, now_ms: u64) {
         self.run(now_ms, QueueReplica::release_memory);
     }
@@ -214,7 +215,8 @@ impl SupervisedReplica {
         self.crashes.iter().map(|(_, crash)| crash)
     }
 
-    /// The replica has panicked, or a simulation wants it to behave as if it had.
+    /// Records a real or simulated panic and stops the replica. It restarts unless it has crashed too often, or twice
+    /// at the same entry.
     pub fn crashed(&mut self, panic: &Panic, now_ms: u64) {
         let entry = self.replica().and_then(|replica| replica.core().applying());
         self.crashes.retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);

@@ -12,10 +12,10 @@ use warren_proto::record::{Stored, publishes};
 const LEASE_MS: u64 = 30_000;
 const SAMPLES_PER_SECOND: usize = 20;
 const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
-/// Longer bodies are truncated.
+/// The size limit for a sampled message's body. Longer bodies are truncated.
 const BODY_BYTES_MAX: usize = 16 << 10;
 
-/// Boxed, because most queues are never tailed.
+/// A queue's message sampler for the console's live tail. Boxed, because most queues are never tailed.
 #[derive(Default)]
 pub(super) struct Tail(Option<Box<Sampler>>);
 
@@ -24,7 +24,7 @@ struct Sampler {
     lease_end_ms: u64,
     /// The number of the next sample. It starts at the current time, so numbers keep rising after a leader change.
     next: u64,
-    /// The oldest first.
+    /// The sampled messages, oldest first.
     samples: VecDeque<BrowsedMessage>,
 }
 

@@ -47,7 +47,7 @@ impl QueueTimer {
         self.timer = Some((timer, due_ms));
     }
 
-    /// See [`WakeSchedule::needs_entry`].
+    /// Whether the machine's deadline has passed and a log entry must be requested for it. Counts as requested if so.
     pub(super) fn needs_entry(&mut self, now_ms: u64) -> bool {
         self.schedule.needs_entry(now_ms)
     }

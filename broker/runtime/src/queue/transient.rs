@@ -112,7 +112,7 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                // A late batch from an ended process would create a session that nobody ends.
+                // Drop a late batch from an ended process: it would create a session that nobody ends.
                 if self.directory.has_ended(record::peek(&bytes).0) {
                     return;
                 }
@@ -193,7 +193,7 @@ impl TransientQueue {
         (due, checks.into_iter().flatten().min())
     }
 
-    /// The timer has fired. `is_due` says that the state machine's deadline has passed.
+    /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has passed.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
         if is_due {
@@ -359,7 +359,7 @@ impl StreamLog for Memory<'_> {
         self.0
     }
 
-    /// The time is always 0: transient queues do not record it.
+    /// Returns an entry's time and payload. The time is always 0: transient queues do not record it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         Some((0, self.1.entry(index)?))
     }

@@ -11,7 +11,7 @@ use warren_cluster::NodeId;
 #[derive(Clone, Copy, Debug)]
 struct Unreachable {
     since_ms: u64,
-    /// Whether this leader has told the queue's state machine.
+    /// Whether this leader has told the queue's state machine that the node is unreachable.
     is_reported: bool,
 }
 

@@ -9,7 +9,7 @@ pub(super) struct Utilisation {
     /// The average at `since_ms`.
     share: f64,
     since_ms: u64,
-    /// Whether messages have been waiting for a consumer since then.
+    /// Whether messages have been waiting for a consumer since `since_ms`.
     has_waiting_messages: bool,
 }
 

@@ -42,21 +42,21 @@ pub struct Environment {
     pub directory: Arc<Directory>,
     /// The store, the log writer and the links, for all groups.
     pub io: Io,
-    /// See [`Setup::members`].
+    /// The first voters of the metadata group; none if this node joined the cluster later.
     pub members: Vec<NodeId>,
-    /// See [`Setup::peers`].
+    /// Other nodes that this node knows from its configuration or from joining, not from the metadata.
     pub peers: Vec<Peer>,
-    /// See [`Setup::placement_epoch`].
+    /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founding node.
     pub placement_epoch: u64,
-    /// See [`Setup::recovery_epoch`].
+    /// The recovery epoch to store if the metadata replica is new.
     pub recovery_epoch: u64,
-    /// See [`Setup::founds_alone_after_ticks`].
+    /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
     pub founds_alone_after: Duration,
-    /// See [`Setup::membership`].
+    /// What the links tell other nodes about this node's cluster.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if any.
     pub recovery: Option<Recovery>,
-    /// Where queues and exchanges run.
+    /// The threads on which the actors of queues and exchanges run.
     pub arbiters: Vec<ArbiterHandle>,
     /// The initial metadata of a new cluster.
     pub bootstrap: Bootstrap,

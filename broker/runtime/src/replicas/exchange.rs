@@ -67,7 +67,7 @@ impl ExchangeRoutes {
             );
         });
         if let Err(panic) = updated {
-            // The exchange continues with the routes that it had.
+            // The update has failed, so the exchange keeps its previous routes.
             let exchange = self.exchange.resource();
             tracing::error!(%exchange, ?update, %panic, "a change of an exchange's bindings has failed and is ignored");
             return;

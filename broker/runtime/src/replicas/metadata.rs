@@ -71,7 +71,7 @@ pub struct Setup {
     pub peers: Vec<Peer>,
     /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first nodes.
     pub placement_epoch: u64,
-    /// See [`Options::recovery_epoch`].
+    /// The recovery epoch to store if the replica is new.
     pub recovery_epoch: u64,
     /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the pause between two
     /// attempts of other nodes to reach this one, so that an existing cluster finds it first.
@@ -94,7 +94,7 @@ pub struct Setup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub survivors: Vec<NodeId>,
-    /// See [`Change::ForceRecovery`].
+    /// The highest data directory id of the abandoned nodes that the cluster forgets.
     pub until: u64,
     /// The cluster id after the recovery. Once the metadata have it, the recovery is done.
     pub cluster_id: String,
@@ -105,9 +105,9 @@ pub struct Recovery {
 pub enum Decision {
     /// The queue is new, or its replicas or its preferred leader have changed.
     Placed(Arc<Queue>),
-    /// Its settings have changed.
+    /// The queue's settings have changed.
     Configured(Arc<Queue>),
-    /// It was deleted.
+    /// The queue was deleted.
     Deleted(GroupId),
     /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined,
@@ -119,9 +119,9 @@ pub enum Decision {
 pub enum News {
     /// The links report a peer's state.
     Peer {
-        /// The peer.
+        /// The node whose state is reported.
         node: NodeId,
-        /// Its state now.
+        /// The peer's current state.
         state: PeerState,
     },
     /// What another node says about its cluster.
@@ -151,7 +151,7 @@ pub struct Round {
     pub exchanges: Vec<ExchangeStep>,
     /// Changes of bindings by exchange.
     pub updates: Updates,
-    /// For [`MetadataReplica::publish`].
+    /// The new catalog and the answers, to pass to [`MetadataReplica::publish`].
     pub applied: Unpublished,
 }
 
@@ -169,14 +169,14 @@ type Answers = Vec<(oneshot::Sender<Outcome>, Outcome)>;
 /// Changes of bindings by exchange.
 pub type Updates = BTreeMap<u64, Vec<Update>>;
 
-/// A request of this node.
+/// A metadata change that this node has requested and that has no outcome yet.
 struct Waiter {
     command: Bytes,
     answer: Option<oneshot::Sender<Outcome>>,
     age: u32,
 }
 
-/// Answers that wait until these nodes have applied the entry.
+/// Answers to metadata changes, held back until `nodes` have applied the changes too.
 struct Waiting {
     nodes: BTreeSet<NodeId>,
     answers: Answers,
@@ -193,7 +193,7 @@ pub struct MetadataReplica {
     requests: BTreeMap<u64, Waiter>,
     barriers: BTreeMap<u64, Waiting>,
     next_barrier: u64,
-    /// Other nodes' barriers that this replica has not reached.
+    /// Other nodes' requests to be told when this replica has applied an entry that it has not reached yet.
     foreign_barriers: Vec<(NodeId, Barrier)>,
     /// The log position of the published view.
     published: u64,
@@ -212,13 +212,13 @@ pub struct MetadataReplica {
     unreachable_ticks: BTreeMap<NodeId, u32>,
     /// Whether the metadata list this incarnation as alive.
     joined: bool,
-    /// See [`Change::NodeUp`].
+    /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
     sessions_from: u64,
     /// The last thing that each other node said about its cluster.
     introductions: BTreeMap<NodeId, Introduction>,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
-    /// See [`MetadataReplica::conflict`].
+    /// The membership conflict with the existing cluster that forces this node to stop, if any.
     conflict: Option<Conflict>,
     /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::Leaves`].
     leaving: BTreeMap<NodeId, u32>,
@@ -232,7 +232,7 @@ impl MetadataReplica {
     pub fn open(setup: Setup) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
-            // Only the other members can tell whether the cluster existed before.
+            // Assume log loss: only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
             bootstrap_after_ticks: match setup.members == [setup.io.node] {
                 true => setup.founds_alone_after_ticks,
@@ -460,7 +460,7 @@ impl MetadataReplica {
                     node: run.node,
                     incarnation: run.incarnation.saturating_sub(1),
                 });
-                // This may be the last node that had to be upgraded.
+                // The node may be the last one that had to be upgraded, so try to raise the entry version.
                 self.raise_version();
             }
             Effect::NodeDown(run) => {
@@ -474,7 +474,7 @@ impl MetadataReplica {
         }
     }
 
-    /// Tells every connection of this node; those that it concerns close.
+    /// Tells all local connections that a user or vhost was deleted. The affected ones close.
     fn close_connections(&self, deleted: &Deleted) {
         for session in self.setup.directory.session_mailboxes().0 {
             // The mailbox bound can be ignored: only operators delete users and vhosts. Most connections ignore the
@@ -670,7 +670,7 @@ impl MetadataReplica {
         }
     }
 
-    /// 100 ms have passed. [`MetadataReplica::drive`] must follow.
+    /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`] must follow.
     pub fn tick(&mut self) {
         self.ticks += 1;
         if self.ticks >= ENDS_TICKS {
@@ -857,7 +857,7 @@ impl MetadataReplica {
 
 fn respond(answers: Answers) {
     for (answer, outcome) in answers {
-        // The requester may have stopped waiting.
+        // A failed send can be ignored: the requester has stopped waiting.
         let _ = answer.send(outcome);
     }
 }

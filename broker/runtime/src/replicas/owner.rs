@@ -76,7 +76,7 @@ impl<S: Start> Owner<S> {
         &self.replicas
     }
 
-    /// Does what the metadata have decided. The published view must show it already.
+    /// Applies the metadata's decisions to this node's queue replicas. The published view must show them already.
     pub fn obey(&mut self, decisions: Vec<Decision>) {
         let deleted = decisions.iter().filter_map(|decision| match decision {
             Decision::Deleted(group) => Some(*group),

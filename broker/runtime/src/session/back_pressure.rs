@@ -55,7 +55,7 @@ impl BackPressure {
         }
     }
 
-    /// The client has announced a large message.
+    /// Makes a large message that the client has announced wait for room before its body is read.
     pub fn on_large_message(&mut self, size: usize, now_ms: u64) {
         self.large_message = LargeMessage::Waiting {
             size,
@@ -64,7 +64,8 @@ impl BackPressure {
         };
     }
 
-    /// Must be called at the end of each turn. `unfinished_bytes` are those of partly received messages.
+    /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at the end of each
+    /// turn. `unfinished_bytes` are those of partly received messages.
     pub fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
         if before == 0 || unapplied_bytes < before {

@@ -50,8 +50,8 @@ impl PublishCounts {
         self.counter(group).fetch_add(1, Ordering::Release);
     }
 
-    /// Changes when publishes are sent to the queue. May also change for other queues, which costs a needless second
-    /// get.
+    /// The queue's publish counter. Changes when publishes are sent to the queue. May also change for other queues,
+    /// which costs a needless second get.
     pub(crate) fn count(&self, group: u64) -> u64 {
         self.counter(group).load(Ordering::Acquire)
     }

@@ -35,7 +35,7 @@ enum Slot {
     },
     /// All queues have confirmed the publish, and the client was not told yet.
     Acked,
-    /// The client was told, or a confirm for this number alone is about to be sent.
+    /// The publish needs no further confirm: the client has one, or an individual one is about to be sent.
     Done,
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Confirms {
     /// The sequence number of `slots[0]`.
     lowest: u64,
     slots: VecDeque<Slot>,
-    /// Numbers refused since the last [`Confirms::drain`], in no particular order.
+    /// Publish sequence numbers refused since the last [`Confirms::drain`], in no particular order.
     refused: Vec<u64>,
-    /// Numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
     acked: Vec<u64>,
 }
 
@@ -81,12 +81,12 @@ impl Confirms {
         self.slots.len()
     }
 
-    /// One queue has confirmed the publish.
+    /// Records that one queue has confirmed the publish.
     pub(super) fn confirmed(&mut self, tag: u64) {
         self.answered(tag, true);
     }
 
-    /// One of the target queues has ended, and may not have received the publish.
+    /// Records that one of the target queues has ended, and may not have received the publish.
     pub(super) fn lost(&mut self, tag: u64) {
         self.answered(tag, false);
     }
@@ -111,7 +111,7 @@ impl Confirms {
         }
     }
 
-    /// One queue has refused the publish. The answers of the others no longer matter.
+    /// Records that one queue has refused the publish. The answers of the others no longer matter.
     pub(super) fn refused(&mut self, tag: u64) {
         if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
             && matches!(slot, Slot::Waiting { .. })
@@ -121,12 +121,12 @@ impl Confirms {
         }
     }
 
-    /// Numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
     pub(super) fn acked(&self) -> &[u64] {
         &self.acked
     }
 
-    /// The lowest number that the client was not told about.
+    /// The lowest publish sequence number for which the client has no ack or nack yet.
     pub(super) fn lowest(&self) -> u64 {
         self.lowest
     }

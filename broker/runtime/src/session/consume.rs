@@ -96,7 +96,7 @@ impl Session {
             channel: u32::from(channel.number),
             tag: tag.to_owned(),
             no_ack: consume.no_ack,
-            // The consumers of a stream do not compete for messages, and RabbitMQ ignores the flag too.
+            // Streams ignore `exclusive`, as in RabbitMQ: their consumers do not compete for messages.
             exclusive: consume.exclusive && queue.kind != Kind::Stream,
             prefetch: u32::from(prefetch),
             priority,
@@ -108,7 +108,7 @@ impl Session {
             allowance,
             ..queue::Attach::default()
         };
-        // Every replica has the arguments in its state machine and in its log.
+        // The tag and arguments count twice per replica: in its state machine and in its log.
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
         let own = (consume.no_ack, prefetch, timeout_ms);
         let may_read_ahead = !consume.no_ack && queue.kind != Kind::Stream && allowance.is_none();

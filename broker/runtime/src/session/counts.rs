@@ -13,7 +13,7 @@ use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_core::name::{UserName, VhostName};
 
-/// What the limits of one virtual host and one user apply to.
+/// The connection and channel counts that are checked against the limits of one vhost and one user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitUsage {
@@ -39,18 +39,18 @@ impl std::ops::Add for LimitUsage {
 
 /// Asks the other nodes for their counts.
 pub trait OtherNodes: Send + Sync {
-    /// The sum over all other nodes that answer.
+    /// The connection and channel counts of the vhost and user, summed over all other nodes that answer.
     fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage>;
 }
 
 #[derive(Debug, Default)]
 struct Counts {
     vhosts: FxHashMap<VhostName, u64>,
-    /// Number of connections and number of channels.
+    /// The number of connections and of channels, by user.
     users: FxHashMap<UserName, (u64, u64)>,
 }
 
-/// This node's counts. See the module's documentation.
+/// This node's connection and channel counts by vhost and user, for checking their limits.
 #[derive(Default)]
 pub struct ConnectionCounts {
     counts: Mutex<Counts>,

@@ -138,7 +138,7 @@ impl Session {
 }
 
 impl Refusal {
-    /// Why a session ends after [`Notice::Forgotten`].
+    /// The error that ends a session after a queue has dropped its state ([`Notice::Forgotten`]).
     pub fn forgotten() -> Self {
         Self::new(Reason::InternalError, "the cluster took this node for dead")
     }

@@ -45,7 +45,7 @@ impl HiddenQueueTtls {
 #[derive(Debug)]
 pub(crate) struct Fanout {
     pub(crate) channel: ChannelId,
-    /// Its sequence number for publisher confirms.
+    /// The message's sequence number for publisher confirms.
     pub(crate) confirm: Option<u64>,
     pub(crate) groups: Arc<[u64]>,
     pub(crate) hidden_ttls: HiddenQueueTtls,
@@ -138,7 +138,7 @@ impl Session {
             {
                 done.push(channel);
             }
-            // `unapplied_bytes` grows only with a flush.
+            // Flush now, so that `unapplied_bytes` includes the copies that were just added.
             self.queues.flush(unwritten, now_ms, sender);
         }
         done

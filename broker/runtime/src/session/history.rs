@@ -42,7 +42,7 @@ pub struct History {
 }
 
 impl History {
-    /// `None` if the source exchange keeps no history.
+    /// Prepares to copy the source exchange's history to a binding's target; `None` if it keeps no history.
     pub(super) fn of(session: &mut Session, bind: &Bind) -> Option<Box<Self>> {
         let catalog = session.catalog();
         let source = catalog.exchange(&bind.vhost, &bind.source)?;

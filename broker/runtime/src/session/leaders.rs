@@ -19,7 +19,8 @@ pub struct Leaders {
     directory: Arc<Directory>,
     view: View,
     session: SessionId,
-    /// By group id. An entry exists for each queue whose leader changes the directory reports to the session.
+    /// The leaders by group id. An entry exists for each queue whose leader changes the directory reports to the
+    /// session.
     known: FxHashMap<u64, Leader>,
     /// Queues that were deleted before the session watched them. The directory does not report those.
     gone: Vec<u64>,
@@ -50,12 +51,12 @@ impl Leaders {
         }
     }
 
-    /// A queue has a new leader, or none.
+    /// Records that a queue has a new leader, or none.
     pub fn moved(&mut self, group: u64, leader: Leader) {
         self.known.insert(group, leader);
     }
 
-    /// A queue was deleted.
+    /// Forgets the leader of a deleted queue.
     pub fn forget(&mut self, group: u64) {
         self.known.remove(&group);
     }

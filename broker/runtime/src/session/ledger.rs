@@ -20,7 +20,7 @@ use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutco
 #[derive(Debug)]
 pub struct Ledger {
     channel: ChannelId,
-    /// Set if the client wants confirms.
+    /// The publishes that wait for confirms; `None` unless the channel is in confirm mode.
     confirms: Option<Confirms>,
     /// The delivery tag of the last delivery.
     last_tag: u64,
@@ -65,7 +65,7 @@ impl Receipt {
     }
 }
 
-/// The result of [`Ledger::got`].
+/// What to do with a single message that was fetched from a queue.
 pub enum Got<'a> {
     /// The client gets this message, with this delivery tag.
     Message(u64, Content<'a>),
@@ -214,7 +214,7 @@ impl Ledger {
         Got::Message(tag, content)
     }
 
-    /// Counts an [`Answer::Empty`].
+    /// Counts a get that found its queue empty, for the statistics.
     pub fn got_nothing(&mut self, session: &mut Session, group: u64, kind: Kind) {
         self.tally.count_get_empty(&mut session.tally, group, kind);
     }

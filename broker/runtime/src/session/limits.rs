@@ -132,7 +132,7 @@ pub struct Limits {
     pub passwords: Arc<Passwords>,
     /// Which part of a client's certificate is the user name.
     pub cert_name: CertName,
-    /// Sent to clients in connection.start's server-properties.
+    /// The cluster's name, sent to clients in connection.start's server-properties.
     pub cluster_name: String,
     /// This node's name in listings and trace messages.
     pub node_name: String,

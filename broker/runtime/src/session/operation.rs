@@ -60,7 +60,7 @@ pub enum Answer {
     /// The queue exists.
     Queue {
         name: QueueName,
-        /// Ready messages.
+        /// The number of messages that are ready for delivery.
         ready: u64,
         consumers: u64,
     },
@@ -162,7 +162,7 @@ impl Session {
             (Operation::CopyHistory(history), reply) => {
                 return Ok(self.history_answered(channel, history, Some(reply)));
             }
-            // The late answer to an earlier operation of the channel.
+            // Ignore a late answer to an earlier operation of the channel.
             (operation, _) => return Ok(Progress::Pending(operation)),
         };
         Ok(Progress::Done(answer))
@@ -174,7 +174,7 @@ impl Session {
         Answer::Cancelled { consumer, tag }
     }
 
-    /// The queue was deleted before it could answer.
+    /// Continues an operation whose queue was deleted before it could answer.
     fn on_queue_ended(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
         let answer = match operation {
             // The queue was deleted after the declaration had found it, so it has to be created.
@@ -197,7 +197,8 @@ impl Session {
         Ok(Progress::Done(answer))
     }
 
-    /// The queue has crashed, and stays down until an operator resumes it. It can be deleted.
+    /// Continues an operation whose queue has crashed and stays down until an operator resumes it. Deleting the queue
+    /// still works.
     fn on_queue_crashed(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
         let queue = match operation {
             Operation::Delete { queue } => {
@@ -231,7 +232,7 @@ impl Session {
         )
     }
 
-    /// The queue did not answer in time, because it has no leader.
+    /// Continues or fails an operation whose queue did not answer in time, because it has no leader.
     fn on_timeout(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
         let text = match operation {
             // The queue exists in the metadata, so the declaration succeeds. Only its counts are unknown.

@@ -19,7 +19,7 @@ use crate::direct_reply::Token;
 pub struct Message<'a> {
     pub exchange: &'a str,
     pub routing_key: &'a str,
-    /// Encoded, see [`warren_core::model::properties`].
+    /// The message's encoded properties, see [`warren_core::model::properties`].
     pub properties: &'a Bytes,
     /// The properties that the broker interprets.
     pub facts: &'a Facts,
@@ -39,12 +39,12 @@ impl Message<'_> {
 /// The destinations of a message.
 #[derive(Debug, Default)]
 pub struct Targets {
-    /// Group ids of its queues.
+    /// Group ids of the queues that the message is routed to.
     pub(crate) groups: Arc<[u64]>,
     /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
     is_routed: bool,
     hidden_ttls: HiddenQueueTtls,
-    /// The requesters, if it is a direct reply.
+    /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
 }
 

@@ -16,8 +16,8 @@ use crate::directory::NotSent;
 
 /// Sends a session's batches to the queues' leaders.
 pub trait BatchSender {
-    /// A batch that could not be sent is offered again: shortly after [`NotSent::Full`], otherwise when the queue has a
-    /// leader or with the next tick.
+    /// Sends a batch to the queue's leader. A batch that could not be sent is offered again: shortly after
+    /// [`NotSent::Full`], otherwise when the queue has a leader or with the next tick.
     fn send(&mut self, group: u64, batch: bytes::Bytes) -> Result<(), NotSent>;
 
     /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
@@ -83,7 +83,7 @@ struct Counted {
 pub struct Queues {
     session: SessionId,
     pub publish_counts: Arc<PublishCounts>,
-    /// By group id.
+    /// The client of each queue, by group id.
     entries: FxHashMap<u64, Entry>,
     dirty: Vec<u64>,
     /// A batch could not be sent because its link or mailbox was full.
@@ -226,7 +226,8 @@ impl Queues {
         None
     }
 
-    /// Must be called when the session ends: see [`QueueClient::end_session`].
+    /// Tells the queues which read-ahead messages the client was never sent, so that these do not count as delivered.
+    /// Must be called when the session ends.
     pub fn end_session(&mut self, now_ms: u64) {
         let mut groups: Vec<u64> = self.entries.keys().copied().collect();
         groups.sort_unstable();

@@ -13,7 +13,7 @@ use crate::direct_reply::{CountGuard, QUEUE, Reply, Token, is_reply_name};
 /// Copying this many bytes of a reply counts as one step of [`Session::work`].
 const BYTES_PER_STEP: usize = 64;
 
-/// Back-pressure for a replier.
+/// Counts the bytes of a connection's direct replies in transit, to pause it when there are too many.
 #[derive(Debug, Default)]
 pub(crate) struct RepliesInTransit {
     bytes: Arc<AtomicUsize>,
@@ -21,7 +21,8 @@ pub(crate) struct RepliesInTransit {
 }
 
 impl RepliesInTransit {
-    /// Must be called at the end of each turn. The replies in `effects` have had no chance to leave, and do not count.
+    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in `effects` have had
+    /// no chance to leave, and do not count.
     pub(super) fn update(&mut self, effects: &[Effect], now_ms: u64) {
         let mut unsent = 0;
         for effect in effects {

@@ -36,7 +36,7 @@ pub struct NewExchange<'a> {
 
 /// A queue as a client declares it.
 pub struct NewQueue<'a> {
-    /// Empty: the broker generates a name.
+    /// The queue's name. If it is empty, the broker generates one.
     pub name: &'a str,
     pub durable: bool,
     pub exclusive: bool,

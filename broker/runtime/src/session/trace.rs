@@ -26,7 +26,7 @@ pub struct Traces(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// `vhosts` is not empty.
+    /// Whether any vhost is traced; readable without locking `vhosts`.
     any: AtomicBool,
     vhosts: RwLock<BTreeSet<VhostName>>,
 }
@@ -60,7 +60,7 @@ impl Traces {
 struct Traced<'a> {
     exchange: &'a str,
     routing_keys: Vec<Value>,
-    /// Encoded, see [`warren_core::model::properties`].
+    /// The message's encoded properties, see [`warren_core::model::properties`].
     properties: &'a Bytes,
     body: &'a [Bytes],
 }

@@ -8,15 +8,15 @@ use std::collections::VecDeque;
 
 use warren_core::metadata::Kind;
 
-/// Fewer holes than this are not worth removing.
+/// The gaps that out-of-order settlements leave are not compacted while there are fewer than this.
 const HOLES_MIN: usize = 64;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnackedMessage {
-    /// Group id of its queue.
+    /// Group id of the message's queue.
     pub(crate) group: u64,
-    /// Its number in the queue.
+    /// The message's number in the queue.
     pub(super) seq: u64,
     /// The consumer's id; 0 for a get.
     pub(crate) consumer: u32,

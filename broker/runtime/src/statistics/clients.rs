@@ -18,7 +18,7 @@ const SOURCES_MAX: usize = 1_000;
 /// Statistics of this node's client connections.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// Keyed by session id.
+    /// The statistics of each connection, by session id.
     pub(super) connections: FxHashMap<u64, Connection>,
     pub(super) exchanges: FxHashMap<VhostName, FxHashMap<ExchangeName, Track<ExchangeMessages>>>,
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
@@ -71,10 +71,10 @@ pub(super) struct Connection {
     /// Bytes waiting to be written to the socket.
     pub(super) send_pend: u64,
     pub(super) channels: BTreeMap<u16, Channel>,
-    /// The sum over all its channels, including closed ones.
+    /// The message counters of all the connection's channels, including closed ones.
     tally: Tally,
     gauges: ChannelGauges,
-    /// Open channels.
+    /// The number of open channels.
     open: u64,
 }
 

@@ -12,7 +12,7 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub trait Figures: Copy + Default + PartialEq {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
-    /// The same names with the suffix `_details`.
+    /// The field names with the suffix `_details`, under which the HTTP API reports rates.
     const DETAILS: &'static [&'static str];
 
     /// The value at index `place` of [`Figures::NAMES`], or 0 if the index is out of range.
@@ -21,7 +21,7 @@ pub trait Figures: Copy + Default + PartialEq {
     /// Updates a sum when one of its terms changes from `old` to `new`.
     fn replace(&mut self, old: &Self, new: &Self);
 
-    /// Adds `other`.
+    /// Adds each value of `other` to the same field of `self`.
     fn add(&mut self, other: &Self) {
         self.replace(&Self::default(), other);
     }
@@ -72,7 +72,7 @@ figures! {
         get_no_ack,
         /// `basic.get` on an empty queue.
         get_empty,
-        /// Deliveries of all four kinds.
+        /// All deliveries and gets, with manual or automatic acks.
         deliver_get,
         /// Redeliveries.
         redeliver,
@@ -82,7 +82,7 @@ figures! {
 
     /// `message_stats` of exchanges.
     ExchangeMessages {
-        /// Messages that clients published to it.
+        /// Messages that clients published to the exchange.
         publish_in,
         /// Copies routed to queues.
         publish_out,
@@ -138,7 +138,7 @@ figures! {
         fd_used,
         /// Client connections.
         sockets_used,
-        /// Threads.
+        /// The number of threads in the process.
         proc_used,
     }
 
@@ -231,7 +231,7 @@ figures! {
 }
 
 impl Delivered {
-    /// Deliveries of all four kinds.
+    /// The number of all deliveries and gets, with manual or automatic acks.
     pub fn all(&self) -> u64 {
         self.consume_ack + self.consume_no_ack + self.get_ack + self.get_no_ack
     }

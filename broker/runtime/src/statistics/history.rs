@@ -20,7 +20,7 @@ struct Level {
     len: usize,
 }
 
-/// With a tick of 5 s: five minutes, one hour, one day.
+/// The resolutions of the history. With a tick of 5 s, they cover five minutes, one hour and one day.
 const LEVELS: [Level; 3] = [
     Level {
         ticks: 1,
@@ -45,7 +45,7 @@ type Ring = [f32; 168];
 /// The time of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clock {
-    /// The last tick.
+    /// The number of whole sample intervals since 1970.
     pub tick: u64,
     /// The length of a tick.
     pub interval_ms: u64,
@@ -204,13 +204,13 @@ impl Span {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spans {
-    /// `lengths_age` and `lengths_incr`: [`Lengths`](super::Lengths).
+    /// The sample range for queue lengths, from `lengths_age` and `lengths_incr`.
     pub lengths: Option<Span>,
-    /// `msg_rates_age` and `msg_rates_incr`: [`Messages`](super::Messages).
+    /// The sample range for message counters, from `msg_rates_age` and `msg_rates_incr`.
     pub msg_rates: Option<Span>,
-    /// `data_rates_age` and `data_rates_incr`: [`Traffic`](super::Traffic).
+    /// The sample range for network traffic, from `data_rates_age` and `data_rates_incr`.
     pub data_rates: Option<Span>,
-    /// `node_stats_age` and `node_stats_incr`: [`Host`](super::Host) and [`Churn`](super::Churn).
+    /// The sample range for resource usage and churn, from `node_stats_age` and `node_stats_incr`.
     pub node_stats: Option<Span>,
 }
 
@@ -240,7 +240,7 @@ impl Spans {
 /// The values at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// In milliseconds since 1970.
+    /// When the sample was taken, in milliseconds since 1970.
     pub timestamp: u64,
     /// The value of each statistic, in the order of [`Figures::NAMES`].
     pub values: Vec<u64>,
@@ -261,7 +261,7 @@ pub struct Reading<T> {
     /// Per-second rates over the last sample interval, in the order of [`Figures::NAMES`]. Empty if nothing changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<f64>,
-    /// Newest first. Empty unless samples were requested.
+    /// Past values, newest first. Empty unless samples were requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub samples: Vec<Sample>,
 }

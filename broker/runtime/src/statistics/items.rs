@@ -17,9 +17,9 @@ use super::figures::{Figures as _, Messages};
 #[derive(Debug, Default)]
 pub struct Quota<const MAX: usize>(usize);
 
-/// Limits the entries of one connection between two reports.
+/// Limits the per-exchange and per-queue counters of one connection between two reports.
 pub(crate) type SessionQuota = Quota<4_096>;
-/// Limits the entries of a node.
+/// Limits the per-exchange and per-queue counters of a node.
 pub(super) type NodeQuota = Quota<100_000>;
 
 impl<const MAX: usize> Quota<MAX> {
@@ -29,7 +29,7 @@ impl<const MAX: usize> Quota<MAX> {
     }
 }
 
-/// What an entry counts.
+/// The exchange, route or queue that a set of message counters belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Item {
     /// Publishes to an exchange, and their outcomes.
@@ -53,7 +53,7 @@ impl Item {
     }
 }
 
-/// Counters without history.
+/// Message counters by exchange, route and queue, without history.
 #[derive(Clone, Debug, Default)]
 pub struct Items(FxHashMap<Item, Messages>);
 

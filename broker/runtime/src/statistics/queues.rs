@@ -16,19 +16,19 @@ use super::{Statistics, clients::Clients};
 /// The statistics that a queue's leader reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct QueueReport {
-    /// Cumulative since this replica started.
+    /// The queue's message counters since this replica started.
     pub messages: Messages,
     pub lengths: Lengths,
     pub gauges: QueueGauges,
-    /// Cumulative since this replica started.
+    /// Dead letters by reason, since this replica started.
     pub dead_lettered: DeadLettered,
-    /// Cumulative since this replica started.
+    /// Messages read from and written to disk since this replica started.
     pub disk: Disk,
     /// Consumer utilisation, 0 to 1.
     pub utilisation: f64,
     /// The `timestamp` property of the head message, if it has one.
     pub head_timestamp: Option<u64>,
-    /// None for a transient queue.
+    /// The status of the Raft group; `None` for a transient queue.
     pub raft: Option<Status>,
 }
 
@@ -39,11 +39,11 @@ pub(super) struct Queues {
     pub(super) vhosts: FxHashMap<VhostName, Track<Lengths>>,
     pub(super) lengths: Track<Lengths>,
     pub(super) gauges: QueueGauges,
-    /// Cumulative since the node started, counting each queue only while this node leads it. Never decreases.
+    /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
     pub(super) messages: Messages,
-    /// Cumulative, like `messages`.
+    /// Disk reads and writes since the node started, counting each queue only while this node leads it.
     pub(super) disk: Disk,
-    /// Cumulative since the node started, indexed by queue type and dead-letter strategy.
+    /// Dead letters since the node started, indexed by queue type and dead-letter strategy.
     pub(super) dead_lettered: [[DeadLettered; 3]; 3],
 }
 

@@ -53,9 +53,9 @@ pub enum What {
 #[serde(default)]
 pub struct NodeRow {
     pub messages: Reading<Messages>,
-    /// The sum over the queues that the node leads.
+    /// The queue lengths, summed over the queues that the node leads.
     pub lengths: Reading<Lengths>,
-    /// The sum over the queues that the node leads.
+    /// The gauges, summed over the queues that the node leads.
     pub queues: QueueGauges,
     pub traffic: Reading<Traffic>,
     pub churn: Reading<Churn>,
@@ -86,7 +86,7 @@ impl NodeRow {
 pub struct VhostRow {
     pub vhost: String,
     pub messages: Reading<Messages>,
-    /// The sum over the vhost's queues that the node leads.
+    /// The queue lengths, summed over the vhost's queues that the node leads.
     pub lengths: Reading<Lengths>,
     pub traffic: Reading<Traffic>,
 }
@@ -104,7 +104,7 @@ impl VhostRow {
 #[serde(default)]
 pub struct QueueRow {
     pub group: GroupId,
-    /// Cumulative since the leader's replica started.
+    /// The queue's message counters since the leader's replica started.
     #[serde(skip_serializing_if = "is_default")]
     pub messages: Reading<Messages>,
     #[serde(skip_serializing_if = "is_default")]
@@ -126,7 +126,7 @@ pub struct QueueRow {
 #[serde(default)]
 pub struct ExchangeRow {
     pub vhost: String,
-    /// Empty: the default exchange.
+    /// The exchange's name; empty for the default exchange.
     pub name: String,
     pub messages: Reading<ExchangeMessages>,
 }
@@ -136,7 +136,7 @@ pub struct ExchangeRow {
 pub struct ConnectionRow {
     /// The session id, unique within its node.
     pub session: u64,
-    /// `CLIENT:PORT -> NODE:PORT`
+    /// The connection's name: `CLIENT:PORT -> NODE:PORT`.
     pub name: String,
     pub traffic: Reading<Traffic>,
     pub channels: Vec<ChannelRow>,

@@ -26,7 +26,7 @@ pub struct Totals {
     pub gauges: ChannelGauges,
     /// The sum over the queues that this node leads.
     pub queues: QueueReport,
-    /// Indexed by queue type and dead-letter strategy: none, at most once, at least once.
+    /// Dead-letter counts, indexed by queue type and dead-letter strategy: none, at most once, at least once.
     pub dead_lettered: [[DeadLettered; 3]; 3],
 }
 

@@ -85,7 +85,7 @@ pub struct ChannelTally {
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
-    /// `None` if nothing was counted since the last report.
+    /// The counts by exchange and queue since the last report; `None` if there are none.
     deltas: Option<Box<Deltas>>,
 }
 
@@ -247,7 +247,7 @@ pub struct SessionTally {
     /// The most recently used exchange. Its latest counts are in `of_last`, not yet in `exchanges`.
     last: ExchangeName,
     of_last: ExchangeMessages,
-    /// The sum over closed channels.
+    /// The message counters of the connection's closed channels, summed.
     ended: Tally,
     /// The unreported counts of closed channels, by exchange and queue.
     ended_routes: Items,
@@ -353,10 +353,10 @@ impl SessionTally {
 pub struct ChannelReport {
     pub(crate) number: u16,
     pub(crate) opening: u32,
-    /// Cumulative since the channel was opened.
+    /// The message counters since the channel was opened.
     pub(crate) tally: Tally,
     pub(crate) gauges: ChannelGauges,
-    /// Deltas since the last report.
+    /// The message counts by exchange and queue since the last report.
     pub(crate) items: Items,
 }
 
@@ -365,14 +365,14 @@ pub struct ChannelReport {
 pub struct SessionReport {
     pub(crate) user: UserName,
     pub(crate) vhost: VhostName,
-    /// This and `tally` are cumulative since the connection was accepted.
+    /// The network traffic. Like `tally`, it is cumulative since the connection was accepted.
     pub(crate) traffic: Traffic,
     pub(crate) tally: Tally,
     /// Bytes waiting to be written to the socket.
     pub(crate) send_pend: u64,
     /// All open channels.
     pub(crate) channels: Vec<ChannelReport>,
-    /// This and the following fields are deltas since the last report.
+    /// The sizes of messages published since the last report. The following fields cover the same period.
     pub(crate) sizes: Sizes,
     /// The counts of closed channels, by exchange and queue.
     pub(crate) ended_routes: Items,

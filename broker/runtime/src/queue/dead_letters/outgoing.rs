@@ -116,7 +116,7 @@ fn long_str(text: &str) -> Value {
 /// The routing keys of a message.
 struct Keys {
     all: Vec<String>,
-    /// Without the keys from the BCC header.
+    /// The routing keys without those from the BCC header.
     visible: Vec<String>,
 }
 

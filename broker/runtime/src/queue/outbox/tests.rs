@@ -117,7 +117,7 @@ fn deferred_messages_are_read_when_the_link_has_room() {
         deliver(4, 1, 1),
         deliver(4, 1, 2),
         deliver(5, 1, 3),
-        // A message for a basic.get can only be read now.
+        // A message for a basic.get is read at once, because the log may not have it later.
         deliver(4, 0, 4),
         deliver(5, 1, 5),
         Effect::Applied {

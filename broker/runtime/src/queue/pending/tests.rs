@@ -107,7 +107,7 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
     }
 }
 
-/// No consumer has ever settled anything.
+/// The throttle's input for a queue whose consumers have never settled anything.
 const NO_CONSUMERS: Demand = Demand {
     now_ms: 0,
     settled: 0,

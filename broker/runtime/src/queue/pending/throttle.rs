@@ -7,7 +7,7 @@
 //!
 //! Publishes are also throttled while dead letters pile up, because sending those on takes longer than publishing.
 
-/// What the leader knows when it builds an entry.
+/// The throttle's input: the time and the queue's load when the leader builds a log entry.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::queue) struct Demand {
     /// The leader's clock, in milliseconds. Can be set back.

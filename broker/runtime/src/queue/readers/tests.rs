@@ -126,9 +126,9 @@ struct World {
     /// The offsets of the messages that the client has received.
     got: Vec<u64>,
     unsettled: u64,
-    /// Sent by the leader, not yet received.
+    /// Events that the leader has sent and the session has not received yet.
     events: VecDeque<Events>,
-    /// Sent by the session, not yet received.
+    /// Requests that the session has sent and the leader has not received yet.
     requests: VecDeque<Resync>,
     /// Retention may have dropped messages before this offset before they were read.
     lost_below: u64,

@@ -19,7 +19,7 @@ const SMALL_QUEUE_MEMORY_MAX: usize = QUEUE_MEMORY_MAX / 16;
 pub(super) struct Entries {
     entries: BTreeMap<u64, Entry>,
     files: Arc<PagingFiles>,
-    /// Bytes in memory.
+    /// The size of the entries that are in memory, in bytes.
     memory: usize,
     /// The entry that was last read from a file: the next message is often in it too.
     last_read: RefCell<Option<(u64, Bytes)>>,
@@ -126,7 +126,7 @@ impl Entries {
         Some(bytes)
     }
 
-    /// Bytes that are in memory.
+    /// The size of the entries that are in memory, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.memory
     }

@@ -29,7 +29,7 @@ const BLOCK_LEN: u64 = 4_096;
 /// which slows down its publishers.
 const UNWRITTEN_MAX: usize = 32 << 20;
 
-/// The files of one node.
+/// The files to which a node's transient queues page out messages.
 #[derive(Debug)]
 pub struct PagingFiles {
     dir: PathBuf,
@@ -93,7 +93,7 @@ impl Drop for Unwritten {
     }
 }
 
-/// Space that is no longer needed.
+/// A range of a paging file whose disk space can be freed.
 #[derive(Debug)]
 pub(super) struct Hole {
     file: Arc<File>,

@@ -69,9 +69,9 @@ impl fmt::Display for Conflict {
 struct Clusterless {
     /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
     may_bootstrap: bool,
-    /// See [`GroupCore::may_have_lost_log`](warren_cluster::group::GroupCore::may_have_lost_log).
+    /// Whether the node's metadata replica may have lost its log, and has not caught up since.
     may_have_lost_log: bool,
-    /// The recovery epoch of its metadata replica.
+    /// The recovery epoch of the node's metadata replica.
     recovery_epoch: u64,
 }
 
@@ -95,7 +95,7 @@ fn missed_recovery(other: &Introduction, may_have_lost_log: bool, recovery_epoch
 }
 
 impl MetadataReplica {
-    /// Why the node must stop, if it must.
+    /// The membership conflict with the existing cluster that forces this node to stop, if any.
     pub fn conflict(&self) -> Option<&Conflict> {
         self.conflict.as_ref()
     }
@@ -127,7 +127,7 @@ impl MetadataReplica {
         }
     }
 
-    /// Another node has introduced itself.
+    /// Records what another node says about its cluster, and checks it for a membership conflict.
     pub(super) fn introduced(&mut self, other: Introduction) {
         if other.node == 0 || other.node == self.setup.directory.node() {
             return;
@@ -138,7 +138,7 @@ impl MetadataReplica {
         self.compare(&other);
     }
 
-    /// Compares what this node knows with what the other one says.
+    /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown members.
     fn compare(&mut self, other: &Introduction) {
         if other.cluster_id.is_empty() {
             // The other node may know of a forced recovery already, and not have applied the new cluster id yet.
@@ -170,7 +170,8 @@ impl MetadataReplica {
         }
     }
 
-    /// The other node knows a cluster, and this one does not.
+    /// Handles a cluster member's introduction while this node has no cluster id: waits for the cluster's data, or
+    /// records a conflict.
     fn compare_without_cluster(&mut self, other: &Introduction) {
         match other.lists_us {
             Some(true) => {

@@ -143,7 +143,7 @@ fn all_keys_are_kept_but_bcc_is_not_visible() {
         .expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
-    // With a dead-letter routing key, that is the only key.
+    // A configured dead-letter routing key replaces all of the message's keys.
     let third = payload(copied(), None, &[], true);
     let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third)
         .expect("a message");
@@ -192,7 +192,7 @@ fn the_history_grows_and_reveals_cycles() {
     let first = headers.get("x-first-death-queue").and_then(Value::as_str);
     let last = headers.get("x-last-death-queue").and_then(Value::as_str);
     assert_eq!((first, last), (Some("a"), Some("b")));
-    // If a client publishes it again, it is a new message without a history.
+    // If a client publishes the dead letter again, it is a new message without a history.
     let (headers, circles) = die(Some(headers), false, "c", Reason::Expired);
     assert_eq!(summary(&headers), ["c expired 1"]);
     assert_eq!(circles, [false, false, true]);

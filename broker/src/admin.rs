@@ -125,7 +125,7 @@ pub struct Parts {
     pub transport: Arc<dyn Transport>,
     pub alarms: Arc<Alarms>,
     pub counts: Arc<ConnectionCounts>,
-    /// For the listing of certificates.
+    /// The node's TLS credentials, which the `list_certificates` request reports.
     pub certificates: Vec<Credentials>,
     pub(crate) actions_tx: actions::Sender,
 }
@@ -148,7 +148,7 @@ struct Facts {
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
-    /// See [`Limits::consumer_timeout_ms`](warren_runtime::session::Limits).
+    /// How long a consumer may leave a delivery unsettled, unless it or its queue sets a timeout; 0: no limit.
     consumer_timeout_ms: Arc<AtomicU64>,
     /// How long another node may be silent before it counts as down, in seconds; at least 1.
     silence_s: u64,
@@ -214,7 +214,7 @@ struct Inner {
 }
 
 impl Admin {
-    /// Calls will run on the current arbiter.
+    /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
         let Parts {
             directory,
@@ -303,7 +303,7 @@ impl Admin {
         let mut orders = self.inner.orders.subscribe();
         match orders.wait_for(Option::is_some).await.map(|order| *order) {
             Ok(Some(order)) => order,
-            // Cannot happen: `self` owns the sender.
+            // Unreachable: the watch cannot close while `self` owns its sender.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
@@ -433,7 +433,7 @@ impl Inner {
             }
         }
         self.rounds().remove(&request);
-        // This fails outside of `with_one_timeout`, where there is nothing to remember.
+        // Record the silent nodes. Outside of `with_one_timeout` there is no such record, so the error is ignored.
         let _ = TIMED_OUT.try_with(|nodes| nodes.borrow_mut().extend(awaited));
         gathered
     }
@@ -629,7 +629,7 @@ impl Forwarded for Admin {
 
     fn answered(&self, from: NodeId, rows: AdminRows) {
         if let Some(round) = self.inner.rounds().get(&rows.request) {
-            // The caller may have stopped waiting.
+            // A send error is ignored: the caller may have stopped waiting.
             let _ = round.send((from, rows.rows));
         }
     }

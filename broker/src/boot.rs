@@ -50,11 +50,11 @@ pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> 
 
 /// The node's certificates and keys.
 struct Certificates {
-    /// For links to other nodes; none: they do not use TLS.
+    /// The TLS credentials for links to other nodes; none: they do not use TLS.
     cluster: Option<Credentials>,
-    /// For clients; none: there is no TLS listener.
+    /// The TLS credentials for clients; none: there is no TLS listener.
     clients: Option<Credentials>,
-    /// For the HTTP API and metrics; none: they have no TLS listener.
+    /// The TLS credentials for the HTTP API and metrics; none: they have no TLS listener.
     management: Option<Credentials>,
 }
 

@@ -33,7 +33,7 @@ pub use values::{Address, LogFormat, Member, Secret};
 pub const EXIT_CONFIG: u8 = 78;
 /// The configuration file that is read if none is named. Commands started by `sudo` or cron have no `WARREN_CONFIG`.
 pub const DEFAULT_FILE: &str = "/etc/warren/warren.toml";
-/// A shorter secret can be guessed.
+/// Minimum length of the cluster's secret, in bytes. A shorter one can be guessed.
 pub const SECRET_LEN_MIN: usize = 16;
 
 /// A node's whole configuration. `Debug` redacts secrets, so it may be logged.
@@ -54,14 +54,14 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Unique in the cluster, and kept for the node's life. 1 to 64 characters of `A-Za-z0-9._@-`.
+    /// The node's name: unique in the cluster, and kept for the node's life. 1 to 64 characters of `A-Za-z0-9._@-`.
     pub name: String,
     pub data_dir: PathBuf,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// Nodes with a different cluster name are refused.
+    /// The cluster's name. Nodes that have a different one are refused.
     pub name: String,
     /// The listener for links from other nodes and for `warrenctl`.
     pub listen: Address,
@@ -69,8 +69,8 @@ pub struct Cluster {
     pub seeds: Vec<Member>,
     /// With an empty data directory, join the existing cluster of the other `seeds` instead of bootstrapping a new one.
     pub join: bool,
-    /// At least [`SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
-    /// Read from `secret_file` when that is given.
+    /// The secret that authenticates links and `warrenctl`. At least [`SECRET_LEN_MIN`] bytes, except in a cluster of
+    /// one that only listens on loopback. Read from `secret_file` when that is given.
     pub secret: Secret,
     pub secret_file: Option<PathBuf>,
     /// Set all three TLS files or none. With them, nodes and `warrenctl` use only mutual TLS.
@@ -86,7 +86,8 @@ pub struct Cluster {
     /// The highest entry version that this node agrees to; 0: the latest it supports. Pinning an older version keeps a
     /// downgrade to the older build possible.
     pub version_max: u16,
-    /// This and the next two are cluster-wide limits, enforced for declarations through this node; 0: no limit.
+    /// Maximum number of queues in the cluster; 0: no limit. Like `exchanges_max` and `vhosts_max`, it is enforced for
+    /// declarations through this node.
     pub queues_max: u64,
     pub exchanges_max: u64,
     pub vhosts_max: u64,
@@ -97,7 +98,7 @@ pub struct Amqp {
     pub listen: Vec<Address>,
     pub channel_max: u16,
     pub frame_max: u32,
-    /// 0: no heartbeats.
+    /// The heartbeat timeout proposed to clients, in seconds; 0: no heartbeats.
     pub heartbeat_s: u16,
     pub connections_max: usize,
     /// Maximum number of channels on this node; 0: no limit.
@@ -121,7 +122,7 @@ pub struct Tls {
     pub listen: Vec<Address>,
     pub cert_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
-    /// Needed to verify clients.
+    /// The CA certificates against which clients' certificates are verified.
     pub ca_file: Option<PathBuf>,
     /// Ask clients for a certificate, and refuse invalid ones.
     pub verify_peer: bool,
@@ -400,8 +401,9 @@ impl Tls {
 }
 
 impl Config {
-    /// `args` excludes the program's name. `env` has (name, value) pairs; unrelated ones are ignored. Reads only the
-    /// secret file and the configuration file, which may be missing unless it was given explicitly.
+    /// Loads the configuration. `args` excludes the program's name. `env` has (name, value) pairs; unrelated ones are
+    /// ignored. Reads only the secret file and the configuration file, which may be missing unless it was given
+    /// explicitly.
     pub fn load(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -617,7 +619,7 @@ impl fmt::Display for Origin {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Omits the value, because the key may be the misspelt name of a secret.
+    /// An unknown option. The error omits the value, because the key may be the misspelt name of a secret.
     #[error("{origin}: there is no option {key}; {known}")]
     Unknown { origin: Origin, key: String, known: String },
     #[error("{origin}: {key}{}: {reason}", shown(value))]

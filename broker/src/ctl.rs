@@ -101,8 +101,8 @@ pub enum Next {
 }
 
 impl Invocation {
-    /// `args` starts with the program's name. Returns `Err` if no node needs to be called, as for help or a usage
-    /// error.
+    /// Parses a command line. `args` starts with the program's name. Returns `Err` if no node needs to be called, as
+    /// for help or a usage error.
     pub fn parse(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -343,7 +343,7 @@ impl Invocation {
     /// input was closed. Returns `Err` if the command ends without calling a node.
     pub fn set_password(&mut self, text: &str) -> Result<(), Exit> {
         if text.is_empty() {
-            // Typically an unset variable in a script. Setting an empty password would lock the user out.
+            // Refuse a missing password, typically an unset variable in a script: an empty one would lock the user out.
             return Err(Exit {
                 status: match self.plan.request {
                     Request::AddUser { .. } => status::DATA,
@@ -740,7 +740,7 @@ fn existing_address(wanted: &str, config: &Config) -> Result<String, Exit> {
     }
 }
 
-/// `wanted` is a member's name or an address.
+/// Resolves `wanted`, a seed's name or an address, to `host:port`.
 fn address(wanted: &str, config: &Config) -> Result<String, Exit> {
     if let Some(address) = config.cluster.address_of(wanted) {
         return Ok(address.to_string());

@@ -15,7 +15,7 @@ pub(crate) type Pending = (ActionCall, oneshot::Sender<Result<Vec<String>, Failu
 pub(crate) type Sender = mpsc::Sender<Pending>;
 pub(crate) type Receiver = mpsc::Receiver<Pending>;
 
-/// The sender is for [`super::Admin`], the receiver for the HTTP API.
+/// Creates the pipe for action calls. The sender is for [`super::Admin`], the receiver for the HTTP API.
 pub(crate) fn channel() -> (Sender, Receiver) {
     mpsc::channel(WAITING_MAX)
 }
@@ -23,7 +23,7 @@ pub(crate) fn channel() -> (Sender, Receiver) {
 impl Inner {
     pub(super) async fn act(&self, call: ActionCall) -> Rows {
         let not_serving = || Failure::new(status::TEMPORARY, "the node does not serve clients");
-        // A call that waited for the start could be performed long after the operator has given up.
+        // Refuse calls while the node starts: a queued call could run long after the operator has given up.
         if !self.started.load(Ordering::Acquire) {
             return Err(not_serving());
         }

@@ -178,7 +178,8 @@ impl Admin {
         self.inner.ask_replicas(groups, in_detail).await
     }
 
-    /// Includes the last known connections of nodes that do not answer, in the state [`ConnectionRow::DOWN`].
+    /// The cluster's connections. Includes the last known connections of nodes that do not answer, in the state
+    /// [`ConnectionRow::DOWN`].
     pub(crate) async fn connections(&self) -> Vec<ConnectionRow> {
         let seen = &self.inner.last_connections;
         let (mut rows, stale) = self
@@ -192,7 +193,7 @@ impl Admin {
         rows
     }
 
-    /// Includes the last known channels of nodes that do not answer.
+    /// The cluster's channels. Includes the last known channels of nodes that do not answer.
     pub(crate) async fn channels(&self) -> Vec<ChannelRow> {
         let seen = &self.inner.last_channels;
         let (mut rows, stale) = self

@@ -35,7 +35,7 @@ const KEYS_MAX: usize = 3;
 pub(super) enum Projection {
     /// One page ([`BrowsedRow`]) of up to `count` messages, with bodies truncated to `body_max` bytes.
     Messages { count: u64, body_max: u64 },
-    /// One [`DeadLettersRow`].
+    /// The dead letters, counted by origin, in one [`DeadLettersRow`].
     Origins,
 }
 
@@ -228,7 +228,7 @@ impl Found {
 }
 
 impl Inner {
-    /// Queries all nodes; only the node of the queue's leader returns a row.
+    /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
         let group = self.queue(vhost, queue, status::DATA)?.group;
         let rows = self
@@ -263,7 +263,7 @@ impl Inner {
         tokio::time::timeout(SCAN_TIMEOUT, answer).await.ok()?.ok()
     }
 
-    /// One row if this node leads the queue, else none.
+    /// Scans the queue's local replica. Returns one row if this node leads the queue, else none.
     pub(super) async fn browse_here(&self, group: u64, scan: &Scan, projection: Projection) -> Vec<String> {
         let began = Instant::now();
         let words = words(scan);
@@ -276,7 +276,7 @@ impl Inner {
         loop {
             let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,
-                // The leader has moved meanwhile.
+                // The leader has moved during the scan: return the results so far and the position to continue from.
                 (None, BrowseFrom::Number(next)) if scanned > 0 => return vec![found.into_row(scanned, Some(next))],
                 (None, _) => return Vec::new(),
             };

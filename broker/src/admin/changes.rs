@@ -96,7 +96,7 @@ impl Inner {
                         read: read.clone(),
                     };
                     let done = Box::pin(self.change(request)).await;
-                    // A virtual host may be deleted in the meantime.
+                    // Ignore the error if the virtual host was deleted in the meantime.
                     if done.is_err() && self.view.vhost_exists(&vhost) {
                         return done;
                     }
@@ -190,7 +190,7 @@ impl Inner {
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
-            // No replica is left to report the message count.
+            // No replica is left to count the messages, so delete the queue from the metadata and report 0.
             self.submit(Change::DeleteQueue { group: queue.group }).await?;
             return Ok(vec![json(&DeletedRow { messages: 0 })]);
         }

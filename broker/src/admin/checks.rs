@@ -75,7 +75,7 @@ impl Inner {
         })
     }
 
-    /// One [`MemberRow`].
+    /// Looks up a member by name, and answers with its name and address in one [`MemberRow`].
     pub(super) fn find_node(&self, wanted: &str) -> Rows {
         match self.find_member(wanted) {
             Some(member) => Ok(vec![json(&member)]),

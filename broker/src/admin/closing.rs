@@ -33,7 +33,7 @@ impl Inner {
         Ok(Vec::new())
     }
 
-    /// With a limit, closes only connections of this node, as rabbitmqctl does; otherwise those of all nodes.
+    /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does; otherwise on all nodes.
     pub(super) async fn close_connections(
         &self,
         vhost: Option<String>,

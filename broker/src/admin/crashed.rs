@@ -20,7 +20,7 @@ impl Inner {
         match skipped_entry {
             Some(entry) => {
                 self.check_not_applied(&queue, entry).await?;
-                // The replicas restart when they see this change.
+                // The crashed replicas restart when they see the skipped entry in the metadata.
                 self.submit(Change::SkipEntry { group, entry }).await?;
             }
             None => {

@@ -89,19 +89,19 @@ impl Inner {
     }
 
     pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
-        // rabbitmqctl refuses this too. At boot, an empty file counts as an empty document.
+        // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an empty document.
         if text.is_empty() {
             return Err(Failure::new(status::DATA, "the definitions are empty"));
         }
         let row = self.import(vhost, text, None).await?;
-        // The HTTP API's response has no body, so its callers find the notes only in the log.
+        // Log the import's notes, because the HTTP API's response has no body to carry them.
         for note in &row.notes {
             tracing::warn!("definitions import: {note}");
         }
         Ok(vec![json(&row)])
     }
 
-    /// Imports the whole document or nothing. For `first`, see [`Target`].
+    /// Imports the whole document or nothing. `first` holds a new cluster's default user and vhost.
     async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&First>) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let document =

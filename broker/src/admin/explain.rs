@@ -18,12 +18,12 @@ use super::{Inner, Rows, json};
 struct ConsumerFacts {
     /// A display name, made of its tag and connection.
     name: String,
-    /// 0: no limit.
+    /// The consumer's prefetch count; 0: no limit.
     prefetch: u64,
     unsettled: u64,
-    /// Waits behind a single active consumer.
+    /// Whether the consumer is on standby while another one is the single active consumer.
     waits: bool,
-    /// Its client is not reading from the socket.
+    /// Whether the consumer's client has stopped reading from its socket.
     is_blocked: bool,
 }
 
@@ -43,7 +43,7 @@ struct Facts {
     /// Messages on their way to the dead-letter exchange.
     dead: u64,
     consumers: Vec<ConsumerFacts>,
-    /// In messages per second.
+    /// The rate at which messages enter the queue, per second.
     rate_in: f64,
     rate_out: f64,
     settings: Arguments,
@@ -366,7 +366,7 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
                 said.push((source, policy.set.name.clone(), value.clone()));
             }
         }
-        // The same age can be written in different units.
+        // Any string matches the effective `max-age`, because the same age can be written in different units.
         let is_it = |said: &Value| *said == value || (*name == "max-age" && said.is_string());
         let winner = said.iter().position(|(_, _, said)| is_it(said));
         let (source, policy, _) =

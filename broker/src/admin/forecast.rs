@@ -54,7 +54,7 @@ impl Inner {
                         *successors.entry(*other).or_default() += 1;
                     }
                 }
-                // A queue without a leader is already unavailable.
+                // A queue without a leader counts as unaffected too, because it is already unavailable.
                 Some(_) | None => row.unaffected += 1,
             }
         }

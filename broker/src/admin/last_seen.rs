@@ -12,7 +12,7 @@ use warren_cluster::NodeId;
 use super::Inner;
 use super::local::Question;
 
-/// Older rows say too little about a node's current clients.
+/// How long a silent node's last rows stay listed. Older ones say too little about its current clients.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
 /// Each other node's latest answer to one question, and its time.

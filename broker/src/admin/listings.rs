@@ -250,7 +250,7 @@ impl Inner {
         rows.map(|row| json(&row)).collect()
     }
 
-    /// Rows whose user and vhost `wanted` accepts.
+    /// Lists the permissions whose user and vhost pass the filter `wanted`.
     pub(super) fn list_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
         let catalog = self.view.catalog();
         let rows = catalog.permissions().filter(|(user, vhost, _)| wanted(user, vhost));

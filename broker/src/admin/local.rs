@@ -22,54 +22,55 @@ use super::{Inner, NODES_TIMEOUT, json};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub(super) enum Question {
-    /// A [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
+    /// Asks for a [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
     Replicas {
         groups: Vec<u64>,
-        /// Whether to include [`Detail`]s.
+        /// Whether to include the figures that take a pass over the queue's messages ([`Detail`]).
         #[serde(default)]
         in_detail: bool,
     },
-    /// That node is about to leave the cluster. No rows.
+    /// Announces that `node` is about to leave the cluster. The answer has no rows.
     Leaves { node: u64 },
     /// Start the crashed replica of that group again. No rows.
     Resume { group: u64 },
-    /// One row with the node's [`NodeFacts`](super::NodeFacts).
+    /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
     Node,
-    /// A [`ConnectionRow`] for each connection.
+    /// Asks for the node's client connections: a [`ConnectionRow`] for each.
     Connections,
-    /// A [`ChannelRow`] for each channel.
+    /// Asks for the node's channels: a [`ChannelRow`] for each.
     Channels,
     /// Close these connections; a row for each of them.
     Close { meant: ConnectionFilter, reason: String },
     /// Start or stop tracing that virtual host. No rows.
     Trace { vhost: String, on: bool },
-    /// The [`EventRow`](super::protocol::EventRow)s of that node.
+    /// Asks for the cluster events that the node has recorded, as [`EventRow`](super::protocol::EventRow)s.
     Events,
-    /// The [`ReplayRow`]s of that node.
+    /// Asks for the progress of the replays that the node knows, as [`ReplayRow`]s.
     Replays,
     /// Stop the replay with this id. No rows.
     StopReplay { id: u32 },
-    /// Keep a copy of this progress report. No rows.
+    /// Tells the node to keep a copy of a replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
     /// Merge this copy of a sign-in. One row with that node's [`SignIn`], if it has one.
     SignIn { id: String, copy: Option<SignIn> },
-    /// A row with the id of each of these sign-ins that has ended.
+    /// Asks which of these console sign-ins have ended. The answer has a row with the id of each.
     EndedSignIns { ids: Vec<String> },
     /// End the sign-ins of these users. No rows.
     RevokeSignIns { users: Revocations },
-    /// Messages of a queue, if that node leads it: see [`Projection`].
+    /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse {
         group: u64,
         scan: Scan,
         projection: Projection,
     },
-    /// The rows of [`Ask`].
+    /// Asks for the part of the node's statistics that [`Ask`] selects.
     Statistics(Ask),
     /// One row: that node's number of published messages in each size bucket.
     MessageSizes,
     /// Reset that node's counters of login attempts. No rows.
     ForgetLogins { node: u64 },
-    /// One row with this node's [`LimitUsage`](warren_runtime::session::counts::LimitUsage).
+    /// Asks what counts towards the limits of this vhost and user on the node: one row of
+    /// [`LimitUsage`](warren_runtime::session::counts::LimitUsage).
     Count { vhost: String, user: String },
 }
 

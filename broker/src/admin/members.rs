@@ -359,7 +359,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns, for each move, whether it succeeded and its row.
+    /// Changes the placement of several queues. Returns, for each move, whether it succeeded and its row.
     async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(bool, String)> {
         let mut rows = Vec::new();
         for batch in moves.chunks(BATCH) {

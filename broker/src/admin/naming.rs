@@ -17,7 +17,7 @@ pub struct Known<'a> {
 }
 
 impl<'a> Known<'a> {
-    /// `address` is `host:port`.
+    /// Describes a node by its name and the host of `address`, which is `host:port`.
     pub fn new(name: &'a str, address: &'a str) -> Self {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         Self { name, host }
@@ -87,7 +87,7 @@ pub fn this_host() -> String {
 mod tests {
     use super::*;
 
-    /// The name, the local node, the nodes of the cluster, and the expected node.
+    /// A test case: the name to resolve, the local node, the nodes of the cluster, and the expected node.
     type Case<'a> = (&'a str, Option<&'a str>, &'a [Known<'a>], Option<&'a str>);
 
     #[test]

@@ -198,7 +198,7 @@ impl Inner {
             return Err(Failure::new(status::SOFTWARE, text));
         }
         let replicas = self.replicas_of(there.iter().map(|queue| queue.group).collect()).await;
-        // An idle leader does not notice that it has lost its quorum.
+        // Also check that a majority is reachable: an idle leader does not notice that it has lost its quorum.
         let leads = |queue: &&Arc<Queue>| {
             let known = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             leader_of(known).is_some() && self.reaches_majority_of(queue)

@@ -89,7 +89,7 @@ impl Handler<SessionEvent> for Question {
                 if let Some(reply) = reply
                     && let Some(answer) = self.answer.take()
                 {
-                    // The caller may have stopped waiting.
+                    // A send error is ignored: the caller may have stopped waiting.
                     let _ = answer.send((reply, events.deliveries.into_iter().next()));
                     ctx.stop();
                 }
@@ -100,12 +100,12 @@ impl Handler<SessionEvent> for Question {
                 }
                 self.send();
             }
-            // This session belongs to no user or vhost.
+            // Deleting a user or vhost does not affect this session, which belongs to neither.
             SessionEvent::Deleted(_) => {}
             SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } | SessionEvent::Close { .. } => {
                 ctx.stop()
             }
-            // This session has no channels.
+            // Direct reply-to events are ignored: this session has no channels.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
         }
     }

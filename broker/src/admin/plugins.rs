@@ -2,7 +2,7 @@
 //!
 //! Install scripts enable these plugins and then check that they are enabled, so they are listed under their names.
 
-/// Name and description of each, sorted by name.
+/// Name and description of each built-in plugin, sorted by name.
 pub const BUILT_IN: [(&str, &str); 12] = [
     (
         "rabbitmq_auth_mechanism_ssl",

@@ -102,7 +102,7 @@ pub enum Request {
     Ping,
     Status,
     FindNode {
-        /// Resolved by [`naming`](super::naming).
+        /// The node to find, by any name that [`naming`](super::naming) resolves, such as `rabbit@HOST`.
         name: String,
     },
     AwaitStartup,
@@ -125,13 +125,13 @@ pub enum Request {
         /// The columns to show. Other fields may keep their defaults if filling them needs a query to other nodes: see
         /// [`QueueRow::asks_leaders`].
         columns: Vec<String>,
-        /// `None`: all queues.
+        /// Filters the queues by whether and where they have a leader; `None`: all queues.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         only: Option<Which>,
     },
     ListExchanges {
         vhost: String,
-        /// As for queues. Only `messages_delayed` needs a query to other nodes.
+        /// The columns to show. Only `messages_delayed` needs a query to other nodes.
         #[serde(default)]
         columns: Vec<String>,
     },
@@ -184,7 +184,7 @@ pub enum Request {
         write: String,
         read: String,
     },
-    /// In all existing vhosts.
+    /// Sets a user's permissions in all existing vhosts.
     SetPermissionsGlobally {
         user: String,
         configure: String,
@@ -201,7 +201,7 @@ pub enum Request {
         description: String,
         #[serde(default)]
         tags: Vec<String>,
-        /// `classic`, `quorum`, `stream`, or empty for the node's default.
+        /// The type of queues declared without one: `classic`, `quorum`, `stream`, or empty for the node's default.
         #[serde(default)]
         default_queue_type: String,
     },
@@ -226,7 +226,7 @@ pub enum Request {
     Grow {
         node: String,
         growth: Growth,
-        /// Regular expressions over names.
+        /// A regular expression that selects vhosts by name, as `queue_pattern` selects queues.
         vhost_pattern: String,
         queue_pattern: String,
         /// Returns only the queues for which adding the replica failed.
@@ -249,7 +249,7 @@ pub enum Request {
     },
     Rebalance {
         kind: QueueKind,
-        /// Regular expressions over names.
+        /// A regular expression that selects vhosts by name, as `queue_pattern` selects queues.
         vhost_pattern: String,
         queue_pattern: String,
     },
@@ -290,7 +290,7 @@ pub enum Request {
         vhost: String,
         queue: String,
     },
-    /// The ready message at that position, counted from 1. It stays where it is.
+    /// Shows a queue's ready message at `position`, counted from 1, without removing it.
     Peek {
         vhost: String,
         queue: String,
@@ -310,7 +310,7 @@ pub enum Request {
         pattern: String,
         apply_to: String,
         priority: i64,
-        /// A JSON object.
+        /// The policy's settings, as a JSON object.
         definition: String,
     },
     ClearPolicy {
@@ -325,17 +325,17 @@ pub enum Request {
     /// Replaces all limits of the vhost.
     SetVhostLimits {
         vhost: String,
-        /// A JSON object; an empty one clears them.
+        /// The vhost's limits, as a JSON object; an empty one clears them.
         limits: String,
     },
     ListVhostLimits {
-        /// `None`: all vhosts.
+        /// The vhost whose limits are listed; `None`: all vhosts.
         vhost: Option<String>,
     },
     /// Adds to the limits of the user.
     SetUserLimits {
         user: String,
-        /// A JSON object.
+        /// The user's limits to set, as a JSON object.
         limits: String,
     },
     ClearUserLimits {
@@ -344,7 +344,7 @@ pub enum Request {
         limit: String,
     },
     ListUserLimits {
-        /// `None`: all users.
+        /// The user whose limits are listed; `None`: all users.
         user: Option<String>,
     },
     SetTopicPermissions {
@@ -357,7 +357,7 @@ pub enum Request {
     ClearTopicPermissions {
         vhost: String,
         user: String,
-        /// `None`: all exchanges.
+        /// The exchange whose topic permissions are cleared; `None`: all exchanges.
         exchange: Option<String>,
     },
     ListTopicPermissions {
@@ -380,7 +380,7 @@ pub enum Request {
         vhost: String,
         component: String,
         name: String,
-        /// JSON.
+        /// The parameter's value, as JSON.
         value: String,
     },
     ClearParameter {
@@ -389,7 +389,7 @@ pub enum Request {
         name: String,
     },
     ListParameters {
-        /// Empty for the global parameters.
+        /// The vhost whose parameters are listed; empty for the global parameters.
         vhost: String,
     },
     CloseConnection {
@@ -407,15 +407,15 @@ pub enum Request {
     },
     /// A request that concerns only the node that is called.
     Node(NodeCall),
-    /// Rows are pieces of one JSON document, as strings.
+    /// Exports the definitions. The answer's rows are pieces of one JSON document, as strings.
     ExportDefinitions {
-        /// `None`: the whole cluster.
+        /// The vhost to export; `None`: the whole cluster.
         vhost: Option<String>,
     },
     ImportDefinitions {
         /// The vhost for entries that specify none.
         vhost: Option<String>,
-        /// A JSON document.
+        /// The definitions to import, as a JSON document.
         definitions: String,
     },
 }
@@ -445,7 +445,7 @@ pub struct JoinedRow {
 #[serde(rename_all = "snake_case")]
 pub enum Growth {
     All,
-    /// Those with an even number of replicas.
+    /// Only queues with an even number of replicas.
     Even,
 }
 
@@ -527,7 +527,7 @@ rows!(
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExchangeRow {
-    /// Empty for the default exchange.
+    /// The exchange's name; empty for the default exchange.
     pub name: String,
     pub r#type: String,
     pub durable: bool,
@@ -539,7 +539,7 @@ pub struct ExchangeRow {
     pub messages_delayed: Option<u64>,
 }
 
-/// The bindings of the default exchange are rows too.
+/// One binding in a listing. The implicit bindings of the default exchange are listed too.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BindingRow {
@@ -570,7 +570,7 @@ pub struct VhostRow {
     pub protected_from_deletion: bool,
     /// Whether the node that answers traces messages of this vhost.
     pub tracing: bool,
-    /// Pairs of a running node's name and `running`.
+    /// The vhost's state on each running node: pairs of the node's name and the word `running`.
     pub cluster_state: Vec<(String, String)>,
     pub metadata: VhostMetadata,
 }
@@ -605,7 +605,7 @@ pub struct ReplicaRow {
     /// `leader`, `follower`, `candidate`, `noproc`, or `crashed: ` and the reason.
     #[serde(rename = "Raft State")]
     pub state: String,
-    /// `voter`, `promotable` or `non_voter`.
+    /// The replica's membership in its Raft group: `voter`, `promotable` or `non_voter`.
     #[serde(rename = "Membership")]
     pub membership: String,
     #[serde(rename = "Last Log Index")]
@@ -616,7 +616,7 @@ pub struct ReplicaRow {
     pub last_applied: Option<u64>,
     #[serde(rename = "Commit Index")]
     pub commit: Option<u64>,
-    /// -1 before the first snapshot.
+    /// The log index of the replica's latest snapshot; -1 before the first snapshot.
     #[serde(rename = "Snapshot Index")]
     pub snapshot: Option<i64>,
     #[serde(rename = "Term")]
@@ -632,18 +632,18 @@ pub struct StatusRow {
     pub node: String,
     pub product_name: String,
     pub product_version: String,
-    /// [`RABBITMQ_VERSION`](warren_runtime::RABBITMQ_VERSION).
+    /// The RabbitMQ version that the node is compatible with: [`RABBITMQ_VERSION`](warren_runtime::RABBITMQ_VERSION).
     pub rabbitmq_version: String,
     pub pid: u64,
     pub os: String,
-    /// In seconds.
+    /// Time since the node started, in seconds.
     pub uptime: u64,
     /// Whether the node has finished starting and is not stopped.
     pub is_running: bool,
     /// Whether the node is starting.
     pub is_booting: bool,
     pub is_under_maintenance: bool,
-    /// Always `none`.
+    /// Always `none`, because Warren does not use Erlang.
     pub erlang_version: String,
     /// How long a node may be silent before the others consider it down, in seconds.
     pub net_ticktime: u64,
@@ -654,18 +654,19 @@ pub struct StatusRow {
     /// Runnable threads on the whole machine.
     pub run_queue: u64,
     pub active_plugins: Vec<String>,
-    /// Empty if it is not known.
+    /// The path of the file that lists the enabled plugins; empty if it is not known.
     pub enabled_plugin_file: String,
     pub data_directory: String,
     pub log_files: Vec<String>,
     pub alarms: Vec<String>,
     pub listeners: Vec<Listener>,
     pub memory: Memory,
-    /// Resident, in bytes.
+    /// The process's resident memory, in bytes.
     pub memory_used: u64,
-    /// An object: `relative`, a fraction of the machine's memory, or `absolute`, in bytes.
+    /// The configured memory watermark. An object: `relative`, a fraction of the machine's memory, or `absolute`, in
+    /// bytes.
     pub vm_memory_high_watermark_setting: Value,
-    /// The same as [`Memory::strategy`].
+    /// How memory use is measured for the watermark: always `rss`, like [`Memory::strategy`].
     pub vm_memory_calculation_strategy: String,
     pub vm_memory_high_watermark_limit: u64,
     pub disk_free: u64,
@@ -689,7 +690,7 @@ pub struct Memory {
     pub strategy: String,
 }
 
-/// In bytes. RabbitMQ measures memory in three ways; here all three are the resident memory.
+/// The node's memory use, in bytes. RabbitMQ measures memory in three ways; here all three are the resident memory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemoryTotal {
@@ -718,19 +719,19 @@ pub struct Listener {
     pub purpose: String,
 }
 
-/// The maps are keyed by node name.
+/// The answer to `cluster_status`. Its maps are keyed by node name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterStatusRow {
     /// The node that answers.
     pub node: String,
     pub cluster_name: String,
-    /// All members.
+    /// The names of all cluster members: every node keeps its data on disk.
     pub disk_nodes: Vec<String>,
     /// The members that the answering node can reach, including itself.
     pub running_nodes: Vec<String>,
     pub alarms: Vec<String>,
-    /// An object of strings. As in rabbitmqctl, an empty list if there are no tags.
+    /// The cluster's tags, as an object of strings. As in rabbitmqctl, an empty list if there are no tags.
     pub cluster_tags: Value,
     /// The members that the answering node cannot reach, keyed by its own name.
     pub partitions: BTreeMap<String, Vec<String>>,
@@ -784,9 +785,9 @@ pub struct ClosedRow {
 pub struct CertificateRow {
     pub file: String,
     pub subject: String,
-    /// `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    /// The certificate's validity period, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub validity: String,
-    /// Seconds until it is no longer valid; negative afterwards.
+    /// Seconds until the certificate expires; negative afterwards.
     pub expires_in: i64,
 }
 

@@ -114,7 +114,7 @@ fn of_vhost(vhost: &str) -> Vec<Listing> {
 }
 
 impl Inner {
-    /// Leaves out what fails, because reports are needed when something does not work.
+    /// Builds the report. Parts that fail are left out, because reports are needed when something does not work.
     pub(super) async fn report(&self) -> Rows {
         let mut parts = Vec::new();
         let single = async |request| {

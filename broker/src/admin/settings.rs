@@ -129,7 +129,7 @@ impl Inner {
                     limits: Limits::default(),
                 }
             }
-            // No component reads runtime parameters: a shovel would be accepted and then do nothing.
+            // Refuse parameters of other components: nothing reads them, so a shovel would be accepted and never run.
             Request::SetParameter { component, .. } if !component.is_empty() => {
                 return Err(invalid(format!("component {component} not found")));
             }
@@ -254,7 +254,7 @@ impl Inner {
         Ok(rows.map(|row| json(&row)).collect())
     }
 
-    /// Rows whose user and vhost `wanted` accepts.
+    /// Lists the topic permissions whose user and vhost pass the filter `wanted`.
     pub(super) fn list_topic_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
         let catalog = self.view.catalog();
         let mut rows = Vec::new();
@@ -275,7 +275,7 @@ impl Inner {
         rows
     }
 
-    /// An empty vhost stands for the global parameters.
+    /// Lists a vhost's runtime parameters, or the global ones if `vhost` is empty.
     pub(super) fn list_parameters(&self, vhost: &str) -> Rows {
         if !vhost.is_empty() {
             self.known_vhost(vhost)?;

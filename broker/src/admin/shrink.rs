@@ -37,8 +37,8 @@ pub(super) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool 
     2 * heard > replicas.len()
 }
 
-/// `replicas`: the queue's placement. `running`: the reachable nodes, including this one. `known`: the replicas that
-/// those nodes report.
+/// Checks that a queue may be recovered from the replica on node `own`. `replicas`: the queue's placement. `running`:
+/// the reachable nodes, including this one. `known`: the replicas that those nodes report.
 pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known: &[Replica]) -> Result<(), Refusal> {
     if !replicas.contains(&own) {
         return Err(Refusal::NotHere);

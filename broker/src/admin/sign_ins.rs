@@ -23,9 +23,10 @@ use super::local::Question;
 use super::{Admin, Inner};
 
 const SYNC_INTERVAL_MS: u64 = 10_000;
-/// Beyond this number, the user with the most sign-ins loses those that expire first.
+/// Maximum number of sign-ins kept. Beyond it, the user with the most sign-ins loses those that expire first.
 const SIGN_INS_MAX: usize = 4_096;
-/// That user loses one in this many at once, so that a flood does not cost a pass over the table for each sign-in.
+/// An eviction removes one in this many of a user's sign-ins at once, so that a flood does not cost a pass over the
+/// table for each sign-in.
 const EVICTION_DIVISOR: usize = 16;
 
 /// One sign-in. Its id is a digest of its token, which only the browser keeps.
@@ -34,7 +35,7 @@ pub(crate) struct SignIn {
     pub(crate) user: String,
     /// A digest of the user's password hash, so that a new password ends the sign-in.
     pub(crate) password_digest: String,
-    /// In milliseconds since 1970.
+    /// When the sign-in expires, in milliseconds since 1970.
     pub(crate) expires_at: u64,
     pub(crate) has_ended: bool,
 }
@@ -44,7 +45,7 @@ pub(crate) struct SignIn {
 /// Comparing digests at each request is not enough, because importing definitions can bring the old hash back.
 pub(super) type Revocations = BTreeMap<String, Option<String>>;
 
-/// This node's copies, by id.
+/// This node's copies of the console's sign-ins, by id.
 #[derive(Debug, Default)]
 pub(super) struct SignIns(Mutex<BTreeMap<String, Entry>>);
 
@@ -144,7 +145,7 @@ pub(crate) fn digest(text: &str) -> String {
     URL_SAFE_NO_PAD.encode(Sha256::digest(text))
 }
 
-/// See [`SignIn::password_digest`].
+/// Digests a user's password hash. A sign-in stores the digest, so that a new password ends it.
 pub(crate) fn password_digest(hash: Option<&PasswordHash>) -> String {
     digest(&hash.map(PasswordHash::to_base64).unwrap_or_default())
 }

@@ -83,9 +83,9 @@ struct Others {
     /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
-    /// See [`Environment`].
+    /// The epoch of the command that added this node to the cluster: see [`Environment`].
     placement_epoch: u64,
-    /// See [`Environment`].
+    /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was none.
     recovery_epoch: u64,
 }
 

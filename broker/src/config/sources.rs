@@ -250,7 +250,7 @@ fn section_of(variable: &str) -> Option<&'static str> {
 }
 
 pub(super) struct Flags {
-    /// `--config`.
+    /// The configuration file named with `--config`.
     pub(super) config: Option<String>,
     pub(super) settings: Vec<Setting>,
 }

@@ -162,7 +162,7 @@ fn every_option_can_be_given_by_variable_and_by_flag() {
     let keys: BTreeSet<&str> = OTHERS.iter().map(|(key, _)| *key).collect();
     assert_eq!(keys.len(), OPTIONS.len());
 
-    // The two ways to give a secret exclude each other.
+    // Leave out `secret_file`, which cannot be set together with `secret`.
     let mut expected = everything_changed();
     expected.cluster.secret_file = None;
     let given: Vec<(String, &str)> = OTHERS

@@ -22,7 +22,7 @@ impl Address {
         }
     }
 
-    /// Without brackets.
+    /// The host, without the brackets of an IPv6 address.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -129,7 +129,7 @@ impl Secret {
         Self(text.to_owned())
     }
 
-    /// The text itself. Never to be logged.
+    /// The secret in plaintext, which must never be logged.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -138,7 +138,7 @@ impl Secret {
         self.0.is_empty()
     }
 
-    /// In bytes.
+    /// The secret's length in bytes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -189,7 +189,7 @@ pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
     Ok(Watermark::Part((part * 1_000.0).round() as u16))
 }
 
-/// Bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB (powers of 1,000).
+/// Parses a size: bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB (powers of 1,000).
 pub(super) fn size(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);

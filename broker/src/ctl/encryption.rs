@@ -280,7 +280,7 @@ mod tests {
         }
     }
 
-    /// Made by RabbitMQ 4.3.6.
+    /// The encrypted values in this test were made by RabbitMQ 4.3.6.
     #[test]
     fn values_that_rabbitmq_has_encrypted_are_read() {
         for (cipher, hash, iterations, text, expected) in [

@@ -20,7 +20,7 @@ pub(super) enum Expression {
     Fixed(&'static str),
     /// The version of RabbitMQ that Warren is compatible with.
     Version,
-    /// The same version, formatted as `{ok,VERSION}`.
+    /// The compatible RabbitMQ version, formatted as `{ok,VERSION}`.
     VersionKey,
     /// Whether the node serves clients.
     IsRunning,
@@ -63,7 +63,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
         let name = name.strip_suffix(')')?.to_owned();
         return Some((Request::Node(NodeCall::Environment), Expression::Setting(name)));
     }
-    // Settings of RabbitMQ's statistics, which Warren always gathers.
+    // Changes to RabbitMQ's statistics settings succeed without effect: Warren always gathers statistics.
     let of_statistics = [
         "rabbitmq_management,",
         "rabbitmq_prometheus,",

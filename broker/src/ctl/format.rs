@@ -199,7 +199,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Elements of lists, such as tags, are atoms in RabbitMQ's output if they are plain words.
+/// The value's text if it is a plain word. In lists, such as tags, RabbitMQ prints these as atoms.
 fn word(value: &Value) -> Option<String> {
     let text = value.as_str()?;
     let is_word = text.starts_with(|c: char| c.is_ascii_lowercase())
@@ -236,7 +236,7 @@ fn item(value: &Value) -> String {
     }
 }
 
-/// `[name, type, value]`.
+/// Whether the item is an entry of a field table: `[name, type, value]`.
 fn is_argument(item: &Value) -> bool {
     match item {
         Value::Array(parts) => matches!(parts.as_slice(), [Value::String(_), Value::String(_), _]),

@@ -43,7 +43,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// `args` starts with the program's name. A command's options may precede its name, as in
+    /// Parses the command line. `args` starts with the program's name. A command's options may precede its name, as in
     /// `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
     pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let mut args: Vec<OsString> = args.into_iter().collect();
@@ -185,7 +185,7 @@ impl Unit {
         }
     }
 
-    /// In seconds; a month has 30 days, a year 365.
+    /// The unit's length in seconds; a month has 30 days, a year 365.
     pub(super) fn seconds(self) -> i64 {
         let days = match self {
             Self::Days => 1,
@@ -213,10 +213,10 @@ pub(super) enum Command {
     AwaitStartup,
     /// Waits until the node serves clients. The process is ignored: the node itself is asked
     Wait {
-        /// No effect
+        /// Accepted for scripts: the pid file is not read
         #[arg(value_name = "PIDFILE")]
         pid_file: Option<String>,
-        /// No effect
+        /// Accepted for scripts: the process id is ignored
         #[arg(short = 'P', long, required_unless_present = "pid_file")]
         pid: Option<u32>,
     },
@@ -226,7 +226,7 @@ pub(super) enum Command {
     ClusterStatus,
     /// Whether a certificate of the node expires soon: exit status 69 if so
     CheckCertificateExpiration {
-        /// How soon
+        /// How far ahead to look for an expiry, in the unit given by --unit
         #[arg(long, value_name = "N", default_value_t = 4)]
         within: u32,
         #[arg(long, default_value = "weeks", ignore_case = true)]
@@ -248,7 +248,7 @@ pub(super) enum Command {
     /// A stream's replicas: offsets are positions in the log
     StreamStatus {
         queue: String,
-        /// The stored offsets of the stream's readers instead; clients of AMQP 0-9-1 store none
+        /// Shows the stored offsets of the stream's readers instead; clients of AMQP 0-9-1 store none
         #[arg(long)]
         tracking: bool,
     },
@@ -257,7 +257,7 @@ pub(super) enum Command {
         /// Only queues that have a leader
         #[arg(long)]
         online: bool,
-        /// Only queues that have none
+        /// Only queues that have no leader
         #[arg(long)]
         offline: bool,
         /// Only queues whose leader is on the target node
@@ -331,7 +331,7 @@ pub(super) enum Command {
         vhost_name: String,
         #[arg(long, default_value = "")]
         description: String,
-        /// Separated by commas
+        /// The virtual host's tags, separated by commas
         #[arg(long, value_delimiter = ',')]
         tags: Vec<String>,
         #[arg(long = "default-queue-type", default_value = "")]
@@ -345,7 +345,7 @@ pub(super) enum Command {
     /// Shows a ready message of a queue, which stays where it is
     Peek {
         queue: String,
-        /// Counted from 1
+        /// The message's position in the queue, counted from 1
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         position: u32,
     },
@@ -354,10 +354,10 @@ pub(super) enum Command {
     /// Removes a queue
     DeleteQueue {
         queue: String,
-        /// Only if it has no ready messages
+        /// Deletes the queue only if it has no ready messages
         #[arg(short = 'e', long = "if-empty")]
         if_empty: bool,
-        /// Only if it has no consumers
+        /// Deletes the queue only if it has no consumers
         #[arg(short = 'u', long = "if-unused")]
         if_unused: bool,
         /// Accepted for scripts: no queue is protected from deletion

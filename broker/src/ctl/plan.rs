@@ -54,7 +54,7 @@ pub(super) enum Show {
     ClusterStatus,
     /// The replicas of a stream.
     Stream(Columns),
-    /// The stored offsets of a stream's readers: there are none.
+    /// Prints an empty listing for the stored offsets of a stream's readers, since none are stored.
     Tracking(Columns),
     /// A message's properties, one per row.
     Message,
@@ -62,13 +62,13 @@ pub(super) enum Show {
     Done(String),
     /// The command's result, printed even with `-q`. `{node}` stands for the node's name.
     Result(String),
-    /// The text in this field of the only row.
+    /// Prints the named field of the answer's only row.
     Field(&'static str),
     /// Each row is a line of text.
     Lines,
     /// New lines of the node's log, for this many seconds.
     LogStream(u64),
-    /// Environment variables.
+    /// Prints the node's environment variables.
     Variables,
     /// A host's addresses. With `offline`, the tool resolves the name itself.
     Addresses {
@@ -82,7 +82,7 @@ pub(super) enum Show {
     Deleted,
     /// The number of closed connections.
     Closed,
-    /// Pieces of a document, for that file or standard output.
+    /// Joins the rows into one document, and writes it to `file` or standard output.
     Document {
         file: Option<String>,
     },
@@ -137,7 +137,7 @@ const STREAM_COLUMNS: [&str; 9] = [
 ];
 const TIMEOUT_S: u64 = 60;
 const AWAIT_TIMEOUT_S: u64 = 300;
-/// Short, so that install scripts do not hang while the node is down.
+/// The timeout of plugin commands. It is short, so that install scripts do not hang while the node is down.
 const PLUGINS_TIMEOUT_S: u64 = 10;
 const NO_ERLANG: &str = "Warren cannot evaluate Erlang code. Use 'status' for the node's name, version and alarms, \
     'check_running' or 'await_startup' to see if it is up, 'environment' for its settings, and 'import_definitions' or \

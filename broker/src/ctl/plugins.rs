@@ -30,7 +30,7 @@ pub struct PluginChange {
 }
 
 impl EnabledPlugins {
-    /// `text` is the content of the file, if it exists.
+    /// Parses the file of enabled plugins. `text` is its content, if it exists.
     pub(super) fn read(text: Option<&str>) -> Self {
         let Some(text) = text else {
             let names = BUILT_IN.iter().map(|(name, _)| *name);

@@ -204,7 +204,7 @@ impl Text {
     }
 }
 
-/// A listener in reports about one node.
+/// Formats a listener in reports about one node.
 pub(super) fn interface(listener: &Listener) -> String {
     let Listener {
         node: _,
@@ -216,7 +216,7 @@ pub(super) fn interface(listener: &Listener) -> String {
     format!("Interface: {interface}, port: {port}, protocol: {protocol}, purpose: {purpose}")
 }
 
-/// A listener in reports about several nodes.
+/// Formats a listener in reports about several nodes.
 fn listener(listener: &Listener) -> String {
     let Listener {
         node,

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::format::term;
 
-/// `row` has one object of settings for each application.
+/// Formats the output of `environment`. `row` has one object of settings for each application.
 pub(super) fn environment(row: &Value) -> String {
     let applications = row.as_object().into_iter().flatten();
     let texts = applications.map(|(name, settings)| {

@@ -62,7 +62,7 @@ fn value(field: &Field) -> Json {
     }
 }
 
-/// `Err`: a name is too long for a field table.
+/// Converts a JSON object to a field table. Fails if a name is too long for one.
 pub(crate) fn from_json(fields: &Map<String, Json>) -> Result<Table, String> {
     let mut table = Table::new();
     for (name, value) in fields {

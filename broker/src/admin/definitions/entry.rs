@@ -5,7 +5,7 @@ use warren_core::metadata::Limits;
 
 use super::arguments;
 
-/// Names are short strings.
+/// Maximum length of a name in bytes: that of an AMQP short string.
 pub(super) const NAME_LEN_MAX: usize = 255;
 
 /// One entry of a section.
@@ -85,7 +85,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Accepts a list of strings, or one comma-separated string.
+    /// Reads the tags, given as a list of strings or as one comma-separated string.
     pub(super) fn tags(&self, fields: &Map<String, Value>) -> Checked<Vec<String>> {
         let wrong = |value: &Value| self.fault(format_args!("tags must be a list of texts, not {value}"));
         match fields.get("tags") {
@@ -106,7 +106,7 @@ impl<'a> Entry<'a> {
         arguments::from_json(&self.object("arguments")?).or_else(|error| self.fault(error))
     }
 
-    /// An object, or a list of objects with a name and a value.
+    /// Reads limits, given as an object, or a list of objects with a name and a value.
     pub(super) fn limits(&self, value: Option<&Value>, known: &[&str]) -> Checked<Option<Limits>> {
         let mut pairs = Vec::new();
         match value {

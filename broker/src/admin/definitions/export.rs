@@ -144,7 +144,7 @@ fn topic_permissions(catalog: &Catalog) -> Vec<Value> {
     rows
 }
 
-/// The format represents operator policies and vhost limits as parameters.
+/// Exports a vhost's parameters. In RabbitMQ's format they include its operator policies and limits.
 fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let own = catalog
         .parameters()

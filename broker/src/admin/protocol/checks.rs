@@ -5,14 +5,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
 pub enum CheckCall {
-    /// No rows, or [`status::UNAVAILABLE`](super::status::UNAVAILABLE) if a quorum queue with a matching name has no
-    /// leader.
+    /// Checks that each quorum queue with a matching name has a leader. Answers with no rows, or fails with
+    /// [`status::UNAVAILABLE`](super::status::UNAVAILABLE).
     Leaders {
-        /// `None`: all vhosts.
+        /// The vhost whose queues are checked; `None`: all vhosts.
         vhost: Option<String>,
         pattern: String,
     },
-    /// No rows, or [`status::UNAVAILABLE`](super::status::UNAVAILABLE) if a replica on the node is still catching up.
+    /// Checks that no replica on the node is still catching up. Answers with no rows, or fails with
+    /// [`status::UNAVAILABLE`](super::status::UNAVAILABLE).
     Synced,
     /// A [`ReplicaRow`](super::ReplicaRow) for each replica of the metadata group.
     Metadata,

@@ -21,11 +21,11 @@ pub struct ConsumerRow {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConnectionRow {
-    /// `<node.session>`: also what channels and queues refer to.
+    /// The connection's id, `<node.session>`, by which the rows of channels and queues refer to it.
     pub pid: String,
-    /// `peer_host:peer_port -> host:port`.
+    /// The connection's name: `peer_host:peer_port -> host:port`.
     pub name: String,
-    /// The node that serves it.
+    /// The node that serves the connection.
     pub node: String,
     pub host: String,
     pub port: u16,
@@ -36,7 +36,7 @@ pub struct ConnectionRow {
     /// `running`, `blocking`, `blocked`, `flow`, `opening` or `closing`.
     pub state: String,
     pub channels: u64,
-    /// `{0,9,1}`.
+    /// The AMQP version, as an Erlang tuple: `{0,9,1}`.
     pub protocol: String,
     /// Always empty: only AMQP 1.0 connections have one.
     pub container_id: String,
@@ -47,20 +47,20 @@ pub struct ConnectionRow {
     pub ssl_protocol: String,
     /// `ecdhe_rsa`, `ecdhe_ecdsa`, or `any` if the cipher suite does not specify it.
     pub ssl_key_exchange: String,
-    /// For example `aes_256_gcm`.
+    /// The TLS cipher, for example `aes_256_gcm`.
     pub ssl_cipher: String,
     pub ssl_hash: String,
     /// The subject of the client's certificate, if it presented one, in RFC 4514 format.
     pub peer_cert_subject: String,
     pub peer_cert_issuer: String,
-    /// `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    /// The validity period of the client's certificate, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub peer_cert_validity: String,
     /// The heartbeat timeout, in seconds.
     pub timeout: u64,
     pub frame_max: u64,
     pub channel_max: u64,
     pub client_properties: Arguments,
-    /// In milliseconds since 1970.
+    /// When the client connected, in milliseconds since 1970.
     pub connected_at: u64,
     pub recv_oct: u64,
     pub recv_cnt: u64,
@@ -79,11 +79,11 @@ impl ConnectionRow {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChannelRow {
-    /// `<node.session.number>`.
+    /// The channel's id: `<node.session.number>`.
     pub pid: String,
     /// The connection's pid.
     pub connection: String,
-    /// `peer_host:peer_port -> host:port (number)`.
+    /// The channel's name: `peer_host:peer_port -> host:port (number)`.
     pub name: String,
     pub number: u16,
     pub user: String,

@@ -38,7 +38,7 @@ pub enum InspectCall {
     },
     /// A [`ReplayRow`] for each running or recently finished replay.
     Replays,
-    /// No rows. The replay stops after its current message.
+    /// Stops a replay after its current message. The answer has no rows.
     StopReplay { id: u32 },
 }
 
@@ -68,7 +68,7 @@ pub struct Origin {
     /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that were never dead-lettered.
     pub reason: String,
     pub queue: String,
-    /// The exchange that they were published to.
+    /// The exchange that the dead letters were published to.
     pub exchange: String,
 }
 
@@ -87,7 +87,7 @@ pub struct BrowsedRow {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MessageRow {
-    /// Its number in the queue; in a stream its offset.
+    /// The message's number in the queue; in a stream its offset.
     pub number: u64,
     /// A hash of exchange, routing key, published properties and body.
     pub digest: String,
@@ -95,9 +95,9 @@ pub struct MessageRow {
     pub state: String,
     /// The tag of the consumer that holds it, if it is unacked.
     pub consumer: String,
-    /// How often it was delivered before.
+    /// How often the message was delivered before.
     pub deliveries: u64,
-    /// In milliseconds since 1970; 0 if the queue does not know.
+    /// When the message was published, in milliseconds since 1970; 0 if the queue does not know.
     pub published_at: u64,
     pub exchange: String,
     pub routing_key: String,
@@ -162,10 +162,10 @@ pub enum ReplayState {
     #[default]
     Running,
     Done,
-    /// An operator has stopped it.
+    /// An operator has stopped the replay.
     Stopped,
     Failed,
-    /// Its node has died or cannot be reached.
+    /// The node that ran the replay has died or cannot be reached.
     Interrupted,
 }
 
@@ -187,11 +187,11 @@ pub struct ReplayRow {
     pub moved: u64,
     /// Selected messages that stay in the queue because their target does not exist.
     pub left: u64,
-    /// Why it failed, or why messages stay.
+    /// Why the replay failed, or why messages stay in the queue.
     pub reason: String,
-    /// In milliseconds since 1970.
+    /// When the replay started, in milliseconds since 1970.
     pub started_at: u64,
-    /// The body of the request that started it, so that it can be resumed on another node.
+    /// The body of the request that started the replay, so that another node can resume it.
     pub request: Map<String, Value>,
 }
 
@@ -212,7 +212,7 @@ pub struct DeadLetterGroup {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventRow {
-    /// In milliseconds since 1970.
+    /// When the event was recorded, in milliseconds since 1970.
     pub at: u64,
     /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `consumers_lost`, `drain`, `revive`, `member`, `policy`,
     /// `vhost` or `user`.
@@ -238,7 +238,7 @@ pub enum Severity {
 pub struct FindingRow {
     pub severity: Severity,
     pub finding: String,
-    /// What to do about it; may be empty.
+    /// What the operator can do about the finding; may be empty.
     pub advice: String,
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 pub enum NodeCall {
     /// Ends the process. One [`ProcessRow`].
     Stop,
-    /// One [`ProcessRow`].
+    /// Asks which process runs the node. The answer is one [`ProcessRow`].
     Process,
     /// Stops the node but not its process. For this and the next four calls the process may restart: they must be repeated
     /// while the node does not answer, or answers [`TEMPORARY`](super::status::TEMPORARY).
@@ -24,20 +24,20 @@ pub enum NodeCall {
     Join {
         address: String,
     },
-    /// Accepted by a stopped node, without effect.
+    /// RabbitMQ's `force_boot`. A stopped node accepts it and does nothing.
     ForceBoot,
-    /// One JSON object with an object of settings for each application.
+    /// Asks for the node's configuration: one JSON object with an object of settings for each application.
     Environment,
-    /// Many [`ReportPart`]s.
+    /// Asks for status, configuration and all listings, as a sequence of [`ReportPart`]s.
     Report,
-    /// `debug`, `info`, `warning`, `error`, `critical` or `none`.
+    /// Sets the log level: `debug`, `info`, `warning`, `error`, `critical` or `none`.
     SetLogLevel {
         level: String,
     },
     ClearPassword {
         user: String,
     },
-    /// Thousandths of the machine's memory.
+    /// Sets the memory watermark, in thousandths of the machine's memory.
     SetMemoryPart {
         thousandths: u16,
     },
@@ -47,7 +47,7 @@ pub enum NodeCall {
     SetDiskFreeLimit {
         bytes: u64,
     },
-    /// Thousandths of the machine's memory; more than 1,000 is possible.
+    /// Sets the free disk space limit, in thousandths of the machine's memory; more than 1,000 is possible.
     SetDiskFreePart {
         thousandths: u64,
     },
@@ -77,12 +77,12 @@ pub struct ProcessRow {
     /// The node's name.
     pub node: String,
     pub pid: u32,
-    /// Its start time in clock ticks since the system's start; 0: unknown.
+    /// The process's start time in clock ticks since the system's start; 0: unknown.
     pub started: u64,
 }
 
 impl ProcessRow {
-    /// This process.
+    /// Describes the current process.
     pub fn own(node: &str) -> Self {
         let pid = std::process::id();
         Self {
@@ -102,11 +102,11 @@ impl ProcessRow {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReportPart {
-    /// A [`StatusRow`](super::StatusRow).
+    /// The node's status, as a [`StatusRow`](super::StatusRow).
     Status(Value),
-    /// A [`ClusterStatusRow`](super::ClusterStatusRow).
+    /// The cluster's status, as a [`ClusterStatusRow`](super::ClusterStatusRow).
     ClusterStatus(Value),
-    /// As [`NodeCall::Environment`] answers.
+    /// The node's configuration, as in the answer to [`NodeCall::Environment`].
     Environment(Value),
     /// Begins a listing.
     Listing { title: String, columns: Vec<String> },

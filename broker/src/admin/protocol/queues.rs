@@ -1,4 +1,4 @@
-//! Rows of queues.
+//! The rows and filters of queue listings.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -9,15 +9,15 @@ use super::Arguments;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Which {
-    /// Those with a leader.
+    /// Queues that have a leader.
     Online,
-    /// Those without one.
+    /// Queues that have no leader.
     Offline,
-    /// Those whose leader is on the node that is called.
+    /// Queues whose leader is on the node that is called.
     Local,
 }
 
-/// Columns without a value are empty strings.
+/// One queue in a listing. Columns without a value are empty strings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueueRow {
@@ -44,7 +44,7 @@ pub struct QueueRow {
     pub messages_delayed: u64,
     /// Dead letters on their way to their exchange.
     pub messages_dlx: u64,
-    /// The sum of the four counts above.
+    /// The sum of ready, unacknowledged and delayed messages and pending dead letters.
     pub messages: u64,
     /// Messages that survive a restart of their node: all messages of a durable queue, whatever their delivery mode.
     pub messages_persistent: u64,
@@ -81,7 +81,7 @@ pub struct QueueRow {
     /// unless they are asked for.
     pub mirror_pids: Vec<String>,
     pub synchronised_mirror_pids: Vec<String>,
-    /// The same under the names of earlier versions of RabbitMQ.
+    /// The mirror columns again, under the names that earlier versions of RabbitMQ use.
     pub slave_pids: Vec<String>,
     pub synchronised_slave_pids: Vec<String>,
 }

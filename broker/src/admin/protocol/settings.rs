@@ -10,7 +10,7 @@ pub struct PolicyRow {
     pub pattern: String,
     #[serde(rename = "apply-to")]
     pub apply_to: String,
-    /// JSON.
+    /// The policy's settings, as JSON.
     pub definition: String,
     pub priority: i64,
 }
@@ -19,7 +19,7 @@ pub struct PolicyRow {
 #[serde(default)]
 pub struct VhostLimitsRow {
     pub vhost: String,
-    /// A JSON object; empty if the vhost has no limits.
+    /// The vhost's limits, as a JSON object; empty if it has none.
     pub limits: String,
 }
 
@@ -27,7 +27,7 @@ pub struct VhostLimitsRow {
 #[serde(default)]
 pub struct UserLimitsRow {
     pub user: String,
-    /// JSON.
+    /// The user's limits, as JSON.
     pub limits: String,
 }
 
@@ -47,7 +47,7 @@ pub struct TopicPermissionRow {
 pub struct ParameterRow {
     pub component: String,
     pub name: String,
-    /// JSON.
+    /// The parameter's value, as JSON.
     pub value: String,
 }
 

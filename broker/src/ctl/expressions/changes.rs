@@ -137,7 +137,7 @@ fn flag(expression: &Expr) -> Option<bool> {
     expression.as_text()?.parse().ok()
 }
 
-/// Arguments as `[{<<"name">>, type, value}]`.
+/// Converts arguments of the form `[{<<"name">>, type, value}]` to JSON.
 fn table(expression: &Expr) -> Option<Value> {
     let Expr::List(items) = expression else {
         return None;

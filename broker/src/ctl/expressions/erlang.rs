@@ -145,7 +145,7 @@ impl<'a> Reader<'a> {
             return self.quoted('\'');
         }
         let name = self.run(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@');
-        // Variables begin with a capital letter.
+        // Accept only atoms: a name that begins with a capital letter is a variable.
         name.starts_with(|c: char| c.is_ascii_lowercase())
             .then(|| name.to_owned())
     }

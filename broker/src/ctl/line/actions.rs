@@ -10,7 +10,7 @@ pub(in crate::ctl) enum ClientAction {
     DeclareQueue {
         #[command(flatten)]
         subject: Subject,
-        /// Not durable
+        /// Declares the queue as not durable
         #[arg(long)]
         transient: bool,
         #[arg(long, value_name = "JSON", default_value = "{}", value_parser = object)]
@@ -77,13 +77,13 @@ pub(in crate::ctl) struct BindingLine {
 pub(in crate::ctl) struct ReplayLine {
     #[command(flatten)]
     pub(in crate::ctl) subject: Subject,
-    /// Back to the queues that first dead-lettered them
+    /// Moves the messages back to the queues that first dead-lettered them
     #[arg(long, group = "target")]
     pub(in crate::ctl) to_origin: bool,
-    /// To this queue
+    /// Moves the messages to this queue
     #[arg(long, group = "target", value_name = "QUEUE")]
     pub(in crate::ctl) to_queue: Option<String>,
-    /// Deletes them
+    /// Deletes the messages instead of moving them
     #[arg(long, group = "target")]
     pub(in crate::ctl) discard: bool,
     /// Only dead letters with this "reason", "queue" and "exchange"

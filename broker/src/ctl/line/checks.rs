@@ -170,7 +170,7 @@ pub(in crate::ctl) enum Query {
     /// Health check: exits with 69 if a quorum queue with a matching name has no leader
     CheckForQuorumQueuesWithoutAnElectedLeader {
         pattern: String,
-        /// In all virtual hosts
+        /// Checks the queues in all virtual hosts
         #[arg(long = "across-all-vhosts")]
         across_all_vhosts: bool,
     },
@@ -185,7 +185,7 @@ pub(in crate::ctl) enum Query {
         /// For scripts: same as --format openssl
         #[arg(long = "openssl-format", hide = true)]
         openssl_format: bool,
-        /// No effect: all are listed
+        /// No effect: all cipher suites are always listed
         #[arg(short, long)]
         all: bool,
     },

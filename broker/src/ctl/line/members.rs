@@ -57,7 +57,7 @@ pub(in crate::ctl) enum Membership {
         /// No effect: a new replica becomes a voter as soon as it has caught up
         #[arg(long, default_value = "promotable")]
         membership: MembershipWord,
-        /// Shows only the queues for which that failed
+        /// Shows only the queues for which adding a replica failed
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
@@ -76,14 +76,14 @@ pub(in crate::ctl) enum Membership {
         /// No effect: a new replica becomes a voter as soon as it has caught up
         #[arg(long, default_value = "promotable")]
         membership: MembershipWord,
-        /// Shows only the queues for which that failed
+        /// Shows only the queues for which adding a replica failed
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
     /// Removes all queue replicas from a node
     Shrink {
         member: String,
-        /// Shows only the queues for which that failed
+        /// Shows only the queues for which removing the replica failed
         #[arg(long = "errors-only")]
         errors_only: bool,
     },

@@ -67,7 +67,7 @@ pub(in crate::ctl) enum Node {
     TraceOff,
     /// Queues whose leader does not answer [default columns: name]
     ListUnresponsiveQueues {
-        /// Only those on the target node
+        /// Only queues on the target node
         #[arg(long)]
         local: bool,
         /// How long to wait for an answer, in milliseconds

@@ -8,7 +8,7 @@ pub(in crate::ctl) struct Mode {
     /// Does not call the node
     #[arg(long)]
     pub(in crate::ctl) offline: bool,
-    /// The default
+    /// Accepted for scripts: online mode is the default
     #[arg(long, conflicts_with = "offline")]
     online: bool,
 }

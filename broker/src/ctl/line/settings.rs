@@ -16,7 +16,7 @@ pub(in crate::ctl) struct PolicyLine {
     pub(in crate::ctl) name: String,
     /// A regular expression that is looked for in names
     pub(in crate::ctl) pattern: String,
-    /// A JSON object
+    /// The policy's settings, as a JSON object
     pub(in crate::ctl) definition: String,
     /// The matching policy with the highest priority applies
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
@@ -43,31 +43,31 @@ pub(in crate::ctl) enum Setting {
     ListOperatorPolicies,
     /// Replaces the limits of the virtual host: max-connections, max-queues
     SetVhostLimits {
-        /// A JSON object; a number below 0 is no limit
+        /// The limits, as a JSON object; a number below 0 is no limit
         definition: String,
     },
     /// Removes all limits of the virtual host
     ClearVhostLimits,
     /// Limits of the virtual host
     ListVhostLimits {
-        /// Of all virtual hosts
+        /// Lists the limits of all virtual hosts
         #[arg(long)]
         global: bool,
     },
     /// Adds to the limits of a user: max-connections, max-channels
     SetUserLimits {
         user: String,
-        /// A JSON object; a number below 0 is no limit
+        /// The limits, as a JSON object; a number below 0 is no limit
         definition: String,
     },
     /// Removes a limit of a user, or all
     ClearUserLimits { user: String, limit: String },
     /// Limits of a user, or of all
     ListUserLimits {
-        /// [default: guest]
+        /// The user whose limits are listed [default: guest]
         #[arg(long)]
         user: Option<String>,
-        /// Of all users
+        /// Lists the limits of all users
         #[arg(long)]
         global: bool,
     },
@@ -96,7 +96,7 @@ pub(in crate::ctl) enum Setting {
         vhost_name: String,
         #[arg(long)]
         description: Option<String>,
-        /// Separated by commas
+        /// The virtual host's tags, separated by commas
         #[arg(long, value_delimiter = ',')]
         tags: Option<Vec<String>>,
         #[arg(long = "default-queue-type")]
@@ -120,7 +120,7 @@ pub(in crate::ctl) enum Setting {
     SetParameter {
         component: String,
         name: String,
-        /// JSON
+        /// The parameter's value, as JSON
         value: String,
     },
     /// Clears a runtime parameter
@@ -130,7 +130,7 @@ pub(in crate::ctl) enum Setting {
     /// Sets a global runtime parameter
     SetGlobalParameter {
         name: String,
-        /// JSON
+        /// The parameter's value, as JSON
         value: String,
     },
     /// Clears a global runtime parameter
@@ -141,7 +141,7 @@ pub(in crate::ctl) enum Setting {
     CloseConnection { pid: String, reason: String },
     /// Closes the connections of the virtual host, or all
     CloseAllConnections {
-        /// Of all virtual hosts
+        /// Closes the connections of all virtual hosts
         #[arg(long)]
         global: bool,
         /// Closes at most this many, and only on the called node
@@ -161,7 +161,7 @@ pub(in crate::ctl) enum Setting {
         /// Exports only the virtual host
         #[arg(long = "only-vhost")]
         only_vhost: bool,
-        /// Always JSON
+        /// No effect: the file is always JSON
         #[arg(long, default_value = "json", ignore_case = true)]
         format: FormatWord,
     },
@@ -169,7 +169,7 @@ pub(in crate::ctl) enum Setting {
     ImportDefinitions {
         /// The file to read, or - for standard input
         file: Option<String>,
-        /// Always JSON
+        /// No effect: the file is always JSON
         #[arg(long, default_value = "json", ignore_case = true)]
         format: FormatWord,
         /// No effect: an import changes only what differs

@@ -12,7 +12,7 @@ pub(in crate::ctl) enum Troubleshooting {
         hostname: String,
         #[arg(short, long = "address-family", default_value = "IPv4", value_parser = ["IPv4", "IPv6"], ignore_case = true)]
         address_family: String,
-        /// On this machine, without calling a node
+        /// Resolves the name on this machine, without calling a node
         #[arg(long)]
         offline: bool,
     },
@@ -24,7 +24,7 @@ pub(in crate::ctl) enum Troubleshooting {
     },
     /// Shows the numbers of login attempts on the node
     ListNodeAuthAttemptStats {
-        /// By remote address and user
+        /// Groups the attempts by remote address and user
         #[arg(long = "by-source")]
         by_source: bool,
     },

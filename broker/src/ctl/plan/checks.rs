@@ -16,7 +16,7 @@ pub(super) fn check(check: Diagnostic) -> Plan {
     }
 }
 
-/// The plan for one of these commands, in the given virtual host.
+/// The request and output format for a command that needs more than the node's status.
 pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
     let call = |call: CheckCall, text: &str| Plan::result(Request::Check(call), text);
     Ok(match query {

@@ -6,7 +6,7 @@ use super::{Exit, Plan};
 use crate::admin::protocol::{EventRow, FindingRow, InspectCall, NodeLossRow, Request, RouteRow, SettingRow};
 use crate::ctl::line::Inspection;
 
-/// The plan for one of these commands, in the given virtual host.
+/// The request and output format for a diagnostic command.
 pub(super) fn plan(command: Inspection, vhost: String) -> Result<Plan, Exit> {
     let all = Vec::new;
     let plan = match command {

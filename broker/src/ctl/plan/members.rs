@@ -4,7 +4,7 @@ use super::super::line::{GrowthWord, KindWord, Membership, MembershipWord};
 use super::{AWAIT_TIMEOUT_S, Exit, Plan};
 use crate::admin::protocol::{BalanceRow, Growth, MoveRow, QueueKind, Request};
 
-/// The plan for one of these commands, in the given virtual host.
+/// The request and output format for a command about nodes, replicas or leaders.
 pub(super) fn plan(command: Membership, vhost: String) -> Result<Plan, Exit> {
     Ok(match command {
         Membership::AddMember {

@@ -4,7 +4,7 @@ use super::{AWAIT_TIMEOUT_S, Exit, Plan, Show, TIMEOUT_S, usage};
 use crate::admin::protocol::{NodeCall, Request, UnresponsiveRow, status};
 use crate::ctl::line::Node;
 
-/// The plan for one of these commands, in the given virtual host.
+/// The request and output format for a command about one node.
 pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
     Ok(match command {
         Node::Stop {
@@ -116,7 +116,7 @@ fn order(order: NodeCall, banner: &str) -> Plan {
     }
 }
 
-/// `0.4`, or `absolute 2GB`.
+/// Plans `set_vm_memory_high_watermark` from arguments such as `0.4` or `absolute 2GB`.
 fn memory_watermark(words: &[String]) -> Result<Plan, Exit> {
     let (order, shown) = match words {
         [word] if word == "absolute" => return Err(usage("not enough arguments.".to_owned())),
@@ -139,7 +139,7 @@ fn memory_watermark(words: &[String]) -> Result<Plan, Exit> {
     ))
 }
 
-/// `2GB`, or `mem_relative 1.5`.
+/// Plans `set_disk_free_limit` from arguments such as `2GB` or `mem_relative 1.5`.
 fn disk_limit(words: &[String]) -> Result<Plan, Exit> {
     let (order, shown) = match words {
         [word] if word == "mem_relative" => return Err(usage("not enough arguments.".to_owned())),

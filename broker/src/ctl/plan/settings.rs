@@ -60,7 +60,7 @@ fn protect(vhost: String, protected: bool) -> Request {
     }
 }
 
-/// `named` is the virtual host from the command line, if any.
+/// The request and output format for a settings command. `named` is the virtual host from the command line, if any.
 pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit> {
     let vhost = named.clone().unwrap_or_else(|| "/".to_owned());
     Ok(match setting {

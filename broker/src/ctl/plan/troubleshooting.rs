@@ -4,7 +4,7 @@ use super::{Columns, Exit, Plan, Show};
 use crate::admin::protocol::{CheckCall, PolicyRow, Request, status};
 use crate::ctl::line::Troubleshooting;
 
-/// The first two are shown only with `--by-source`.
+/// The columns of the listing of login attempts. The first two are shown only with `--by-source`.
 const LOGIN_COLUMNS: [&str; 6] = [
     "remote_address",
     "username",
@@ -14,7 +14,7 @@ const LOGIN_COLUMNS: [&str; 6] = [
     "auth_attempts_succeeded",
 ];
 
-/// The plan for one of these commands, in the given virtual host.
+/// The request and output format for a troubleshooting command.
 pub(super) fn plan(command: Troubleshooting, vhost: String) -> Result<Plan, Exit> {
     match command {
         Troubleshooting::OsEnv => {

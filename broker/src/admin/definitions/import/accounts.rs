@@ -1,4 +1,4 @@
-//! Users, vhosts, permissions and limits.
+//! Plans the import of users, vhosts, permissions and limits.
 
 use serde_json::{Map, Value};
 use warren_core::auth::{Algorithm, PasswordHash};
@@ -75,7 +75,7 @@ impl Importer<'_> {
     pub(super) fn user(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let name = entry.name("name")?;
         let tags = match entry.fields.get("administrator") {
-            // The format of RabbitMQ before 2.4.
+            // RabbitMQ before 2.4 exports an administrator flag instead of tags.
             Some(flag) if !entry.fields.contains_key("tags") => {
                 let is_set = flag == &Value::Bool(true) || flag.as_str() == Some("true");
                 is_set.then(|| "administrator".to_owned()).into_iter().collect()
@@ -227,7 +227,7 @@ impl Importer<'_> {
                 self.limits.insert(name.to_owned(), (entry.label(), limits));
             }
             Ok(None) => {}
-            // RabbitMQ does not read this field, so it accepts any value.
+            // Invalid limits only cause a note: RabbitMQ does not read this field, so it accepts any value.
             Err(fault) => self.note(format!("limits left out of {fault}")),
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Policies and parameters.
+//! Plans the import of policies and parameters.
 
 use serde_json::{Map, Value};
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};

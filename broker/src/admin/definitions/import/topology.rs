@@ -1,4 +1,4 @@
-//! Exchanges, queues and bindings.
+//! Plans the import of exchanges, queues and bindings.
 
 use warren_core::exchange;
 use warren_core::metadata::{
@@ -14,12 +14,12 @@ impl Importer<'_> {
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
-        // The default exchange and the `amq.*` exchanges are predeclared in every vhost.
+        // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared in every vhost.
         if name.is_empty() || name.starts_with("amq.") || self.catalog.exchange(&vhost, name).is_some() {
             return Ok(());
         }
         let kind = entry.text("type")?;
-        // A federation link declares such an exchange for itself, and some exports include it.
+        // Skip the exchanges that federation links declare for themselves, which some exports include.
         if kind == "x-federation-upstream" {
             self.note(format!(
                 "exchange '{name}' in vhost '{vhost}' left out: there is no federation here"
@@ -87,7 +87,7 @@ impl Importer<'_> {
         fill_in_type(default, self.target.default_queue_type, &mut declare);
         match self.check_queue(&mut declare) {
             Ok(()) => {}
-            // RabbitMQ also skips such a queue and continues.
+            // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
             Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidSize(_))) => {
                 self.note(format!("queue '{name}' in vhost '{vhost}' left out: {refusal}"));
                 return Ok(());
@@ -141,7 +141,7 @@ impl Importer<'_> {
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let (source, destination) = (entry.name("source")?, entry.name("destination")?);
-        // Every queue is implicitly bound to the default exchange.
+        // Skip bindings from the default exchange: every queue is bound to it implicitly.
         if source.is_empty() {
             return Ok(());
         }
@@ -181,7 +181,8 @@ impl Importer<'_> {
             ),
             kind => return entry.fault(format_args!("destination_type must be queue or exchange, not '{kind}'")),
         };
-        // RabbitMQ's exports omit exclusive queues and internal exchanges, but include their bindings.
+        // Skip a binding whose source or destination is missing. RabbitMQ's exports omit exclusive queues and internal
+        // exchanges, but include their bindings.
         let Some(kind) = exchange(source).filter(|_| is_there) else {
             let source = Resource::exchange(&vhost, source);
             let missing = if is_there { source } else { missing };

@@ -66,7 +66,7 @@ async function request(method, where, body, signal) {
 
 export const get = (where, signal) => busyWith(request("GET", where, undefined, signal));
 
-/** Requests that do not make the polls refetch. */
+/** Sends a POST request without making the polls refetch. */
 export const consult = (where, body) => request("POST", where, body);
 export const replace = (where, body) => request("PUT", where, body);
 export const remove = (where) => request("DELETE", where);

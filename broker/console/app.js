@@ -71,7 +71,7 @@ async function loadPage(name) {
   pages.value = { ...pages.value, [name]: loaded };
 }
 
-/** Browsers remember a failed import, so nothing is prefetched while the node is unreachable. */
+/** Loads a page's module in advance, unless the node is unreachable: browsers remember a failed import. */
 const prefetch = (name) => isConnected.value && loadPage(name).catch(() => {});
 
 function Place() {

@@ -170,7 +170,7 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   </figure>`;
 }
 
-/** A sparkline. */
+/** A sparkline: a small line chart without axes. */
 export function Spark({ values }) {
   if (!values?.length) return null;
   const max = Math.max(...values, 1);
@@ -197,7 +197,7 @@ export function gauges(object, names) {
   return { times, series };
 }
 
-/** The same for counters, converted to rates per second. */
+/** Chart series from the counters of an API object, converted to rates per second. Arguments as for `gauges`. */
 export function rates(object, names) {
   const counted = gauges(object, names);
   const change = (values) =>

@@ -4,10 +4,10 @@ const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 const day = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
 
-/** 1,234,567 */
+/** Formats a number with thousands separators: 1,234,567. */
 export const count = (number) => (Number.isFinite(number) ? whole.format(number) : "–");
 
-/** At most four characters and a letter: 950, 12.3k, 4.5M. */
+/** Abbreviates a number to at most four characters and a letter: 950, 12.3k, 4.5M. */
 export function short(number) {
   if (!Number.isFinite(number)) return "–";
   const size = Math.abs(number);
@@ -20,7 +20,7 @@ export function short(number) {
   return size > 0 && size < 9.95 ? number.toFixed(1).replace(/\.0$/, "") : number.toFixed(0);
 }
 
-/** A rate. Very low rates are distinguished from zero. */
+/** Formats a rate. Very low rates are distinguished from zero. */
 export const rate = (number) => (number > 0 && number < 0.05 ? "<0.1/s" : `${short(number ?? 0)}/s`);
 
 export function bytes(number) {
@@ -35,7 +35,7 @@ export function bytes(number) {
   return `${text} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][unit]}`;
 }
 
-/** 3 d 4 h, from milliseconds. */
+/** Formats milliseconds as a duration, such as "3 d 4 h". */
 export function duration(ms) {
   if (!Number.isFinite(ms)) return "–";
   const parts = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1000, "s"]];
@@ -50,5 +50,5 @@ export function duration(ms) {
 export const time = (ms) => clock.format(ms);
 export const date = (ms) => day.format(ms);
 
-/** "3 queues", "1 queue". */
+/** Formats a count with its noun in singular or plural: "3 queues", "1 queue". */
 export const many = (number, one, more = `${one}s`) => `${count(number)} ${number === 1 ? one : more}`;

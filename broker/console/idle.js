@@ -2,7 +2,7 @@
 
 /** Slow requests and hidden tabs delay work no longer than this. */
 const DELAY_MAX_MS = 300;
-/** Safari has no idle callbacks. */
+/** Schedules a callback for when the browser is idle. Safari has no idle callbacks, so it uses a timer. */
 const later = globalThis.requestIdleCallback ?? setTimeout;
 
 const waiting = new Set();

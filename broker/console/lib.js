@@ -1,4 +1,4 @@
-// The libraries, under one name each.
+// Re-exports the third-party libraries for the other modules.
 import { h } from "./vendor/preact.js";
 import htm from "./vendor/htm.js";
 

@@ -4,7 +4,7 @@ import { changes, get, isConnected } from "./api.js";
 import { pageKey } from "./route.js";
 import { session } from "./session.js";
 
-/** By virtual host: `{ configure, write, read }`, expressions over names. */
+/** The user's permissions by virtual host: `{ configure, write, read }`, each a pattern for names. */
 const rights = signal(new Map());
 const RELOAD_DELAY_MS = 250;
 let loaded = "";

@@ -33,7 +33,7 @@ export const RANGES = {
   "8h": ["8 hours", 28_800, 1800],
   "24h": ["24 hours", 86_400, 1800],
 };
-/** The one range of all charts. */
+/** The selected time range, which all charts share. */
 export const range = computed(() => (route.value.parameters.range in RANGES ? route.value.parameters.range : "5m"));
 
 /** The address of a page. It keeps the time range. */

@@ -13,7 +13,7 @@ function stored() {
   }
 }
 
-/** `{ authorization, name, tags, until }`, or null. */
+/** The current sign-in, `{ authorization, name, tags, until }`, or null if nobody is signed in. */
 export const session = signal(stored());
 /** Why the session ended. */
 export const farewell = signal("");
@@ -74,7 +74,7 @@ export async function signOut() {
   if (!answer?.ok && answer?.status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
 }
 
-/** The node has refused this authorization. A late answer to an earlier session does not end the current one. */
+/** Ends the session if the authorization that the node refused is the current one, not an earlier session's. */
 export const expire = (authorization) => authorization === session.value?.authorization && end("Your session has ended. Sign in again.");
 
 const has = (...tags) => computed(() => tags.some((tag) => session.value?.tags.includes(tag)));

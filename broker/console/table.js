@@ -2,14 +2,14 @@
 import { h, html, useRef, useSignal } from "./lib.js";
 import { Empty, usePainted } from "./ui.js";
 
-/** On a touch screen, `:hover` sticks to whatever was tapped last. */
+/** The CSS selector for a table in use. It omits `:hover` on touch screens, where that sticks after a tap. */
 const IN_USE = matchMedia("(pointer: coarse)").matches ? ":has(:focus-visible)" : ":hover, :has(:focus-visible)";
 
 const ROW_PX = 34;
-/** Read once, because reading it can force a layout. */
+/** The window's height. It is read once, because reading it can force a layout. */
 const SCREEN_PX = innerHeight;
 
-/** A slot is the Preact key of a row's element. */
+/** The last slot number assigned. A slot is the Preact key of a row's element. */
 let lastSlot = 0;
 
 const compare = (one, other) =>

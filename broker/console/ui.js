@@ -47,7 +47,7 @@ export function Card({ title, aside, class: name = "", children }) {
   </section>`;
 }
 
-/** `tone`: good, warn, bad, or none. */
+/** A small status label. `tone` sets its colour: good, warn, bad, or none. */
 export const Badge = ({ tone = "", title, children }) =>
   html`<span class=${`badge ${tone}`} title=${title}>${children}</span>`;
 

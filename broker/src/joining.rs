@@ -167,7 +167,7 @@ fn is_retryable(error: &AdminError) -> bool {
         .contains(&error.status)
 }
 
-/// Asks the node at that address to let this one in.
+/// Sends this node's join request to the cluster member at the given address.
 pub(crate) async fn ask(
     config: &Config,
     address: &str,

@@ -19,7 +19,7 @@ pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     Ok(value)
 }
 
-/// How deep arrays and objects are nested, if it is JSON.
+/// The nesting depth of arrays and objects in `text`, assuming that it is valid JSON.
 fn levels(text: &str) -> usize {
     let (mut level, mut deepest) = (0_usize, 0);
     let mut bytes = text.bytes();

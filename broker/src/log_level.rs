@@ -14,7 +14,7 @@ pub fn connect(replace: impl Fn(EnvFilter) -> Result<(), String> + Send + Sync +
     let _ = REPLACE.set(Box::new(replace));
 }
 
-/// Sets one of RabbitMQ's levels.
+/// Sets the process's log level, given by its RabbitMQ name.
 pub(crate) fn set(level: &str) -> Result<(), String> {
     let directives = directives(level).ok_or_else(|| {
         format!("level {level} is not supported. Try one of debug, info, warning, error, critical, none")

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tracing_subscriber::fmt::MakeWriter;
 
-/// A longer line is cut here, in bytes before escaping.
+/// The length at which a log line is truncated, in bytes before escaping.
 pub const LINE_MAX: usize = 8 << 10;
 /// Number of log lines kept in memory for `log_tail`.
 const KEPT_MAX: usize = 500;

@@ -66,7 +66,7 @@ mod vhosts;
 
 pub(crate) use server::start;
 
-/// Replicas by group.
+/// The status of each queue's replicas, by the queue's group id.
 type Replicas = BTreeMap<u64, Vec<Replica>>;
 
 /// The cached result of a cluster-wide query, with its expiry time. Concurrent callers share one query.
@@ -81,7 +81,7 @@ struct CachedQuery<T> {
 
 const TTL_FACTOR: u32 = 5;
 const TTL_MAX: Duration = Duration::from_secs(2);
-/// Equal to the interval at which queues report their statistics.
+/// How long statistics are cached. Equal to the interval at which queues report them.
 const STATISTICS_TTL: Duration = Duration::from_secs(1);
 
 impl<T> CachedQuery<T> {
@@ -116,7 +116,7 @@ pub(crate) struct Api {
     inside: Inside,
     logins: access::Logins,
     path_prefix: String,
-    /// For the listeners in the overview. Nodes read several files in `/proc` to collect their facts.
+    /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
     node_facts: CachedQuery<Vec<NodeFacts>>,
     queue_lists: Cache<queues::ListKey>,
     scrapes: Cache<metrics::ScrapeKey>,

@@ -22,7 +22,7 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
             };
             for one in &credentials {
                 let one = one.clone();
-                // Reading blocks, and a file may be on a slow disk.
+                // Reload on a separate thread: reading blocks, and a file may be on a slow disk.
                 let looked = tokio::task::spawn_blocking(move || (one.reload(), one)).await;
                 let Ok((outcome, one)) = looked else { continue };
                 let file = one.files().cert.display();

@@ -17,7 +17,7 @@ use crate::joining::{self, Joined};
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
-/// An exit status and a text.
+/// The exit status and error message of a failed operator command.
 type Failure = (u8, String);
 
 /// The answer to a call. If `next` is set, [`StoppedNode::serve`] sends the answer and then returns that value.

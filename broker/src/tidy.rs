@@ -63,7 +63,7 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 /// The modules, each with its submodules, that must not contain [`OF_AMQP`].
 const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
 
-/// The codec's module, and its types in case another module re-exports them.
+/// Identifiers that reveal a use of AMQP: the codec's module, and its types in case another module re-exports them.
 const OF_AMQP: [&str; 6] = ["amqp", "Fault", "Frame", "Header", "Method", "ReplyCode"];
 
 fn broker() -> &'static Path {
@@ -131,7 +131,7 @@ fn code(path: &Path) -> String {
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The modules that a text names by their crate.
+/// The modules that a source text refers to through paths that start with a crate.
 fn used(text: &str) -> BTreeSet<String> {
     let mut used = BTreeSet::new();
     let crates = ["crate::", "warren_core::", "warren_runtime::"];
@@ -307,7 +307,7 @@ fn impure_names_are_found_as_whole_words() {
     assert_eq!(impure_names(text), BTreeSet::from(["Instant", "tokio"]));
 }
 
-/// The compiler says nothing of a file that no `mod` names.
+/// Finds files that no `mod` declares, which the compiler silently ignores.
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();

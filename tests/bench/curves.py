@@ -71,7 +71,7 @@ def plot(title, runs, path):
                 if points:
                     axis.plot(*zip(*points), style, color=colour, marker=".", label=f"{called} {label}".strip())
         axis.set(title=name, yscale="log", xlabel=title)
-        # Some curves begin at 0.
+        # A log axis cannot show 0, so curves that begin there use symlog.
         axis.set_xscale("symlog" if any(0 in points for points in runs.values()) else "log")
         axis.xaxis.set_major_formatter(FuncFormatter(plain))
         axis.yaxis.set_major_formatter(FuncFormatter(plain))

@@ -21,7 +21,7 @@ from pathlib import Path
 
 VHOST = "http-bench"
 QUEUES = "/api/queues/" + VHOST
-# Name, path and number of samples.
+# The requests to measure: name, path and number of samples.
 REQUESTS = [
     ("overview", "/api/overview", 500),
     ("100 queues, sorted by rate", QUEUES + "?page=1&page_size=100&sort=messages_details.rate", 300),

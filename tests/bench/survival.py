@@ -137,7 +137,7 @@ def pauses(cluster, options, hit, mend):
         moment = time.monotonic()
         hit(leader)
         await_(lambda: publisher.error or publisher.confirmed[-1] > moment + 0.1, "no confirms any more")
-        # More than one pause may follow.
+        # Wait for 500 more confirms, because the publisher may stall more than once.
         enough = len(publisher.confirmed) + 500
         await_(lambda: publisher.error or len(publisher.confirmed) > enough, "no confirms any more")
         mend(leader)
@@ -264,7 +264,7 @@ def measure_disk(cluster, options):
     return {"passed": passed["consumed"]["count"], "grown_mib": after - before, "disk_mib": after}
 
 
-# (measure, figure, what it is, unit)
+# The report's rows: (measure, figure, description, unit).
 ROWS = [
     ("kill", ("pause_s",), "publisher's pause, leader's node killed, median (least to most)", "s"),
     ("freeze", ("pause_s",), "the same, node frozen", "s"),

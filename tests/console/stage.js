@@ -9,7 +9,7 @@ import amqp from "amqplib";
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const HTTP = (process.env.WARREN_TEST_HTTP ?? "127.0.0.1:15672").split(",");
 const AMQP = (process.env.WARREN_TEST_AMQP ?? "127.0.0.1:5672").split(",");
-/** Only a failing case waits this long. */
+/** The timeout for expected conditions. Only a failing case waits this long. */
 const PATIENCE_MS = 90_000;
 const IS_STRICT = process.env.CONSOLE_STRICT === "1";
 
@@ -149,7 +149,7 @@ export class Stage {
     assert.deepEqual(found, [], `accessibility of ${what}`);
   }
 
-  /** Whether the page needs no scrolling sideways. */
+  /** Waits until the page fits the screen without horizontal scrolling. */
   async fits(page, what) {
     await until(() => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${what} to fit the screen`);
   }
@@ -184,7 +184,7 @@ export class Stage {
     this.#undo.push(action);
   }
 
-  /** A channel with confirms. */
+  /** Opens an AMQP channel in confirm mode. */
   async channel(vhost = "/", { node = 1, name } = {}) {
     const address = `amqp://guest:guest@${AMQP[node - 1]}/${encodeURIComponent(vhost)}`;
     const connection = await amqp.connect(address, { clientProperties: name ? { connection_name: name } : {} });

@@ -14,7 +14,7 @@ from nodes import CLUSTER, HTTP, METRICS, PORTS
 
 # `(setup, attack)` by name. The setup does not count as part of the attack.
 CASES = {}
-# The queue of `with_messages`.
+# The name of the queue that `with_messages` fills before an attack.
 BACKLOG = "hostile.backlog"
 
 

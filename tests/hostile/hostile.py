@@ -230,7 +230,7 @@ def main():
     failed, earlier = 0, None
     for name in names:
         prepare, attack = CASES[name]
-        # Filling a queue also takes time.
+        # Finish the previous case first if this one takes long, which includes filling a queue in its setup.
         if earlier and (prepare or SECONDS > OVERLAP_S or not earlier.is_open()):
             failed, earlier = failed + earlier.report(), None
         outcome = Outcome(name, earlier)

@@ -65,12 +65,12 @@ pub struct Incoming {
     /// Class and method number.
     pub id: (u16, u16),
     arguments: Vec<u8>,
-    /// Present on deliver, get-ok and return.
+    /// The message's properties and body. Present on deliver, get-ok and return.
     pub content: Option<Content>,
 }
 
 impl Incoming {
-    /// The arguments, if it is an `M`.
+    /// Decodes the received method as an `M`; `None` if it is another method.
     pub fn get<M: Method>(&self) -> Option<M> {
         (self.id == M::ID).then(|| {
             let mut reader = Reader::new(&self.arguments);
@@ -227,7 +227,7 @@ pub struct Login {
     pub channel_max: Option<u16>,
     /// Overrides the broker's proposed frame size limit.
     pub frame_max: Option<u32>,
-    /// Seconds; 0 for none.
+    /// The heartbeat interval in seconds; 0 disables heartbeats.
     pub heartbeat: u16,
     /// Client properties.
     pub properties: Table,
@@ -307,14 +307,14 @@ impl Login {
         );
     }
 
-    /// The handshake, which must succeed.
+    /// Connects and performs the handshake; panics if that fails.
     #[track_caller]
     pub fn connect(&self) -> Client {
         self.attempt()
             .unwrap_or_else(|end| panic!("the broker refused the connection: {end:?}"))
     }
 
-    /// The handshake, which must not succeed.
+    /// Attempts a handshake that must fail, and returns how the connection ended.
     #[track_caller]
     pub fn refused(&self) -> End {
         match self.attempt() {
@@ -360,7 +360,7 @@ pub struct Client {
     pub socket: Socket,
     /// The broker's connection.start.
     pub start: ConnectionStart,
-    /// What the broker proposed.
+    /// The limits that the broker proposed in connection.tune.
     pub tune: ConnectionTune,
     /// The negotiated maximum frame size.
     pub frame_max: u32,

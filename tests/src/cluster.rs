@@ -33,7 +33,7 @@ const CALL_S: u64 = 20;
 const READY_S: u64 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
-/// Below the ephemeral port range.
+/// The lowest port that test clusters use. It is below the ephemeral port range.
 const FIRST_PORT: u16 = 28_000;
 const PORTS_EACH: u16 = 20;
 const SECRET: &str = "the secret of a cluster under test";
@@ -48,7 +48,7 @@ pub struct Cluster {
     binaries: PathBuf,
     ports: u16,
     nodes: [Option<Child>; SLOTS],
-    /// The expected members.
+    /// The nodes that the test expects to be cluster members.
     members: Vec<usize>,
     variables: Vec<(String, String)>,
     /// The test finished cleanly, so the directory need not be kept.
@@ -136,7 +136,7 @@ impl Cluster {
         self.members = members.to_vec();
     }
 
-    /// The expected members.
+    /// The nodes that the test expects to be cluster members.
     pub fn members(&self) -> &[usize] {
         &self.members
     }
@@ -177,7 +177,7 @@ impl Cluster {
         format!("127.0.0.1:{}", usize::from(self.ports) + 2 * SLOTS + node)
     }
 
-    /// Where clients connect.
+    /// A node's address for AMQP clients.
     pub fn address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + node)
     }
@@ -190,7 +190,7 @@ impl Cluster {
         }
     }
 
-    /// Where other nodes connect.
+    /// A node's address for links from other nodes.
     pub fn cluster_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + SLOTS + node)
     }
@@ -315,7 +315,7 @@ impl Cluster {
         self.nodes[node].is_some()
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Kills a node with SIGKILL, and waits until its process is gone.
     #[track_caller]
     pub fn kill(&mut self, node: usize) {
         let mut child = self.running(node);
@@ -323,7 +323,7 @@ impl Cluster {
         child.wait().expect("a child can be waited for");
     }
 
-    /// SIGKILL to several at the same moment.
+    /// Kills several nodes at the same moment with SIGKILL.
     #[track_caller]
     pub fn kill_all(&mut self, nodes: &[usize]) {
         let mut children: Vec<Child> = nodes.iter().map(|node| self.running(*node)).collect();
@@ -349,7 +349,7 @@ impl Cluster {
             .unwrap_or_else(|| panic!("{} does not run", name(node)))
     }
 
-    /// SIGTERM; returns how the process ended.
+    /// Stops a node with SIGTERM, and returns its exit status.
     #[track_caller]
     pub fn stop(&mut self, node: usize) -> ExitStatus {
         self.signal(node, "TERM");
@@ -362,7 +362,7 @@ impl Cluster {
         self.signal(node, "STOP");
     }
 
-    /// SIGCONT.
+    /// Resumes a frozen node with SIGCONT.
     #[track_caller]
     pub fn thaw(&mut self, node: usize) {
         self.signal(node, "CONT");

@@ -50,7 +50,7 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
   <//>`;
 }
 
-/** One setting a line: `max-length: 1000`. */
+/** Parses text with one setting per line, such as `max-length: 1000`. */
 export function settingsFrom(text) {
   const pairs = text.split("\n").filter((line) => line.trim()).map((line) => {
     const [name, ...rest] = line.split(":");

@@ -15,7 +15,10 @@ const KEYS = { topic: "#", fanout: "", headers: "", direct: "" };
 
 const samples = (vhost, queue, from) => get(path(["warren", "queues", vhost, queue, "messages"], { tail: true, from }));
 
-/** `open()` returns `{ read(from), close() }`. `fields(isOn)` renders the inputs in front of the button. */
+/**
+ * A live view of arriving messages. `open()` returns their source, `{ read(from), close() }`. `fields(isOn)` renders
+ * the inputs in front of the button.
+ */
 function Tail({ open, fields, note }) {
   const isOn = useSignal(false);
   const state = useSignal({ messages: [] });

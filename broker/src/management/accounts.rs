@@ -191,7 +191,7 @@ pub(super) async fn permission(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(rows.first().ok_or_else(Answer::not_found)?))
 }
 
-/// Returns a list, because a user has one topic permission per exchange in a virtual host.
+/// Responds with a user's topic permissions in a virtual host: a list, with one entry per exchange.
 pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
     let rows = topic_permission_rows(&api.admin.catalog(), &call);
     if rows.is_empty() {

@@ -18,13 +18,13 @@ use crate::admin::Failure;
 use crate::admin::actions::Receiver;
 use crate::admin::protocol::{Action, ActionCall, status};
 
-/// Runs for as long as the API does.
+/// Performs the actions that `warrenctl` requests, for as long as the HTTP API runs.
 pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
     while let Some((call, result_tx)) = actions_rx.recv().await {
         let api = api.clone();
         actix_rt::spawn(async move {
             match contain_future(perform(api, call)).await {
-                // The operator may have stopped waiting.
+                // Ignore a failed send: the operator may have stopped waiting.
                 Ok(result) => drop(result_tx.send(result)),
                 Err(panic) => tracing::error!(%panic, "an operator's request has crashed"),
             }

@@ -13,7 +13,7 @@ use crate::admin::Failure;
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) body: Bytes,
-    /// `None` if `body` is the whole document as plain text.
+    /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
 }
@@ -57,7 +57,7 @@ impl Answer {
         if is_new { Self::empty(201) } else { Self::done() }
     }
 
-    /// 204.
+    /// 204: success, without a body.
     pub(super) fn done() -> Self {
         Self::empty(204)
     }
@@ -72,7 +72,7 @@ impl Answer {
         self
     }
 
-    /// Clients decode every error, so both keys are always there, and both are text.
+    /// An error response. Its JSON always has the strings `error` and `reason`, because clients decode every error.
     pub(super) fn error(status: u16, error: &str, reason: impl AsRef<str>) -> Self {
         Self::json(&json!({"error": error, "reason": reason.as_ref()})).with_status(status)
     }
@@ -91,7 +91,7 @@ impl Answer {
         Self::error(404, "not_found", reason)
     }
 
-    /// The user may not do this.
+    /// 401: the user is not allowed to make the request.
     pub(super) fn not_authorised(reason: &str) -> Self {
         Self::error(401, "not_authorised", reason)
     }

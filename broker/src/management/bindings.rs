@@ -93,7 +93,7 @@ fn push(mut out: String, byte: u8, plain: &[u8]) -> String {
     out
 }
 
-/// See the table in the module's documentation. Every node computes the same key for a binding.
+/// The id of a binding in URLs, built from its routing key and arguments. It is the same on every node.
 fn properties_key(routing_key: &str, arguments: &Table) -> String {
     if arguments.is_empty() {
         return if routing_key.is_empty() {

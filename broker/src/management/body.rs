@@ -23,7 +23,7 @@ use super::answer::{Answer, Answered};
 
 /// Handlers stream large responses in chunks of about this size.
 pub(super) const CHUNK_LEN: usize = 64 << 10;
-/// Shorter bodies are not compressed.
+/// The minimum body size for compression, in bytes.
 const COMPRESSED_MIN: usize = 1 << 10;
 
 /// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken (back-pressure).
@@ -127,7 +127,7 @@ pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &C
     }
 }
 
-/// The fastest level gives most of the gain.
+/// A gzip encoder at the fastest level, which already gives most of the size reduction.
 fn encoder() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::fast())
 }

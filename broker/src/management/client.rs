@@ -216,7 +216,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // This only fails after a panic, and then the task ends the session too.
+        // Ignore the error: it only occurs after a panic, and then the background task ends the session itself.
         drop(self.handle.with(State::end));
         self.handle.wake_task.notify_one();
     }
@@ -226,7 +226,7 @@ fn unavailable(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::InternalError, text)
 }
 
-/// Refuses a name or property that is too long to be stored.
+/// Converts a name or property to a short string, or refuses it if it is too long to be stored.
 pub(super) fn short(text: &str) -> Result<ShortStr, Refusal> {
     ShortStr::new(text).map_err(|_| {
         let shown: String = text.chars().take(32).collect();

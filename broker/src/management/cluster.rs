@@ -356,12 +356,12 @@ pub(super) async fn deprecated_features(_: Rc<Api>, call: Call) -> Answered {
     list::answer(&call, DEPRECATED.to_vec(), |feature| feature.0, row).await
 }
 
-/// There is no single sign-on.
+/// Responds that OAuth is disabled: Warren has no single sign-on.
 pub(super) async fn auth(_: Rc<Api>, _: Call) -> Answered {
     Ok(Answer::json(&json!({"oauth_enabled": false})))
 }
 
-/// The node in the path.
+/// The id of the node named in the request's path.
 fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
     let nodes = api.admin.nodes();
     let named = nodes.into_iter().find(|(_, name)| name == call.name("node"));

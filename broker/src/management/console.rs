@@ -146,7 +146,7 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
         .with("content-type", file.content_type())
         .with("etag", &file.etag)
         .with("x-content-type-options", "nosniff");
-    // The page's policy also covers everything that it loads.
+    // Only the HTML page needs the content security policy, which also covers everything that the page loads.
     let is_page = file.path == "index.html";
     Some(if is_page {
         answer

@@ -1,4 +1,4 @@
-//! Exchanges.
+//! The HTTP API's handlers for exchanges.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -152,7 +152,7 @@ pub(super) async fn protocols(api: Rc<Api>, call: Call) -> Answered {
     failed("No active listener", json!({"missing": missing, "protocols": active}))
 }
 
-/// Virtual hosts have no processes of their own that could be down.
+/// The health check for virtual hosts. It always passes: they have no processes of their own that could be down.
 pub(super) async fn virtual_hosts(_: Rc<Api>, _: Call) -> Answered {
     ok()
 }
@@ -204,7 +204,7 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
     failed("Certificates expiring", json!({"expired": expired}))
 }
 
-/// The metadata store is available as soon as this API is.
+/// Passes once the metadata is bootstrapped. The store itself is available as soon as this API is.
 pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Answered {
     if api.admin.catalog().is_bootstrapped() {
         return ok();

@@ -167,8 +167,8 @@ pub(super) async fn answer<T>(
     answer_sorted(call, items, name, |_, _| None, |item, _| row(item)).await
 }
 
-/// The same for long lists. `key` returns common sort keys without building the row, and `row` may skip the fields
-/// outside the given columns.
+/// Responds with a long list of items, like [`answer`]. `key` returns common sort keys without building the row, and
+/// `row` may skip the fields outside the given columns.
 pub(super) async fn answer_sorted<T, R: Serialize>(
     call: &Call,
     mut items: Vec<T>,

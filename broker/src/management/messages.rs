@@ -18,7 +18,7 @@ use crate::admin::definitions::arguments::{from_json, properties_to_json};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
-/// The size limit for their bodies. The response ends with the message that exceeds it.
+/// The limit for the total size of the bodies that one request gets. The message that exceeds it is the last.
 const BYTES_MAX: usize = 64 << 20;
 
 fn in_full(refusal: Refusal) -> Answer {
@@ -112,12 +112,12 @@ fn properties(fields: &Fields) -> Result<Properties, Answer> {
 /// How fetched messages are settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckMode {
-    /// They are requeued without counting as failed deliveries.
+    /// The messages are requeued without counting as failed deliveries.
     Return,
     Forget,
-    /// They are requeued as failed deliveries.
+    /// The messages are requeued as failed deliveries.
     Fail,
-    /// They are dead-lettered.
+    /// The messages are dead-lettered.
     Discard,
 }
 
@@ -141,7 +141,7 @@ impl AckMode {
         }
     }
 
-    /// `None` if the queue removes each message as it is fetched.
+    /// The settlement to send for fetched messages; `None` if the queue removes each message as it is fetched.
     fn settlement(self) -> Option<Settlement> {
         match self {
             Self::Return => Some(Settlement::Release),

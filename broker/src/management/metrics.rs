@@ -56,7 +56,7 @@ pub(super) struct Selection {
     parameters: Vec<(String, String)>,
     endpoint: &'static str,
     per_object: bool,
-    /// `None` selects all families of the endpoint.
+    /// The requested metric families; `None` selects all families of the endpoint.
     families: Option<Vec<String>>,
     /// An empty list selects all virtual hosts.
     vhosts: Vec<String>,
@@ -598,7 +598,7 @@ impl Scrape {
     }
 }
 
-/// Messages by protocol, type of queue, and size.
+/// Writes the message counters by protocol, queue type and message size.
 fn messages(text: &mut Text, totals: &Totals) {
     let published = &totals.tally.published;
     for (name, help, value) in [

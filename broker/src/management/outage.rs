@@ -20,7 +20,7 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
         body["reason"].as_str().unwrap_or_default(),
         unreachable(&api).join(", "),
     );
-    // Failed health checks have the same status, with a body of their own.
+    // Leave failed health checks unchanged: they also have status 503, but a different body.
     if body["error"] != "unavailable" || missing.is_empty() {
         return Err(answer);
     }

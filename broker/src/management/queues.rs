@@ -28,7 +28,7 @@ mod row;
 
 /// What a cached list of queues depends on, apart from statistics.
 pub(super) struct ListKey {
-    /// Compared by address: after any change of the metadata, the list is rendered again.
+    /// The catalog that the list was built from. Compared by address, so any metadata change invalidates the list.
     catalog: Weak<Catalog>,
     running: Vec<String>,
     vhosts: Vec<String>,
@@ -44,7 +44,7 @@ impl PartialEq for ListKey {
     }
 }
 
-/// The queue, or 404.
+/// The queue named in the request's path, or 404.
 pub(super) fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Queue>, Answer> {
     let queue = catalog.queue(call.name("vhost"), call.name("queue"));
     queue.cloned().ok_or_else(Answer::not_found)

@@ -46,7 +46,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// The node in the path.
+/// The name of the node in the request's path.
 fn named(api: &Api, call: &Call) -> Result<String, Answer> {
     let node = call.name("node");
     let is_known = api.admin.nodes().values().any(|known| known == node);

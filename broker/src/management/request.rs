@@ -22,7 +22,7 @@ pub(super) struct Call {
     pub(super) names: Vec<(&'static str, String)>,
     pub(super) query: Vec<(String, String)>,
     pub(super) body: Bytes,
-    /// `None` only where no credentials are needed.
+    /// The authenticated user; `None` only on routes that need no credentials.
     pub(super) login: Option<Login>,
     /// The sink for streaming a response that is too large to buffer.
     pub(super) outlet: ChunkSink,

@@ -20,7 +20,7 @@ pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>
 
 pub(super) struct Route {
     pub(super) method: Method,
-    /// Relative to `/api`. `{name}` matches any segment.
+    /// The route's path pattern, relative to `/api`. `{name}` matches any segment.
     pub(super) path: &'static str,
     pub(super) access: Access,
     pub(super) summary: &'static str,
@@ -29,7 +29,7 @@ pub(super) struct Route {
     pub(super) handler: Handler,
 }
 
-/// `METHOD path Access handler "summary";`, with `large` before a method that takes large bodies.
+/// Builds the route table from lines `METHOD path Access handler "summary";`. The prefix `large` allows large bodies.
 macro_rules! routes {
     ($($large:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $summary:literal;)*) => {
         &[$(Route {

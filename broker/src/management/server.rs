@@ -53,9 +53,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`].
 const UNCOUNTED_BODY: usize = 64 << 10;
 const LARGE_BODIES_BYTES: usize = 64 << 20;
-/// The limit for endpoints that take neither messages nor definitions.
+/// The request body size limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-/// Matches RabbitMQ's `management.http.max_body_size`.
+/// The maximum size of a request body. Matches RabbitMQ's `management.http.max_body_size`.
 const BODY_MAX: usize = 20_000_000;
 const BACK_OFF: Duration = Duration::from_millis(100);
 
@@ -183,7 +183,7 @@ struct Server {
     anonymous: Admission,
     authenticated: Arc<Semaphore>,
     large_bodies: Semaphore,
-    /// See [`crate::config::Prometheus::return_per_object_metrics`].
+    /// Whether `/metrics` has a series for each queue, exchange, connection and channel instead of totals.
     metrics_per_object: bool,
 }
 
@@ -213,7 +213,7 @@ impl Server {
                         }
                     });
                 }
-                // Usually the process has run out of file descriptors.
+                // Pause after a failed accept: usually the process has run out of file descriptors.
                 Err(error) => {
                     tracing::warn!(%error, "a caller of the HTTP API could not be accepted");
                     sleep(BACK_OFF).await;

@@ -156,7 +156,7 @@ pub(super) async fn unprotect(api: Rc<Api>, call: Call) -> Answered {
     set_protection(&api, &call, false).await
 }
 
-/// Every virtual host runs on every node.
+/// Only checks that the virtual host and the node exist: every virtual host already runs on every node.
 pub(super) async fn start(api: Rc<Api>, call: Call) -> Answered {
     known(&api.admin.catalog(), &call)?;
     let is_known = api.admin.nodes().values().any(|node| node == call.name("node"));

@@ -9,7 +9,7 @@ struct Rule {
     roots: &'static [&'static str],
     /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by spaces.
     names: &'static str,
-    /// Modules, each with its submodules. Each must contain one of the names, so that a rename fails the rule.
+    /// The modules, with their submodules, that may use `names`. Each must use one, so that a rename fails the rule.
     only_in: &'static [&'static str],
 }
 
@@ -35,7 +35,7 @@ const RULES: &[Rule] = &[
         names: "rocksdb RocksStore LogStore Replicas::open log::Write Writer::start GrpcTransport",
         only_in: &["boot"],
     },
-    // `recovery` names the type of the handle that `boot` gives it.
+    // `recovery` is allowed only because it names the type of the store handle that `boot` gives it.
     Rule {
         invariant: "Only `boot` opens the store",
         roots: &ROOTS,
@@ -48,7 +48,7 @@ const RULES: &[Rule] = &[
         names: "QueueActor TransientActor",
         only_in: &["replicas/actor", "queue/actor", "queue/transient/actor"],
     },
-    // The modules of `queue` receive these messages.
+    // The modules of `queue` are allowed too, because they receive `Stop` and `Retire`.
     Rule {
         invariant: "Only `replicas` starts and ends",
         roots: &ROOTS,
@@ -79,7 +79,7 @@ const RULES: &[Rule] = &[
         names: "ExchangeActor",
         only_in: &["replicas/actor", "replicas/exchange"],
     },
-    // The results of actix's asynchronous handlers.
+    // Forbids the return types that an asynchronous actix handler would need.
     Rule {
         invariant: "No handler that changes state awaits",
         roots: &NODE,
@@ -98,7 +98,7 @@ const RULES: &[Rule] = &[
         names: "catch_unwind",
         only_in: &["contain", "log/writer"],
     },
-    // The handshake uses the secret as the key of an HMAC, and `grpc` refuses an empty one.
+    // Two modules may read the cluster secret: the handshake for its HMAC key, and `grpc` to refuse an empty one.
     Rule {
         invariant: "The cluster secret is never sent",
         roots: &[CLUSTER],

@@ -132,7 +132,7 @@ async function measureMemory(stage, session) {
 
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 
-/** Empty if the process or thread has ended. */
+/** Reads a file in /proc. Returns an empty string if the process or thread has ended. */
 function readProc(path) {
   try {
     return readFileSync(`/proc/${path}`, "utf8");

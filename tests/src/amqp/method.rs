@@ -6,13 +6,13 @@ use super::wire::{Reader, Table, Wire, Writer};
 pub trait Method: Wire {
     /// Class and method number.
     const ID: (u16, u16);
-    /// As the specification writes it, such as `queue.declare`.
+    /// The method's name in the specification, such as `queue.declare`.
     const NAME: &'static str;
 }
 
 /// A synchronous method with exactly one reply type.
 pub trait Call: Method {
-    /// The answer.
+    /// The method that the broker replies with.
     type Reply: Method;
 }
 

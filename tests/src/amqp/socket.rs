@@ -34,10 +34,10 @@ pub fn endpoints() -> Vec<String> {
     list
 }
 
-/// One frame.
+/// An AMQP frame with its payload undecoded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frame {
-    /// First octet.
+    /// The frame type, which is the frame's first octet.
     pub kind: u8,
     /// Channel number.
     pub channel: u16,

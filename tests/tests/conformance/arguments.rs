@@ -104,7 +104,7 @@ fn integers_are_bounded_and_of_any_width() {
         ("quorum", "x-max-in-memory-length", vec![negative(-1)]),
         ("quorum", "x-max-in-memory-bytes", vec![negative(-1)]),
     ] {
-        // The queue must not expire before its declaration is answered.
+        // Use larger values for `x-expires`, so that the queue does not expire before its declare-ok.
         let widths = if key == "x-expires" { &longer } else { &widths };
         for width in widths {
             check(&case, &mut client, kind, key, width.clone(), "");

@@ -14,7 +14,7 @@ fn together(prefetch_count: u16) -> BasicQos {
     }
 }
 
-/// RabbitMQ has such limits for classic queues only.
+/// The queue types to test. RabbitMQ supports channel-wide prefetch limits for classic queues only.
 fn kinds() -> &'static [&'static str] {
     if differs("global-prefetch") {
         &["classic"]
@@ -153,7 +153,7 @@ fn queues_take_turns_where_a_channel_may_hold_one_message() {
         seen.push(delivery.consumer_tag);
         worker.send(channel, &ack(delivery.tag));
     }
-    // RabbitMQ asks its queues in turn; which one has its next message ready first is a matter of chance.
+    // Require only a minimum share per queue: RabbitMQ asks its queues in turn, and any may be ready first.
     for queue in &queues {
         let among_first = seen[..15].iter().filter(|tag| *tag == queue).count();
         assert!(among_first >= 2, "{queue} waits for others: {seen:?}");

@@ -8,7 +8,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 
 use crate::case::{Case, bind, consume, counts, ctl, differs, drain, exchange, passive, since, until_ready, with};
 
-/// Longer than any case takes.
+/// A message delay that is longer than any test case takes.
 const LONG_MS: i32 = 3_600_000;
 
 fn delayed(name: &str, kind: &str) -> ExchangeDeclare {

@@ -20,7 +20,7 @@ fn headers(fields: Table) -> Properties {
     }
 }
 
-/// Queues bound with these keys.
+/// Declares one queue per binding key, and binds it to the exchange.
 #[track_caller]
 fn queues(case: &Case, client: &mut Client, channel: u16, exchange: &str, keys: &[&str]) -> Vec<String> {
     let bound = keys.iter().enumerate();

@@ -22,7 +22,7 @@ mod metrics;
 
 const CASES: &str = include_str!("http/cases.txt");
 const PATIENCE: Duration = Duration::from_secs(20);
-/// `guest:guest`
+/// The Basic authentication header for `guest:guest`.
 const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n";
 
 #[derive(Debug)]
@@ -167,7 +167,7 @@ fn requests_have_the_answers_that_tools_expect() {
                 // Lines that start with `!` are skipped for RabbitMQ, which responds differently.
                 Some(_) if is_rabbitmq => {}
                 Some(line) => wrong.extend(check(line).err()),
-                // Other cases declare queues meanwhile, which have no leader yet for a moment.
+                // Retry health checks: concurrent cases declare queues, which briefly have no leader.
                 None if line.starts_with("GET /health/checks/") => {
                     await_some("the cluster is as healthy as expected", PATIENCE, || check(&line));
                 }

@@ -1,4 +1,4 @@
-//! From the protocol header to connection.close.
+//! Tests connection negotiation, from the protocol header to connection.close.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::Command;

@@ -268,7 +268,7 @@ fn scripts_find_settings_flags_and_reports() {
         "{flags}"
     );
     assert!(!flags.contains("\tdisabled\tstable\t"), "{flags}");
-    // RabbitMQ's report fails if another case deletes its virtual host meanwhile.
+    // Retry, because RabbitMQ's report fails if another case deletes its virtual host meanwhile.
     let mut reports = std::iter::repeat_with(|| attempt_ctl("report")).take(10);
     let (_, report) = reports.find(|(status, _)| *status == 0).expect("it can be made");
     for heading in [

@@ -204,7 +204,7 @@ fn an_unused_queue_ends_by_policy() {
     });
     let policy = Policy::set(&case, "expires", r#"{"expires":300}"#);
     for queue in &queues {
-        // Declaring the queue would reset its expiry.
+        // Poll with `ctl`, because declaring the queue would reset its expiry.
         client.until("the queue has ended", |_| {
             (!ctl("-q list_queues name").contains(queue.as_str())).then_some(())
         });

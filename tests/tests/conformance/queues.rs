@@ -32,7 +32,7 @@ fn locked(queue: &str) -> String {
     )
 }
 
-/// Reply texts longer than a short string are cut.
+/// Truncates an expected reply text to the 255 bytes of a short string, as the broker does.
 fn cut(text: String) -> String {
     if text.len() <= 255 {
         text

@@ -314,7 +314,7 @@ fn passwords_may_come_as_hashes() {
     let case = Case::new();
     let user = User::new(&case);
     let name = &user.name;
-    // Salt 1, 2, 3, 4 and the password "secret".
+    // Hashes of the password "secret" with the salt bytes 1, 2, 3, 4.
     let hashes = [
         "AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz",
         "AQIDBPhTH2L5HGYB1LWOrn+YpvuQmVOXKGqgsuiJRIZTILRoEvblSJo/WAsym3IZTfuaIaK5KR2o5KwFfTv6KsxfMIE=",

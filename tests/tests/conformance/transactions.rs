@@ -1,4 +1,4 @@
-//! Transactions.
+//! Tests AMQP transactions: tx.select, tx.commit and tx.rollback.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -50,7 +50,7 @@ fn what_is_published_shows_at_commit_and_not_before() {
         let queue = case.queue(kind);
         client.call(channel, &with(&queue, kind, Table::default()));
         client.publish(channel, "", &queue, &Properties::persistent(), b"one");
-        // The answer comes after the publish was handled.
+        // A barrier: the reply to basic.qos comes after the publish was handled.
         client.call(channel, &prefetch(0));
         assert_eq!(counts(&mut client, looking, &queue).0, 0);
         // A second tx.select does not restart the transaction.

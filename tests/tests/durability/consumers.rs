@@ -55,7 +55,7 @@ fn numbers(deliveries: &[Delivery]) -> Vec<u64> {
         .collect()
 }
 
-/// `at(leader)` is the consumer's node, which is killed.
+/// Tests redelivery after a consumer's node is killed. `at` picks that node, given the queue's leader.
 fn consumer_dies(what: &str, kind: &str, at: impl Fn(usize) -> usize) {
     let mut cluster = Cluster::start();
     open(&cluster, 0)

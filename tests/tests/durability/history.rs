@@ -28,7 +28,7 @@ pub(crate) struct Sending {
 /// A publisher's id and the zero-based index of one of its publish attempts.
 pub(crate) type Key = (u32, u64);
 
-/// One delivery.
+/// The record of one delivery to a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Receipt {
     pub(crate) key: Key,
@@ -38,9 +38,9 @@ pub(crate) struct Receipt {
 /// All publishes and deliveries of a test run.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
-    /// By publisher, in the order they were sent.
+    /// Each publisher's publish attempts, in the order they were sent.
     pub(crate) sendings: BTreeMap<u32, Vec<Sending>>,
-    /// By consumer, in the order they arrived. A consumer that connects again is another consumer.
+    /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new one.
     pub(crate) receipts: Vec<Vec<Receipt>>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum Violation {
     Duplicate(Key),
     /// The consumer got the first delivery of `late` after `after`, although `late` was published first.
     Order { consumer: usize, late: Key, after: Key },
-    /// Never sent.
+    /// A message was delivered that was never published.
     Unknown(Key),
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct Summary {
     pub(crate) messages: usize,
     pub(crate) sendings: usize,
     pub(crate) confirmed: usize,
-    /// Not confirmed, and delivered all the same.
+    /// The number of publish attempts that were delivered without having been confirmed.
     pub(crate) unconfirmed_delivered: usize,
     pub(crate) deliveries: usize,
     pub(crate) redelivered: usize,

@@ -15,7 +15,7 @@ use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
 
 use crate::history::{History, Key, Receipt, Sending, check};
 
-/// Unconfirmed messages of one publisher.
+/// The maximum number of unconfirmed messages per publisher.
 const WINDOW: usize = 64;
 const PREFETCH: u16 = 100;
 const ACK_EVERY: u64 = 20;
@@ -89,7 +89,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// For each queue, `each` publishers and as many consumers, which start at different nodes.
+    /// Starts `each` publishers and as many consumers per queue, initially connected to different nodes.
     pub(crate) fn start(cluster: &Cluster, queues: &[&str], each: usize) -> Self {
         Self::start_at(cluster, &[0, 1, 2], queues, each)
     }

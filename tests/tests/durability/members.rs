@@ -212,7 +212,7 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
 fn a_node_is_critical_while_another_is_away() {
     let mut cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
-    // The queue's replicas have only just started.
+    // Wait until the queue's replicas are online: they have only just started.
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
     ctl(&cluster, 0, &["check_if_node_is_quorum_critical"]);
     cluster.kill(2);

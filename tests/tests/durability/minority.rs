@@ -88,7 +88,7 @@ impl Book {
     }
 }
 
-/// `alone(leader)` selects the surviving node.
+/// Tests a node that is left without a quorum. `alone` picks that node, given the queue's leader.
 fn case(what: &str, alone: impl Fn(usize) -> usize) {
     let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);

@@ -161,12 +161,12 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     assert!(failed.log.contains("another cluster secret"), "{}", failed.log);
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_NAME", "hares")]);
     assert!(failed.log.contains("belongs to"), "{}", failed.log);
-    // Its seed list names a node that does not exist.
+    // The joining node's seed list names a node that does not exist.
     let (own, other) = (cluster.cluster_address(NEW), cluster.cluster_address(0));
     let seeds = format!("warren1={other},stranger=127.0.0.1:1,warren4={own}");
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
     assert!(failed.log.contains("cluster.seeds names 'stranger'"), "{}", failed.log);
-    // Its advertised address belongs to another node.
+    // The joining node's advertised address belongs to another node.
     let seeds = format!("warren1={other},warren4={}", cluster.cluster_address(1));
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
     assert!(

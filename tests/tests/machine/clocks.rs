@@ -16,7 +16,8 @@ use crate::load::{Load, declare};
 
 const QUEUES: [(&str, &str); 2] = [("clocks.quorum", "quorum"), ("clocks.classic", "classic")];
 const PROGRESS: u64 = 100;
-/// Below the consumer timeout: a leader whose clock is ahead counts the jump as elapsed time.
+/// A clock offset in seconds. It is below the consumer timeout, because a leader whose clock is ahead counts the jump
+/// as elapsed time.
 const MINUTES: i64 = 10 * 60;
 const HOUR: i64 = 3_600;
 const DAYS: i64 = 2 * 24 * HOUR;

@@ -15,7 +15,7 @@ use crate::load::Load;
 
 const QUEUE: &str = "disks";
 const SIZE_MIB: u64 = 400;
-/// Large enough for the writes still in flight when an alarm blocks publishers running at full speed.
+/// A disk size with room for the writes still in flight when an alarm blocks publishers running at full speed.
 const LARGE_MIB: u64 = 2_048;
 /// The exit status of a node whose store failed.
 const STORE_FAILED: i32 = 74;
@@ -107,7 +107,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // The node may still run.
+        // Unmount lazily, because the node may still be running.
         let _ = Command::new("umount").arg("-l").arg(&self.mounted).status();
     }
 }
@@ -300,7 +300,7 @@ struct Flood {
     session: Session,
     confirmed: u64,
     is_blocked: bool,
-    /// How often it was blocked.
+    /// How often the broker has blocked the publisher.
     alarms: u32,
 }
 
@@ -362,7 +362,7 @@ fn the_whole_cluster_loses_its_power() {
             disk.shut_down();
         }
         for node in 0..NODES {
-            // Some nodes have already noticed the failure and exited.
+            // Kill only the running nodes: some have already noticed the disk failure and exited.
             if cluster.runs(node) {
                 cluster.kill(node);
             }

@@ -29,16 +29,16 @@ struct Message {
     /// Deliveries without the redelivered flag, as a message and as a dead letter.
     fresh: [u32; 2],
     deliveries: u32,
-    /// A client acknowledged or discarded it.
+    /// Whether a client has acknowledged or discarded the message.
     settled: bool,
     len: usize,
     /// The publisher's connection number; order is only guaranteed within a connection.
     connection: u64,
-    /// Published before a forced recovery.
+    /// Whether the message was published before a forced recovery, and so may be lost or delivered again.
     pardoned: bool,
 }
 
-/// What went wrong.
+/// The description of a violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation(pub(crate) String);
 

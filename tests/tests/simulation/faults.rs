@@ -138,7 +138,7 @@ impl World {
                 }
             }
             11 => self.move_queue(id),
-            // Corruption amounts to a delayed disk loss.
+            // Corrupt a record only if the cluster could survive losing that disk, as corruption leads to its loss.
             _ => {
                 let may = !self.has_recovered && self.task == Task::Idle && !self.is_only_founder(id);
                 if may && self.is_whole() && self.is_spread(2) {

@@ -102,7 +102,7 @@ impl Node {
     }
 }
 
-/// Operators are not simulated.
+/// Discards forwarded operator requests and their replies, which are not simulated.
 struct NoOperators;
 
 impl Forwarded for NoOperators {
@@ -157,11 +157,11 @@ pub(crate) struct NodeRun {
     owner: Owner<Starter>,
     pub(crate) queues: BTreeMap<GroupId, SupervisedReplica>,
     pub(crate) transients: BTreeMap<GroupId, TransientQueue>,
-    /// By exchange id.
+    /// Each exchange's routing state, by exchange id.
     exchanges: BTreeMap<u64, ExchangeRoutes>,
     mutation: Option<Mutation>,
     pub(crate) sessions: BTreeMap<u64, Session>,
-    /// Queues whose ticks are under way.
+    /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
     alarms: BTreeMap<GroupId, Alarm>,
     directory: Arc<Directory>,
@@ -444,7 +444,7 @@ impl NodeRun {
         let catalog = self.view.catalog();
         let known = catalog.node(node)?;
         if self.metadata.core().recovery_epoch() > recovery_epoch_of(catalog.cluster_id()) {
-            // A forced recovery is about to change the membership.
+            // Do not answer yet: a forced recovery is about to change the membership.
             return None;
         }
         let placement_epoch = match known.directory == directory {
@@ -605,7 +605,7 @@ impl NodeRun {
         Ok(())
     }
 
-    /// 100 ms have passed for the metadata.
+    /// Ticks the metadata replica; called every 100 ms.
     pub(crate) fn tick_metadata(&mut self, wall_ms: u64) -> Result<(), Error> {
         self.metadata.tick();
         self.drive(wall_ms)
@@ -780,7 +780,7 @@ impl Shell for Session {
         for effect in self.core.take_effects() {
             match effect {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
-                // No limits are set here.
+                // The simulation sets no connection limits, so report zero usage on other nodes.
                 Effect::CountConnections(channel) => self.core.on_other_counts(channel, LimitUsage::default()),
                 Effect::CheckPassword(attempt) => {
                     let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));

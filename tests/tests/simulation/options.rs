@@ -11,7 +11,7 @@ const ROUTING_SALT: u64 = 50_974;
 /// One queue of the workload.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueOptions {
-    /// `x-queue-type`.
+    /// Whether the queue's `x-queue-type` is quorum.
     pub(crate) quorum: bool,
     /// The queue is occasionally deleted and redeclared, so its messages are exempt from the loss check.
     pub(crate) deleted: bool,
@@ -21,9 +21,9 @@ pub(crate) struct QueueOptions {
 /// Dead-letter settings for a queue with its own dead-letter queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Letters {
-    /// `x-message-ttl`; 0: none.
+    /// The queue's `x-message-ttl`; 0 means that messages do not expire.
     pub(crate) ttl_ms: u64,
-    /// `x-dead-letter-strategy`.
+    /// Whether the queue's `x-dead-letter-strategy` is at-least-once.
     pub(crate) at_least_once: bool,
     /// `x-max-length`, beyond which publishes are refused; 0: none.
     pub(crate) length_max: u64,

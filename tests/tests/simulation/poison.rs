@@ -12,7 +12,7 @@ use warren_proto::record::{Command, system};
 use super::{Event, NodeRun, World};
 
 const SEEDS: u64 = 20;
-/// Enough for the elections and restarts that follow the crashes.
+/// The simulated seconds allowed for the elections and restarts that follow the replicas' crashes.
 const SECONDS: u64 = 10;
 
 impl World {

@@ -33,7 +33,7 @@ impl World {
         if self.nodes.values().any(|node| node.store.memory().is_corrupt()) {
             return false;
         }
-        // A node may not know yet that it has been assigned a replica.
+        // Use the newest catalog of any node: a node may not know yet that it has been assigned a replica.
         let catalogs = self
             .nodes
             .values()

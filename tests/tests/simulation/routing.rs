@@ -41,7 +41,7 @@ pub(crate) const FILLER_LEN: usize = 40;
 #[derive(Clone, Debug)]
 pub(crate) struct Subscriber {
     durable: bool,
-    /// The indexes in [`BINDINGS`] that it binds whenever it connects.
+    /// The bindings that the subscriber creates whenever it connects, as indexes into [`BINDINGS`].
     bindings: Vec<usize>,
 }
 
@@ -152,11 +152,11 @@ struct Message {
     reached: BTreeSet<String>,
     /// The subscribers that got the message without the redelivered flag.
     first_deliveries: BTreeSet<usize>,
-    /// Published before a forced recovery.
+    /// Whether the message was published before a forced recovery, and so may be lost or delivered again.
     pardoned: bool,
 }
 
-/// Checks the rules in the module's text. An error describes a violation.
+/// Checks that messages reach the queues bound for them, once and in order. An error describes a violation.
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,

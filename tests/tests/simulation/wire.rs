@@ -168,7 +168,7 @@ pub(crate) struct Link {
     pub(crate) sender: u64,
     /// The stream that the receiver reads from; 0: none.
     pub(crate) receiver: u64,
-    /// The newest stream.
+    /// The number of the stream most recently opened on this link.
     pub(crate) newest: u64,
     /// The sender's and the receiver's incarnations when the newest stream was opened.
     pub(crate) runs: (u64, u64),

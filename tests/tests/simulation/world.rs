@@ -40,11 +40,11 @@ const EVENTS_MAX: u64 = 3_000_000;
 pub(crate) enum Event {
     /// A mailbox has an item to process.
     Wake(NodeId, u64, Target),
-    /// 100 ms have passed.
+    /// An actor's periodic 100 ms tick is due.
     Tick(NodeId, u64, Target),
-    /// A connection's timer.
+    /// A connection's timer fires.
     Timer(NodeId, u64, u64),
-    /// A queue's timer.
+    /// A queue's timer fires.
     Ring(NodeId, u64, GroupId),
     /// A node checks its links.
     Beat(NodeId, u64),
@@ -80,7 +80,7 @@ pub(crate) enum Event {
     Heal,
 }
 
-/// See [`Event::Ended`].
+/// The event in which one end of a link notices that a stream has closed.
 pub(crate) struct Ended {
     pub(crate) node: NodeId,
     pub(crate) run: u64,
@@ -164,7 +164,7 @@ pub(crate) struct World {
     pub(crate) asked: BTreeMap<usize, u64>,
     pub(crate) operations: Random,
     pub(crate) has_recovered: bool,
-    /// See [`World::is_assembled`].
+    /// Whether all initial nodes have joined, so that clients and faults may start.
     pub(crate) assembled: bool,
     /// No fault is injected before this time.
     pub(crate) calm_until_us: u64,
@@ -310,7 +310,7 @@ impl World {
         self.agenda.insert((at_us.max(self.now_us), self.next), event);
     }
 
-    /// Runs to the end.
+    /// Runs the whole simulation, and returns its statistics or the violation found.
     pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
         while let Some(((at_us, _), event)) = self.agenda.pop_first() {
             self.now_us = at_us;
@@ -614,7 +614,7 @@ impl World {
     /// Runs the checker on a replica whose state may have changed.
     fn look(&mut self, id: NodeId, target: Target) {
         if !self.members.contains(&id) {
-            // An abandoned or forgotten replica may diverge until it learns of its removal.
+            // Skip the checks: an abandoned or forgotten replica may diverge until it learns of its removal.
             return;
         }
         let Some(run) = self.nodes.get(&id).and_then(|node| node.run.as_ref()) else {
@@ -753,7 +753,7 @@ impl World {
             self.after(delay, Event::Wake(id, number, target));
         }
         for key in waiting {
-            // The outcome of a metadata change does not arrive through a mailbox.
+            // Poll for the outcome of a metadata change, because it does not arrive through a mailbox.
             let answered = self.session(id, key).is_some_and(|session| session.has_answer());
             if answered {
                 self.turn(id, key, Turn::Look);

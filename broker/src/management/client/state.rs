@@ -27,7 +27,7 @@ use warren_runtime::statistics::{ChannelGauges, SessionReport, Traffic};
 
 use super::{Received, check_encoded_len, unavailable};
 
-/// The only channel.
+/// The id of the single channel that an HTTP API session uses.
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
 /// After publishes of this size the handler waits for a flush, because limits only see what was flushed.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
@@ -118,7 +118,7 @@ impl State {
         self.reply.take()
     }
 
-    /// Asks for room for a message with a body of `size` bytes.
+    /// Asks the node's memory limits to admit a message with a body of `size` bytes.
     pub(super) fn announce(&mut self, size: usize) -> Result<(), Refusal> {
         self.session.check_body_size(size as u64)?;
         self.announced = Some(size);
@@ -316,7 +316,7 @@ impl State {
     /// When [`State::on_tick`] has to be called next.
     pub(super) fn next_tick_ms(&self) -> Option<u64> {
         let own = match self.phase {
-            // Nobody tells the session when other clients free memory or an alarm ends.
+            // Poll while a publish waits for memory: no event reports freed memory or the end of an alarm.
             Phase::Open => self.announced.map(|_| self.session.now_ms + ADMISSION_POLL_MS),
             Phase::Draining { until_ms } => Some(until_ms),
             Phase::Over => None,
@@ -339,7 +339,7 @@ impl State {
                     self.deliveries.push_back(delivery.clone());
                 }
                 Accepted::Got(_, ready) => self.got(events.group, delivery, ready),
-                // The queue takes back the messages of a consumer that has ended.
+                // Nothing to do: the queue itself requeues the messages of a consumer that has ended.
                 Accepted::Deliver | Accepted::Drop | Accepted::Held | Accepted::Return => {}
             }
         }

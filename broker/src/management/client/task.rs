@@ -32,7 +32,7 @@ const TURN_EVENTS_MAX: usize = 64;
 
 /// What a handler and its task share.
 pub(super) struct Handle {
-    /// `None` after a panic, which may have left it half-changed.
+    /// The session's state; `None` after a panic, which may have left it half-changed.
     state: RefCell<Option<State>>,
     started: Instant,
     pub(super) wake_task: Notify,

@@ -34,15 +34,15 @@ const RESPONSES_MAX: usize = 16;
 /// [`SMALL_AGE`].
 const SMALL: usize = 500;
 const SMALL_AGE: Duration = Duration::from_secs(1);
-/// A larger snapshot is refreshed at this age, just under the console's polling interval.
+/// The age at which a snapshot of more than [`SMALL`] queues is refreshed: just under the console's polling interval.
 const AGE_MIN: Duration = Duration::from_millis(4_500);
 /// Any snapshot is kept for this multiple of the time that collecting it took, up to half of [`AGE_MAX`].
 const AGE_COST: u32 = 10;
-/// An older snapshot is not served.
+/// The maximum age at which a snapshot of the queue list is still served.
 const AGE_MAX: Duration = Duration::from_secs(30);
 /// The window over which a queue's growth is measured.
 const GROWTH: Option<Span> = Some(Span { age_s: 60, incr_s: 60 });
-/// A queue counts as growing if it gains at least this many ready messages in that window.
+/// A queue counts as growing if it gains at least this many ready messages within the time span [`GROWTH`].
 const GROWTH_MIN: i64 = 20;
 /// The time range of a queue's sparkline: five minutes.
 const CURVE: Option<Span> = Some(Span { age_s: 300, incr_s: 10 });
@@ -50,16 +50,16 @@ const CURVE: Option<Span> = Some(Span { age_s: 300, incr_s: 10 });
 /// Why a queue needs an operator's attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attention {
-    /// It has no leader.
+    /// The queue has no leader.
     Unavailable = 1,
-    /// It has ready messages but no consumers.
+    /// The queue has ready messages but no consumers.
     NoConsumers = 2,
-    /// It has ready messages and consumers, but delivered nothing in the last sample interval.
+    /// The queue has ready messages and consumers, but delivered nothing in the last sample interval.
     Stuck = 4,
     Growing = 8,
-    /// More than 80 % of its limit is used.
+    /// The queue is filled to more than 80 % of its limit.
     NearlyFull = 16,
-    /// One of its replicas is on a node that is down.
+    /// One of the queue's replicas is on a node that is down.
     Degraded = 32,
 }
 
@@ -196,7 +196,7 @@ struct Snapshot {
     lines: Vec<Line>,
     /// When collecting began.
     made: Instant,
-    /// The same in milliseconds since 1970.
+    /// When collecting the snapshot began, in milliseconds since 1970.
     collected_at: u64,
     cost: Duration,
     /// The recent lengths of the queues that have been shown, by group.
@@ -205,7 +205,7 @@ struct Snapshot {
     responses: RefCell<BTreeMap<ResponseKey, Bytes>>,
 }
 
-/// The query, and the virtual hosts that the user may see.
+/// The cache key of a response: the query parameters, and the virtual hosts that the user may see.
 type ResponseKey = (Vec<(String, String)>, Vec<String>);
 
 impl Snapshot {

@@ -30,7 +30,7 @@ use crate::management::client::{Client, Received};
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
 
-/// The limit for unconfirmed copies.
+/// How many republished messages may wait for their confirms at a time.
 const UNCONFIRMED_MAX: usize = 256;
 /// The limit for skipped messages. They stay unacked until the end, so that the queue does not redeliver them.
 const KEPT_MAX: u64 = 500_000;

@@ -26,7 +26,7 @@ pub(super) struct Metric<T> {
 
 enum Read<T> {
     Integer(fn(&T) -> u64),
-    /// Only meaningful per object: the values cannot be summed.
+    /// Reads a floating-point value. It is only meaningful per object, and cannot be summed.
     Float(fn(&T) -> f64),
 }
 
@@ -58,7 +58,7 @@ const fn part<T>(name: &'static str, help: &'static str, read: fn(&T) -> f64) ->
     Metric { name, of, help, read }
 }
 
-/// This node.
+/// The data from which this node's own metrics are read.
 pub(super) struct Node {
     pub(super) facts: NodeFacts,
     pub(super) totals: Totals,
@@ -141,7 +141,7 @@ pub(super) const NODE: &[Family<Node>] = &[
     },
 ];
 
-/// Labels: `vhost` and `queue`. Requesting any of the first three families also returns `queue_info`.
+/// Queue metrics, labelled `vhost` and `queue`. Requesting any of the first three families also returns `queue_info`.
 pub(super) const QUEUES: &[Family<QueueReport>] = &[
     Family {
         name: "queue_coarse_metrics",
@@ -261,7 +261,7 @@ pub(super) const QUEUES: &[Family<QueueReport>] = &[
     },
 ];
 
-/// Labels: `vhost`, `queue` and `exchange`.
+/// Metrics for each pair of queue and exchange, labelled `vhost`, `queue` and `exchange`.
 pub(super) const QUEUE_EXCHANGES: &[Family<Messages>] = &[Family {
     name: "queue_exchange_metrics",
     metrics: &[counter(
@@ -275,7 +275,7 @@ fn bytes(queue: &QueueReport) -> u64 {
     queue.gauges.message_bytes_ready + queue.gauges.message_bytes_unacknowledged
 }
 
-/// Labels: `channel`, `queue_vhost`, `queue`, `exchange_vhost` and `exchange`.
+/// Publish counts, labelled `channel`, `queue_vhost`, `queue`, `exchange_vhost` and `exchange`.
 pub(super) const PUBLISHED: &[Family<Messages>] = &[Family {
     name: "channel_queue_exchange_metrics",
     metrics: &[counter(
@@ -319,7 +319,7 @@ impl Raft {
     }
 }
 
-/// Labels: `vhost` and `queue`, or `ra_system` for the metadata group.
+/// Raft metrics, labelled `vhost` and `queue`, or `ra_system` for the metadata group.
 pub(super) const RAFT: &[Family<Raft>] = &[Family {
     name: "ra_metrics",
     metrics: &[
@@ -359,7 +359,7 @@ pub(super) const RAFT: &[Family<Raft>] = &[Family {
     ],
 }];
 
-/// Labels: `vhost` and `exchange`.
+/// Exchange metrics, labelled `vhost` and `exchange`.
 pub(super) const EXCHANGES: &[Family<ExchangeMessages>] = &[Family {
     name: "exchange_metrics",
     metrics: &[
@@ -386,7 +386,7 @@ pub(super) const EXCHANGES: &[Family<ExchangeMessages>] = &[Family {
     ],
 }];
 
-/// Label: `channel`.
+/// Channel metrics, labelled `channel`.
 pub(super) const CHANNELS: &[Family<ChannelGauges>] = &[Family {
     name: "channel_metrics",
     metrics: &[
@@ -424,7 +424,7 @@ pub(super) const CHANNELS: &[Family<ChannelGauges>] = &[Family {
     ],
 }];
 
-/// Labels: `channel`, `vhost` and `exchange`.
+/// Metrics for a channel's publishes to an exchange, labelled `channel`, `vhost` and `exchange`.
 pub(super) const CHANNEL_EXCHANGES: &[Family<Messages>] = &[Family {
     name: "channel_exchange_metrics",
     metrics: &[
@@ -451,7 +451,7 @@ pub(super) const CHANNEL_EXCHANGES: &[Family<Messages>] = &[Family {
     ],
 }];
 
-/// Labels: `channel`, `vhost` and `queue`.
+/// Metrics for a channel's deliveries from a queue, labelled `channel`, `vhost` and `queue`.
 pub(super) const CHANNEL_QUEUES: &[Family<Messages>] = &[Family {
     name: "channel_queue_metrics",
     metrics: &[
@@ -496,7 +496,7 @@ pub(super) const CHANNEL_QUEUES: &[Family<Messages>] = &[Family {
 /// A connection's traffic, channel count and unwritten bytes.
 pub(super) type Connection = (Traffic, u64, u64);
 
-/// Label: `channel`, which here identifies the connection.
+/// Connection metrics. Their label is called `channel`, but identifies the connection.
 pub(super) const CONNECTIONS: &[Family<Connection>] = &[
     Family {
         name: "connection_coarse_metrics",
@@ -530,7 +530,7 @@ pub(super) const CONNECTIONS: &[Family<Connection>] = &[
     },
 ];
 
-/// Labels: `protocol` and `queue_type`.
+/// Delivery counters, labelled `protocol` and `queue_type`.
 pub(super) const DELIVERED: &[Metric<Delivered>] = &[
     counter(
         "global_messages_delivered_total",
@@ -574,7 +574,7 @@ pub(super) const DELIVERED: &[Metric<Delivered>] = &[
     ),
 ];
 
-/// Labels: `queue_type` and `dead_letter_strategy`.
+/// Dead-letter counters, labelled `queue_type` and `dead_letter_strategy`.
 pub(super) const DEAD_LETTERED: &[Metric<DeadLettered>] = &[
     counter(
         "global_messages_dead_lettered_maxlen_total",

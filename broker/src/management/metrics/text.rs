@@ -117,7 +117,7 @@ fn add(text: &mut String, more: fmt::Arguments<'_>) {
     text.write_fmt(more).expect("text takes more text");
 }
 
-/// `name="value",other="value"`
+/// Formats Prometheus labels as `name="value",other="value"`.
 pub(super) fn labels<const N: usize>(pairs: [(&str, &str); N]) -> String {
     let len = pairs
         .iter()

@@ -30,21 +30,22 @@ pub(super) struct Format {
 /// How much of a row is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extent {
-    /// No statistics.
+    /// Only the queue's metadata, without statistics.
     Identity,
-    /// The numbers of messages.
+    /// The queue's metadata and its message counts.
     Totals,
     Everything,
 }
 
-/// A queue without a leader has only its metadata and no statistics, so that sums do not drop to a false 0.
+/// One queue in a response. Without a leader it has only metadata and no statistics, so that sums do not drop to a
+/// false 0.
 pub(super) struct Row<'a> {
     pub(super) format: &'a Format,
     /// Top-level fields outside these columns are skipped.
     pub(super) columns: Columns,
     pub(super) queue: &'a Queue,
     pub(super) led: Option<Cow<'a, LeaderStats>>,
-    /// Empty if the replicas were not asked.
+    /// The status of the queue's replicas; empty if they were not queried.
     pub(super) replicas: &'a [Replica],
 }
 

@@ -148,7 +148,8 @@ struct Facts {
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
-    /// How long a consumer may leave a delivery unsettled, unless it or its queue sets a timeout; 0: no limit.
+    /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue sets a timeout; 0: no
+    /// limit. Shared with [`Limits::consumer_timeout_ms`](warren_runtime::session::Limits).
     consumer_timeout_ms: Arc<AtomicU64>,
     /// How long another node may be silent before it counts as down, in seconds; at least 1.
     silence_s: u64,

@@ -145,8 +145,8 @@ pub struct Connection {
     /// The memory of this connection's buffers, counted towards the node-wide limit [`Limits::buffers`].
     buffers: HeldMemory,
     back_pressure: back_pressure::BackPressure,
-    /// The memory of this connection's channels and consumers, counted towards the node-wide limit
-    /// [`Limits::declared`].
+    /// The memory of this connection's channels, consumers, client properties, queue clients and cached routes, counted
+    /// towards the node-wide limit [`Limits::declared`].
     declared: HeldMemory,
     /// The output that the client has not read, counted towards the node-wide limit [`Limits::unread`].
     unread: HeldMemory,
@@ -176,9 +176,9 @@ pub struct Connection {
     channel_max: u16,
     /// The identity that the client claims, kept while its password is being checked.
     identity: Option<handshake::Identity>,
-    /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
+    /// The SASL mechanism of the login; empty until it has succeeded.
     mechanism: &'static str,
-    /// `None` without TLS and before the TLS handshake is complete.
+    /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     tls: Option<TlsInfo>,
     client_properties: PackedTable,
     /// Whether the shell reads the socket.

@@ -101,7 +101,8 @@ impl Inner {
         Ok(vec![json(&row)])
     }
 
-    /// Imports the whole document or nothing. `first` holds a new cluster's default user and vhost.
+    /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
+    /// cluster's first change.
     async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&First>) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let document =

@@ -23,7 +23,7 @@ struct ConsumerFacts {
     unsettled: u64,
     /// Whether the consumer is on standby while another one is the single active consumer.
     waits: bool,
-    /// Whether the consumer's client has stopped reading from its socket.
+    /// Whether output is waiting for the consumer's client to read from its socket.
     is_blocked: bool,
 }
 

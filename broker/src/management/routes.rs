@@ -29,7 +29,8 @@ pub(super) struct Route {
     pub(super) handler: Handler,
 }
 
-/// Builds the route table from lines `METHOD path Access handler "summary";`. The prefix `large` allows large bodies.
+/// Builds the route table from lines `size METHOD path Access handler "summary";`. The size, `small` or `large`,
+/// selects the limit for request bodies.
 macro_rules! routes {
     ($($large:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $summary:literal;)*) => {
         &[$(Route {

@@ -96,7 +96,8 @@ pub struct Introduction {
     pub data_dir_id: u64,
     /// The id of the reporting node's cluster; empty if it knows of no cluster.
     pub cluster_id: String,
-    /// The epoch of the reporting node's latest forced recovery; 0 if there was none, `None` if not reported.
+    /// The epoch of the latest forced recovery of the reporting node's cluster; 0 if there was none, `None` if not
+    /// reported.
     pub recovery_epoch: Option<u64>,
     /// Whether the reporting node lists this node as a member of its cluster; `None` if not reported.
     pub lists_us: Option<bool>,

@@ -156,7 +156,8 @@ struct Message {
     pardoned: bool,
 }
 
-/// Checks that messages reach the queues bound for them, once and in order. An error describes a violation.
+/// Checks that confirmed messages reach the queues bound for them and no others, and that first deliveries are unique
+/// and in order; the module's text has the exact rules. An error describes a violation.
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,

@@ -14,7 +14,7 @@ use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
-    /// Creates the first vhost and user. Has no effect on a cluster that has been bootstrapped.
+    /// Sets the cluster id and creates the first vhost and user. Has no effect on a cluster that has been bootstrapped.
     Bootstrap(Bootstrap),
     AddVhost(DescribeVhost),
     /// Replaces a vhost's description, tags, default queue type and deletion protection.

@@ -60,7 +60,7 @@ pub(super) fn place_queue(
         known.founders().to_vec()
     };
     let placement = if all.len() == wanted.len() {
-        // No replica has to be removed, so the target replicas become the placement at once, without a move.
+        // No replica has to be removed, so the target replicas become the placement at once.
         Placement::Replicated {
             replicas: std::mem::take(&mut wanted),
             leader,

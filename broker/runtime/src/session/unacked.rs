@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use warren_core::metadata::Kind;
 
-/// The gaps that out-of-order settlements leave are not compacted while there are fewer than this.
+/// The gaps that out-of-order settlements leave are only compacted if there are more than this.
 const HOLES_MIN: usize = 64;
 
 /// A message that was delivered to the client and not settled.

@@ -135,7 +135,7 @@ pub(super) struct World {
     pub(super) random: u64,
     /// The number of process starts.
     pub(super) runs: u64,
-    /// Whether replicas that open without stored state must assume that they lost their log.
+    /// Whether replicas that open without stored state may have existed before, on a disk that was lost.
     pub(super) may_have_lost_log: bool,
     /// The recovery epoch for new replicas.
     pub(super) recovery_epoch: u64,

@@ -185,7 +185,7 @@ type Read = fn(&mut Arguments, Given<'_>);
 /// The rules for one queue argument or policy key: where it is allowed, how it is checked, and what it sets.
 #[derive(Clone, Copy)]
 pub(super) struct Key {
-    /// The argument's name, which begins with `x-`. The policy key is the name without that prefix.
+    /// The key's name. An argument's name begins with `x-`, and its policy key is the name without that prefix.
     pub(super) name: &'static str,
     argument: Option<(Kinds, Check)>,
     policy: Option<PolicyRule>,

@@ -56,7 +56,8 @@ impl Stage {
             .unwrap_or_default()
     }
 
-    /// Whether an operator's command has led to this stage and may still wait for its result.
+    /// Whether the process has re-executed itself, as for `start_app`, and has not served clients since. An operator
+    /// may then still be waiting for the command's result.
     pub fn is_awaited() -> bool {
         std::env::var_os(VARIABLE).is_some() && !SETTLED.load(Ordering::Relaxed)
     }

@@ -107,7 +107,8 @@ impl LogView {
         &self.store
     }
 
-    /// Keeps the payload of an entry that is handed to raft-rs, until it is appended or the round ends.
+    /// Keeps an entry's payload, for which raft-rs only gets a placeholder, until the entry is appended to the log or
+    /// [`Self::release_payloads`] is called.
     pub(super) fn hold_payload(&mut self, place: EntryId, payload: Bytes) {
         self.held_payloads.insert(place, payload);
     }

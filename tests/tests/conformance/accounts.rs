@@ -101,7 +101,7 @@ fn a_new_secret_is_when_rights_are_looked_at_again() {
         secret: b"another".to_vec(),
         reason: "rotation".into(),
     };
-    // The channel is still waiting for this declaration when the secret arrives.
+    // Declare without waiting, so that the channel is still busy when connection.update-secret reaches the broker.
     client.send(
         channel,
         &QueueDeclare {

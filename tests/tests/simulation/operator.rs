@@ -478,8 +478,8 @@ impl World {
         let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
         let leads = runs().find(|run| run.metadata.core().role() == Role::Leader);
         let Some(leads) = leads else { return false };
-        // With two voters and a learner, both voters are needed. A forgotten node counts until it is removed as a
-        // voter.
+        // A group is not safe yet if it has a learner and at most two voters, because its quorum needs every voter; nor
+        // if a node that was removed from the cluster is still a voter.
         let is_safe = |members: &[NodeId], learners: &[NodeId]| {
             let is_there = |node: &NodeId| self.members.contains(node);
             members.iter().all(is_there) && members.len() >= least && (members.len() > 2 || learners.is_empty())

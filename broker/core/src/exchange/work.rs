@@ -49,7 +49,7 @@ impl Work {
         self.take(targets / TARGETS_PER_STEP)
     }
 
-    /// The number of steps and comparisons so far.
+    /// The cost of routing this message so far: search steps plus header and selector comparisons.
     #[inline]
     pub fn steps(&self) -> u32 {
         self.steps.get().saturating_add(self.comparisons.get())

@@ -43,7 +43,7 @@ pub enum Write {
     Append {
         /// The group that the entries belong to.
         group: GroupId,
-        /// The generation that the entries belong to.
+        /// Which copy of the group's log to append to. Each snapshot received from a leader starts a new copy.
         generation: u32,
         /// The entries to store.
         entries: Vec<LogEntry>,

@@ -12,7 +12,7 @@ pub(super) struct Window {
     /// The tag of `stamps[0]`.
     first: u64,
     stamps: VecDeque<u64>,
-    /// The number of entries in `stamps` that are not [`SETTLED`].
+    /// The number of sent messages that the server has not confirmed yet.
     unconfirmed: usize,
 }
 

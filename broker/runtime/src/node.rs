@@ -124,8 +124,8 @@ impl NodeInbox {
         }
     }
 
-    /// Notifies the metadata replica, ignoring its mailbox bound: news are limited by the changes that clients wait for
-    /// and by node events.
+    /// Sends an event to the metadata replica, even if its mailbox is full. This is safe because such events are few:
+    /// each stems from a change that a client waits for, or from a change in a node's state.
     fn news(&self, news: News) {
         self.metadata.always(news);
     }

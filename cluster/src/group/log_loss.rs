@@ -110,7 +110,8 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.report_due = true;
     }
 
-    /// Handles a tick in the log-loss state.
+    /// Handles a tick while this replica may have lost its log: tries to bootstrap the group, if configured to, and
+    /// schedules the periodic report of its last index to its peers.
     pub(super) fn tick_log_loss(&mut self) {
         self.log_loss.ticks += 1;
         let ticks = self.log_loss.ticks;

@@ -10,7 +10,7 @@ use crate::case::{
     Case, ack, bind, consume, counts, ctl, drain, durable, exchange, fill, prefetch, since, until_ready, with,
 };
 
-/// A policy for the names of one case.
+/// A policy that matches only the queues and exchanges of one test case, by their name prefix.
 struct Policy {
     name: String,
 }

@@ -21,7 +21,8 @@ pub enum Operation {
     },
     /// Waits until the metadata group has added a queue.
     Declare,
-    /// Waits until the queue has refused its deletion or has ended. If it has ended, `Remove` follows.
+    /// First step of queue.delete: waits until the queue has refused it or has shut down. After a shutdown, `Remove`
+    /// removes the queue from the metadata.
     Delete { queue: Arc<Queue> },
     /// Waits until the metadata group has removed the queue, which had this many messages.
     Remove { messages: u64 },

@@ -143,7 +143,8 @@ impl Clock {
         }
     }
 
-    /// The time, when `passed_ms` have passed since the beginning.
+    /// The clock's time in milliseconds, `passed_ms` after it was started. Once per sampling interval, this also slews
+    /// the clock towards the wall clock.
     fn read(&self, passed_ms: u64, wall_ms: impl FnOnce() -> u64) -> u64 {
         let sampled_ms = self.sampled_ms.load(Ordering::Relaxed);
         let since_ms = passed_ms.saturating_sub(sampled_ms);

@@ -228,7 +228,7 @@ impl LogView {
         self.count_cache();
     }
 
-    /// Brings the size of all caches up to date, and returns it.
+    /// Updates this replica's part in the total size of all replicas' entry caches, and returns that total in bytes.
     fn count_cache(&mut self) -> usize {
         let before = std::mem::replace(&mut self.counted_bytes, self.cache_bytes);
         let total = &self.caches_size.0;

@@ -849,7 +849,8 @@ impl World {
             [only] => id = only,
             _ => return,
         }
-        // Every node must have announced itself, which a raised entry version shows.
+        // Lose no node for good until all nodes have registered in the metadata. The cluster raises its log format
+        // version only then, so check that version.
         let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == version::NEXT;
         if !self.ready_nodes().iter().any(have_agreed) {
             return;

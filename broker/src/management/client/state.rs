@@ -55,7 +55,7 @@ pub(super) struct State {
     unread: HeldMemory,
     /// The size of the commands that queues have not applied.
     buffers: HeldMemory,
-    /// The size of the channel, its consumer and cached routes.
+    /// The memory that this HTTP client holds for its channel, its consumer and its cached routes.
     declared: HeldMemory,
 }
 

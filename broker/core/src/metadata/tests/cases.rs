@@ -4,9 +4,8 @@ use super::*;
 use crate::amqp::{Fault, ReplyCode};
 use crate::exchange::tests::cases;
 
-/// The commands of the text cases. Names come first, then flags and `name=value` arguments in any order.
-///
-/// Sessions are numbers: session 21 is the first one of node 2.
+/// Runs the scripts in `metadata/tests/*.txt` against the metadata machine. In their commands, names come first, then
+/// flags and `name=value` arguments in any order. Sessions are numbers: 21 is the first session of node 2.
 #[test]
 fn machine() {
     let mut node = Node::default();

@@ -45,7 +45,8 @@ impl Clock {
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
         let wait = time_ms.saturating_sub(self.time_ms());
         let slewed = wait.saturating_mul(SLEW_DIVISOR).div_ceil(SLEW_DIVISOR - 1);
-        // Once the node's clock has caught up, it equals the group's time.
+        // The group's time (that of its entries' timestamps) runs slow only while it is ahead of the node's clock. So
+        // it reaches `time_ms` no later than that clock does.
         self.at_ms.saturating_add(slewed).min(time_ms.max(self.at_ms))
     }
 

@@ -62,7 +62,8 @@ impl Items {
         self.0.iter()
     }
 
-    /// Adds to an entry, unless it is new and the quota is used up.
+    /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is skipped if `MAX`
+    /// others are tracked already.
     pub(super) fn count<const MAX: usize>(&mut self, item: &Item, counted: &Messages, quota: &mut Quota<MAX>) {
         if let Some(known) = self.0.get_mut(item) {
             known.add(counted);

@@ -51,7 +51,7 @@ pub(super) struct State {
     announced: Option<usize>,
     unflushed_bytes: usize,
     back_pressure: BackPressure,
-    /// The size of `deliveries`.
+    /// The memory held by deliveries that the HTTP handler has not taken yet.
     unread: HeldMemory,
     /// The size of the commands that queues have not applied.
     buffers: HeldMemory,

@@ -12,7 +12,7 @@ pub(super) enum Term {
     List(Vec<Term>),
 }
 
-/// Parses one term. The final full stop is optional.
+/// Parses one Erlang term, such as a tuple or a list. The full stop after it is optional.
 pub(super) fn parse(text: &[u8]) -> Result<Term, String> {
     let mut reader = Reader { rest: text };
     let term = reader.term(0)?;

@@ -737,8 +737,8 @@ pub struct Delivery {
     pub delivery_id: u64,
     /// The message's sequence number in its queue, by which settlements refer to it. In a stream, the message's offset.
     pub seq: u64,
-    /// For a basic.get, the sequence number of the command that this answers. For a stream, the offset from which a
-    /// reader has to search to find this message next. Otherwise 0.
+    /// For a basic.get, the sequence number of the command that this answers. For a stream, the offset at which the
+    /// consumer's previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
     pub get_seq: u64,
     /// Whether the message was delivered before.
     pub redelivered: bool,

@@ -261,8 +261,8 @@ impl Window {
                 share.allowance = share.allowance.max(granted);
             }
         }
-        // Allowance that becomes free without taking it from anybody: `soon`, when queues have applied lower
-        // allowances, and `later`, when the client has settled what exceeds an allowance.
+        // Some of the channel's prefetch limit will become free anyway, because allowances were lowered earlier. `soon`
+        // is freed when the queues apply those reductions; `later` when the client settles the deliveries above them.
         let sum = |amount: fn(&Share) -> u32| self.shares.values().map(amount).fold(0, u32::saturating_add);
         let mut soon = sum(|share| share.in_force_max.saturating_sub(share.unacked.max(share.allowance)));
         let mut later = sum(|share| share.unacked.saturating_sub(share.allowance));

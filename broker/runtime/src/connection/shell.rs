@@ -9,7 +9,7 @@ use crate::session::leaders::Leaders;
 
 /// The owner of a [`Connection`], which does its IO.
 pub trait Shell {
-    /// What the shell needs for IO besides itself.
+    /// The context passed to the methods that do IO: the actor's context, or a byte buffer in the simulation.
     type Io;
 
     /// The connection's core, and the leaders of its queues.

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use actix::ArbiterHandle;
 use tokio::sync::{Semaphore, mpsc};
 
-/// Number of counters. A queue uses the one at its group id modulo this.
+/// How many counters of published batches the node has. Queues share them, by group id modulo this number.
 const COUNTERS: usize = 64;
 /// How often a thread must poll its sockets to have read them all. Once is not enough: the runtime polls a connection
 /// that has just been served after all others.

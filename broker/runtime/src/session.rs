@@ -237,7 +237,8 @@ pub struct Session {
     /// The size of all copies of messages with several queues since the last flush.
     copied_bytes: usize,
     routes: Routes,
-    /// Queues that have ended with a consumer of this session. Routing skips them while the metadata still contain them.
+    /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
+    /// metadata still contain them.
     ended_queues: Vec<u64>,
     view: View,
     catalog: Option<Arc<Catalog>>,

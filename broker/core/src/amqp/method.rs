@@ -43,7 +43,7 @@ impl From<encoding::Error> for Error {
 
 /// Supplies arguments of one type to [`builders`].
 pub trait Source<T> {
-    /// The next argument.
+    /// Returns a value for the next argument of the AMQP method that is being built.
     fn draw(&mut self) -> T;
 }
 

@@ -330,7 +330,8 @@ impl MetadataReplica {
         }
     }
 
-    /// Completes the round with the index of the last applied entry and the catalog at that index.
+    /// Adds the last applied index, and the catalog at that index, to `round`: the work that results from newly applied
+    /// entries.
     fn finish(&self, mut round: Round) -> Round {
         round.applied.index = self.shell.core().status().applied;
         round.applied.catalog = self.shell.core().machine().catalog().clone();

@@ -510,8 +510,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the transient exchanges that may predate a full cluster restart: those that are older than every live
-    /// node's `since`.
+    /// Removes the transient exchanges that may predate a full cluster restart: those for which no live node knows that
+    /// the cluster has been up ever since their declaration.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
         let alive_since = self
             .catalog

@@ -24,7 +24,7 @@ pub(super) struct Clients {
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
     pub(super) all: Sum,
     pub(super) logins: BTreeMap<Source, Logins>,
-    /// Limits the number of itemized counters, over the items of all channels and the routes of all vhosts.
+    /// Limits how many message counters per exchange, route or queue this node keeps, over all channels and vhosts.
     quota: NodeQuota,
 }
 

@@ -300,7 +300,8 @@ impl Ready {
         self.level(seq).is_some_and(|level| seq < level.dense_first())
     }
 
-    /// Whether this can be a message number: its level exists, and numbers within a level start at 1.
+    /// Whether this can be a message number: its highest byte names a priority level that this queue has, and the rest,
+    /// which counts that level's messages from 1, is not 0.
     pub(super) fn is_valid_seq(&self, seq: u64) -> bool {
         seq & !(0xFF << PRIORITY_SHIFT) != 0 && self.level(seq).is_some()
     }

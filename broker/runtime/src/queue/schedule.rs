@@ -2,8 +2,8 @@
 //!
 //! It uses no actor and no clock: `timer.rs` and the simulation run the timer.
 
-/// After an entry was requested for a deadline, no other is requested for the same deadline within this time, because
-/// the first is still on its way.
+/// A deadline, such as a message's expiry, only takes effect through a log entry. After requesting that entry, the
+/// queue waits this long before it requests another for the same deadline.
 const REQUEST_INTERVAL_MS: u64 = 1_000;
 
 /// The next deadline of a queue's state machine. Times are in milliseconds since 1970.

@@ -39,7 +39,8 @@ const LEVELS: [Level; 3] = [
     },
 ];
 
-/// The deltas of one value, on all levels. `f32` is exact for message counts and close enough for bytes.
+/// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is exact for message counts
+/// and close enough for bytes.
 type Ring = [f32; 168];
 
 /// The time of a sample.

@@ -26,7 +26,7 @@ const WINDOW_MS: u64 = 50;
 const KEEP_UP_DIVISOR: u64 = 8;
 /// This many publishes per millisecond are always admitted.
 const PUBLISHES_PER_MS_MIN: u64 = 10;
-/// The limit for unused credit, and for overdrawn credit.
+/// Settled messages earn credit for publishes. This is the most that can be saved up or overdrawn, in messages.
 const CREDIT_MAX: i64 = 2_048;
 /// One in eight settled messages gives no credit to publishers, so that a long queue shrinks.
 const SHRINK_DIVISOR: u64 = 8;

@@ -107,7 +107,7 @@ fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
 /// A pre-encoded publish with its content. Only the timestamp and the sequence number in its body change.
 pub(super) struct Template {
     bytes: Box<[u8]>,
-    /// Where the body begins, if it has room for a stamp.
+    /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp and a sequence number.
     stamp_at: Option<usize>,
 }
 

@@ -22,7 +22,8 @@ struct WeightedTarget {
     target: Target,
     bindings: u32,
     weight: u64,
-    /// The end of the target's range, exclusive. The next range starts there.
+    /// The sum of the weights up to and including this target's. The target is selected for numbers from the previous
+    /// target's sum up to this one, exclusive.
     end: u64,
 }
 

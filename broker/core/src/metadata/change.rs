@@ -163,7 +163,7 @@ impl Change {
     /// arm with a guard.
     pub fn since(&self) -> u16 {
         match self {
-            // No wildcard: a new change must state its version.
+            // No `_` arm, so that whoever adds a kind of change has to state which log entry version introduces it.
             Self::Bootstrap(_)
             | Self::AddVhost(_)
             | Self::SetVhost(_)

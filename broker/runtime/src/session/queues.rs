@@ -29,7 +29,8 @@ pub trait BatchSender {
 #[derive(Clone, Copy, Debug)]
 pub struct Unwritten {
     pub bytes: usize,
-    /// From this size on, deliveries are skipped: see `queue/client/resync.rs`.
+    /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
+    /// `queue/client/resync.rs`.
     pub(crate) max: usize,
     /// The node's limit for all connections is used up, so that even a single message must not exceed `max`.
     pub(crate) is_node_full: bool,

@@ -1,4 +1,5 @@
-//! A member of its cluster: opens its ports for clients, and closes them while an operator drains it.
+//! Serves clients once the node is a member of its cluster: opens the client ports, and closes them while an operator
+//! drains the node.
 
 use std::sync::Arc;
 use std::time::Duration;

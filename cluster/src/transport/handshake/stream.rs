@@ -288,7 +288,7 @@ async fn refuse<Q: CallerMessage, A: CalleeMessage>(
         kind: Some(caller_handshake::Kind::Refused(refusal.to_string())),
     };
     let _gone = requests.send(Q::from_handshake(refused)).await;
-    // The callee ends the stream when it has read the reason.
+    // Wait until the callee ends the stream, which shows that it has read why it was refused.
     while let Ok(Some(_)) = responses.message().await {}
     HandshakeError::Refused(refusal)
 }

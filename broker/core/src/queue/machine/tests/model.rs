@@ -16,8 +16,8 @@ struct Message {
     failed: u32,
     holder: Option<Holder>,
     delayed_until_ms: Option<u64>,
-    /// The encoded properties, if they contain a deduplication key. They differ in nothing else, so they stand for the
-    /// key.
+    /// The message's deduplication key, if any, represented by its whole encoded properties. That works because the
+    /// properties of such test messages differ only in the key.
     key: Option<Vec<u8>>,
     priority: u8,
     expires_ms: Option<u64>,

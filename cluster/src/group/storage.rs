@@ -107,7 +107,8 @@ impl LogView {
         &self.store
     }
 
-    /// Keeps the payload of an entry that is handed to raft-rs, until it is appended or the round ends.
+    /// Keeps an entry's payload, for which raft-rs only gets a placeholder, until the entry is appended to the log or
+    /// [`Self::release_payloads`] is called.
     pub(super) fn hold_payload(&mut self, place: EntryId, payload: Bytes) {
         self.held_payloads.insert(place, payload);
     }
@@ -227,7 +228,7 @@ impl LogView {
         self.count_cache();
     }
 
-    /// Brings the size of all caches up to date, and returns it.
+    /// Updates this replica's part in the total size of all replicas' entry caches, and returns that total in bytes.
     fn count_cache(&mut self) -> usize {
         let before = std::mem::replace(&mut self.counted_bytes, self.cache_bytes);
         let total = &self.caches_size.0;

@@ -51,11 +51,11 @@ pub(super) struct State {
     announced: Option<usize>,
     unflushed_bytes: usize,
     back_pressure: BackPressure,
-    /// The size of `deliveries`.
+    /// The memory held by deliveries that the HTTP handler has not taken yet.
     unread: HeldMemory,
     /// The size of the commands that queues have not applied.
     buffers: HeldMemory,
-    /// The size of the channel, its consumer and cached routes.
+    /// The memory that this HTTP client holds for its channel, its consumer and its cached routes.
     declared: HeldMemory,
 }
 

@@ -78,7 +78,7 @@ build_program() {
 minutes() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
 
 # progress LOG SECONDS: prints a progress line SECONDS into a first build. Approximate shares of the build time:
-# third-party crates 37 %, RocksDB 37 %, Warren's own crates the rest, most of it for the last two.
+# third-party crates 30 %, RocksDB 30 %, Warren's own crates the rest, most of it for the last two.
 progress() {
   local crates begun groups own now percent what rest=''
   crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
@@ -88,11 +88,11 @@ progress() {
   groups=$(find "$CARGO_TARGET_DIR"/release/build/librocksdb-sys-*/out -name '*.o' -size +100k 2>/dev/null | wc -l)
   own=$(grep -c '^ *Compiling warren-' "$1" || true)
   now=$(awk '/^ *Compiling / { crate = $2 } END { print crate }' "$1")
-  percent=$((37 * begun / crates + 37 * groups / 6 + own))
+  percent=$((30 * begun / crates + 30 * groups / 6 + own))
   if [ "$groups" -ge 6 ] && grep -q 'Compiling warren-runtime' "$1"; then
-    # The last two crates report no progress, so estimate by time: they take about a fifth of the build.
+    # The last two crates report no progress, so estimate by time: they take about a third of the build.
     LAST_BEGAN=${LAST_BEGAN:-$2}
-    percent=$((80 + 80 * ($2 - LAST_BEGAN) / (LAST_BEGAN + 1)))
+    percent=$((66 + 66 * ($2 - LAST_BEGAN) / (LAST_BEGAN + 1)))
     [ "$percent" -lt 98 ] || percent=98
   fi
   what="compiling ${now:-nothing yet}"

@@ -1,8 +1,6 @@
 //! A node's operator-facing parts: configuration and start, the admin requests, the HTTP API and the command line.
 //!
-//! This crate is barely optimized, so that it builds quickly. Code that runs for each message belongs in
-//! `warren_runtime`. Generic and async functions are compiled in the crate that calls them, so this crate starts actors
-//! and their loops only through plain functions.
+//! Code that runs for each message belongs in `warren_runtime`.
 
 pub mod admin;
 pub mod boot;

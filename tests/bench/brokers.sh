@@ -5,7 +5,7 @@
 #
 # WARREN_BENCH_RABBITMQ: a script that runs RabbitMQ on 127.0.0.1:5681 and so on: `up N` starts an empty cluster of N
 #   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS and
-#   LD_PRELOAD on to its nodes.
+#   LD_PRELOAD on to its nodes. In a chroot, they need a copy of that library at the same path.
 # WARREN_BENCH_RABBITMQ_BASE (5681): another first port.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.

@@ -54,6 +54,9 @@ const BLOB_FILE: u64 = 6 * MIB as u64;
 /// The size limit for the write-ahead log. It is larger than the memtables, so that flushes are triggered by full
 /// memtables and not by this limit.
 const WAL_BYTES_MAX: u64 = 128 * MIB as u64;
+/// The size of one write of a flush. A sync of the write-ahead log is several disk requests in a row, and each may wait
+/// for such a write. Smaller writes would waste the IOPS of cloud volumes.
+const WRITE_BYTES_MAX: u64 = 256 << 10;
 const OPEN_FILES_MAX: i32 = 512;
 /// An alignment that is sufficient for direct IO on every file system.
 const DIRECT_BLOCK: usize = 4 << 10;
@@ -635,6 +638,7 @@ fn database_options(is_direct: bool) -> Options {
     options.set_max_background_jobs(2);
     // Sync files incrementally, or a large flush would delay the next sync of the write-ahead log.
     options.set_bytes_per_sync(MIB as u64);
+    options.set_writable_file_max_buffer_size(WRITE_BYTES_MAX);
     // Flushed data is read much later or never. In the page cache it would displace other data, and touching a page for
     // the first time is expensive on a virtual machine.
     options.set_use_direct_io_for_flush_and_compaction(is_direct);

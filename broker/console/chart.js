@@ -87,7 +87,7 @@ function options(width, series, format, height) {
     cursor: { sync: { key: "all" }, drag: { x: false, y: false }, points: { size: 7 } },
     scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } },
     axes: [
-      { ...axis, size: 28, space: width < 400 ? 40 : 70, values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
+      { ...axis, size: 28, space: (plot) => (plot.width < 400 ? 40 : 70), values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
       { ...axis, size: format === bytes ? 64 : 52, space: 30, ...(format === bytes && { incrs: SIZES }), ...(format !== bytes && format !== rate && { incrs: COUNTS }), values: (_, splits) => splits.map((value) => format(value)) },
     ],
     series: [

@@ -130,6 +130,8 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   </a>`;
 }
 
+const keysOf = (line) => [...new Set(line.labels.filter(Boolean))];
+
 function Line({ line, spots, isDim }) {
   const from = spots.get(line.from);
   const end = spots.get(line.to);
@@ -137,13 +139,19 @@ function Line({ line, spots, isDim }) {
   const [x1, y1, x2, y2] = [from.x + WIDTH, from.y + HEIGHT / 2, isBack ? end.x + WIDTH : end.x - 6, end.y + HEIGHT / 2];
   const bend = isBack ? 70 : GAP_X / 2;
   const thickness = Math.min(9, 1.3 + Math.log10(1 + line.rate) * 2);
-  const keys = [...new Set(line.labels.filter(Boolean))];
   return html`<g class=${`line ${line.isDead ? "dead" : ""} ${isDim ? "dim" : ""}`}>
     <path d=${`M${x1},${y1} C${x1 + bend},${y1} ${x2 + (isBack ? bend : -bend)},${y2} ${x2},${y2}`} stroke-width=${thickness}>
-      <title>${keys.join(", ")}</title>
+      <title>${keysOf(line).join(", ")}</title>
     </path>
-    ${!isBack && keys.length > 0 && html`<text x=${x2 - 12} y=${y2 - 7}>${cut(keys[0], 14)}${keys.length > 1 && ` +${keys.length - 1}`}</text>`}
   </g>`;
+}
+
+/** A line's routing key. Labels are drawn after all lines, so that no line covers one. */
+function Label({ line, spots, isDim }) {
+  const end = spots.get(line.to);
+  const keys = keysOf(line);
+  if (keys.length === 0 || end.x <= spots.get(line.from).x) return null;
+  return html`<text class=${`line ${isDim ? "dim" : ""}`} x=${end.x - 18} y=${end.y + HEIGHT / 2 - 7}>${cut(keys[0], 14)}${keys.length > 1 && ` +${keys.length - 1}`}</text>`;
 }
 
 /** A form that asks the node where a message would be routed, and highlights the result in the graph. */
@@ -217,9 +225,10 @@ export default function Topology() {
       : !places
         ? html`<${Empty}>${search ? "No queue matches." : "This virtual host has no queues yet."}<//>`
         : html`<div class="topology card" tabindex="0" role="group" aria-label="Exchanges and queues">
-            <svg style=${{ width: `${places.width + 60}px` }} viewBox=${`-10 -20 ${places.width + 60} ${places.height + 30}`}>
+            <svg style=${{ "--width": `${places.width + 60}px` }} viewBox=${`-10 -20 ${places.width + 60} ${places.height + 30}`}>
               <defs><marker id="arrow" viewBox="0 0 8 8" refX="6" refY="4" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0,0 L8,4 L0,8 Z" /></marker></defs>
               ${drawn.lines.map((line) => html`<${Line} key=${`${line.from}\n${line.to}\n${line.isDead}`} line=${line} spots=${places.spot} isDim=${lit.value !== null} />`)}
+              ${drawn.lines.map((line) => html`<${Label} line=${line} spots=${places.spot} isDim=${lit.value !== null} />`)}
               ${drawn.boxes.filter(isDue).map((box) => html`<${Box} key=${box.id} box=${box} vhost=${vhost} spot=${places.spot.get(box.id)} isLit=${isLit(box)} isDim=${lit.value && !isLit(box)} />`)}
             </svg>
           </div>

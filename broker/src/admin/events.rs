@@ -114,7 +114,7 @@ fn differences(before: &Observation, now: &Observation) -> Vec<(&'static str, St
         &before.alarms,
         &now.alarms,
         ("alarm", "Alarm: {}. Publishers are blocked"),
-        ("alarm_end", "Alarm over: {}"),
+        ("alarm_end", "Alarm cleared (was: {})"),
     );
     let (old, new) = (&before.declared, &now.declared);
     if old != new {
@@ -319,7 +319,7 @@ mod tests {
             [
                 "Node b is down or cannot be reached",
                 "Node c is up",
-                "Alarm over: node a is short of memory",
+                "Alarm cleared (was: node a is short of memory)",
                 "Node a is drained for maintenance",
                 "Policy 'q' was deleted",
                 "Policy 'r' was set",

@@ -105,6 +105,9 @@ class Cluster:
 
     def unwire(self):
         for node in range(1, NODES + 1):
+            # Closing sockets can keep a deleted namespace and its link alive for minutes. When a link vanishes, browsers
+            # on this machine abort their requests, so it must not outlive this suite.
+            subprocess.run(["ip", "link", "delete", f"{BRIDGE}v{node}"], capture_output=True, check=False)
             subprocess.run(["ip", "netns", "delete", self.space(node)], capture_output=True, check=False)
         subprocess.run(["ip", "link", "delete", BRIDGE], capture_output=True, check=False)
 

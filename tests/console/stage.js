@@ -93,6 +93,10 @@ export class Stage {
       // Failed requests are not reported: some cases provoke refusals, and others stop nodes.
       if (message.type() === "error" && !/Failed to load resource/.test(message.text())) this.#complaints.push(message.text());
     });
+    page.on("requestfailed", (request) => {
+      const { errorText } = request.failure();
+      if (request.resourceType() === "script" && errorText !== "net::ERR_ABORTED") console.log(`        ${request.url()}: ${errorText}`);
+    });
     page.on("request", (request) => {
       const { origin, protocol } = new URL(request.url());
       if (protocol !== "data:" && origin !== new URL(base).origin) this.#complaints.push(`a request to ${request.url()}`);

@@ -54,7 +54,7 @@ build_program() {
     "${command[@]}"
     return
   fi
-  say "Building Warren and the libraries that it uses. Later builds take up to two minutes."
+  say "Building Warren and the libraries that it uses. Later builds only compile what has changed."
   local log pid status=0 began=$SECONDS
   log=$(mktemp)
   "${command[@]}" >"$log" 2>&1 &

@@ -312,11 +312,6 @@ impl<M: Machine> GroupCore<M> {
         &self.machine
     }
 
-    /// The machine, for its own bookkeeping outside the replicated state.
-    pub fn machine_mut(&mut self) -> &mut M {
-        &mut self.machine
-    }
-
     /// The entry that the machine is applying. Only seen from outside after the machine has panicked: then this entry
     /// was the reason.
     pub fn applying(&self) -> Option<u64> {

@@ -59,8 +59,6 @@ const KEPT: &[u64] = &[
     5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
     4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618, 9682,
 ];
-/// Seeds that find a bug that is not fixed yet. Move a seed to [`KEPT`] once it passes.
-const OPEN: &[u64] = &[];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 
@@ -134,7 +132,6 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
         }
     });
     let (mut violations, sum) = found.into_inner().expect("no panic is let out");
-    violations.retain(|(seed, _)| !OPEN.contains(seed));
     violations.sort_by_key(|(seed, _)| *seed);
     (done.into_inner(), violations, sum)
 }
@@ -214,14 +211,6 @@ fn kept_seeds_find_nothing_any_more() {
     for seed in KEPT {
         let result = simulate(*seed, None, false);
         assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
-    }
-}
-
-#[test]
-fn open_seeds_still_find_something() {
-    for seed in OPEN {
-        let result = simulate(*seed, None, false);
-        assert!(result.is_err(), "seed {seed} finds nothing any more");
     }
 }
 

@@ -159,16 +159,10 @@ impl Inner {
 
     pub(super) async fn grow(&self, node: &str, growth: Growth, vhost: &str, queue: &str, errors_only: bool) -> Rows {
         let node = self.running_node(node)?;
-        let selection = Selection::new(vhost, queue)?;
-        let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
-        let catalog = self.view.catalog();
-        let chosen = catalog
-            .all_queues()
-            .filter(|queue| selection.holds(queue) && fits(queue));
-        let moves = chosen.filter_map(|queue| grown(queue, node)).collect();
-        let placed = self.place_all(moves, false).await.into_iter();
-        let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
-        Ok(shown.map(|(_, row)| row).collect())
+        self.grow_selected(Selection::new(vhost, queue)?, growth, errors_only, |queue| {
+            grown(queue, node)
+        })
+        .await
     }
 
     pub(super) async fn grow_to_count(
@@ -180,13 +174,26 @@ impl Inner {
         errors_only: bool,
     ) -> Rows {
         let selection = Selection::new(vhost, queue)?;
+        let mut load = self.replica_counts(&self.view.catalog());
+        self.grow_selected(selection, growth, errors_only, |queue| {
+            grown_to(queue, count, &mut load)
+        })
+        .await
+    }
+
+    async fn grow_selected(
+        &self,
+        selection: Selection,
+        growth: Growth,
+        errors_only: bool,
+        plan: impl FnMut(&Arc<Queue>) -> Option<Move>,
+    ) -> Rows {
         let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
         let catalog = self.view.catalog();
-        let mut load = self.replica_counts(&catalog);
         let chosen = catalog
             .all_queues()
             .filter(|queue| selection.holds(queue) && fits(queue));
-        let moves = chosen.filter_map(|queue| grown_to(queue, count, &mut load)).collect();
+        let moves = chosen.filter_map(plan).collect();
         let placed = self.place_all(moves, false).await.into_iter();
         let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
         Ok(shown.map(|(_, row)| row).collect())
@@ -225,9 +232,7 @@ impl Inner {
         let selection = Selection::new(vhost, queue)?;
         let catalog = self.view.catalog();
         let running = self.running();
-        let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
-        let may_lead = |node: &NodeId| !drains(*node) && !self.directory.is_skewed(*node);
-        let nodes: Vec<NodeId> = running.into_iter().filter(may_lead).collect();
+        let nodes: Vec<NodeId> = running.into_iter().filter(|node| self.may_lead(*node)).collect();
         let replicas = self.replicas_of(Vec::new()).await;
         let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
         let mut led: Vec<LeaderAssignment> = Vec::new();
@@ -283,13 +288,16 @@ impl Inner {
         }
     }
 
+    fn may_lead(&self, node: NodeId) -> bool {
+        let is_draining = self.view.catalog().node(node).is_some_and(|known| known.draining);
+        !is_draining && !self.directory.is_skewed(node)
+    }
+
     /// The number of queues led by this node that another node could take over.
     async fn led_here(&self) -> usize {
         let here = self.replicas(&[], false).await;
         let own = self.directory.node();
-        let catalog = self.view.catalog();
-        let drains = |node: NodeId| catalog.node(node).is_some_and(|known| known.draining);
-        let may_lead = |node: &NodeId| *node != own && !drains(*node) && !self.directory.is_skewed(*node);
+        let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
         let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
         here.iter().filter(goes).count()
     }

@@ -87,6 +87,12 @@ const RULES: &[Rule] = &[
         only_in: &[],
     },
     Rule {
+        invariant: "No handler that changes state awaits",
+        roots: &NODE,
+        names: "ctx.wait context.wait",
+        only_in: &["replicas/actor"],
+    },
+    Rule {
         invariant: "A panic ends the queue",
         roots: &NODE,
         names: "process::exit process::abort",

@@ -101,7 +101,7 @@ impl Channel {
     /// Ends a consumer whose user has lost the permission to read from its queue, or whose stream has lost its data.
     /// The client can still settle the messages that it has.
     pub(crate) fn end_consumer(&mut self, client: &mut Client, id: u32) {
-        // Skip a waiting channel, which may be starting or cancelling this consumer. The permissions of a starting
+        // Skip a consumer that its channel is starting or cancelling. The permissions of a starting
         // consumer have just been checked.
         if let Some(Waiting::Session(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }, _)) =
             &self.waiting

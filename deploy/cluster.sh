@@ -69,7 +69,7 @@ pid_of() {
 
 ctl_of() { local n=$1; shift; "$BIN/warren" ctl --config "$(file_of "$n")" "$@"; }
 
-# The first node that runs.
+# Prints the number of the first running node.
 any_node() {
   local n
   for n in "${NODES[@]}"; do

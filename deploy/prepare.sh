@@ -44,8 +44,8 @@ prepare_build() {
   export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}
 }
 
-# Builds the program `warren` into $CARGO_TARGET_DIR/release. The first build takes minutes, so it says what it does, how
-# much is done and how long the rest will take. Later builds show cargo's own output.
+# Builds the program `warren` into $CARGO_TARGET_DIR/release. The first build takes minutes, so this prints the current
+# step, the progress and an estimate of the remaining time. Later builds show cargo's own output.
 build_program() {
   prepare_build
   local command=(cargo build --release --locked --workspace --bins --manifest-path "$TOP/Cargo.toml")

@@ -223,7 +223,7 @@ new_cluster() {
   WARREN_CLUSTER_DIR=$WORK/$1-cluster
 }
 
-# alone NAME: a suite against a single node beside the cluster.
+# alone NAME: runs a suite against a separate single node, on other ports than the cluster's.
 alone() {
   local -x WARREN_CLUSTER_DIR=$WORK/single WARREN_AMQP_BASE=$((WARREN_AMQP_BASE + 10))
   local -x WARREN_CLUSTER_BASE=$((WARREN_CLUSTER_BASE + 10)) WARREN_TLS_BASE=$((WARREN_TLS_BASE + 10))
@@ -252,7 +252,7 @@ for name in "${wanted[@]}"; do
     interop) live "$name" ;;
     console) new_cluster "$name"; live "$name" ;;
     hostile)
-      # A cluster of its own, whose nodes can open few files.
+      # This suite gets its own cluster, with a low limit on open files.
       new_cluster "$name"
       # The memory limits equal the defaults on a machine with 512 MiB.
       (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true

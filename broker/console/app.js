@@ -94,7 +94,7 @@ const Mark = () => html`<svg class="mark" viewBox="0 0 32 32" aria-hidden="true"
 
 function Menu() {
   const [first] = pageKey.value.split("/");
-  // Most visits go on to the queues. Other pages are prefetched when their link is hovered or focused.
+  // Most users open the queues page next. Other pages are prefetched when their link is hovered or focused.
   useEffect(() => {
     const timer = setTimeout(() => whenIdle(() => prefetch("queues")), PREFETCH_DELAY_MS);
     return () => clearTimeout(timer);

@@ -1,4 +1,4 @@
-// Charts over time. All of them have one range and one cursor.
+// Time-series charts. All charts share the same time range and cursor.
 import { h, html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
 import { bytes, rate } from "./format.js";
 import { whenIdle } from "./idle.js";

@@ -1,4 +1,4 @@
-// Tables whose rows stay where they are while somebody points at them.
+// Tables that keep their rows in place while the user points at them.
 import { h, html, useRef, useSignal } from "./lib.js";
 import { Empty, usePainted } from "./ui.js";
 

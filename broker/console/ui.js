@@ -1,4 +1,4 @@
-// Pieces that pages are made of.
+// UI components that the pages share.
 import { h, html, signal, useEffect, useId, useRef, useState } from "./lib.js";
 import { whenIdle } from "./idle.js";
 import { to } from "./route.js";

@@ -79,7 +79,8 @@ tokio::task_local! {
     static TIMED_OUT: RefCell<BTreeSet<NodeId>>;
 }
 
-/// Runs a request that may ask all nodes several times, and waits for a silent node only the first time.
+/// Runs a request that may query all nodes several times. Once a node has timed out, the request's later queries do not
+/// wait for it.
 pub(crate) async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
     TIMED_OUT.scope(RefCell::default(), request).await
 }

@@ -50,11 +50,11 @@ pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> 
 
 /// The node's certificates and keys.
 struct Certificates {
-    /// The TLS credentials for links to other nodes; none: they do not use TLS.
+    /// The TLS credentials for links to other nodes; `None` if links do not use TLS.
     cluster: Option<Credentials>,
-    /// The TLS credentials for clients; none: there is no TLS listener.
+    /// The TLS credentials for clients; `None` if there is no TLS listener.
     clients: Option<Credentials>,
-    /// The TLS credentials for the HTTP API and metrics; none: they have no TLS listener.
+    /// The TLS credentials for the HTTP API and metrics; `None` if they have no TLS listener.
     management: Option<Credentials>,
 }
 
@@ -81,7 +81,7 @@ impl Certificates {
     }
 }
 
-/// What ends the node: a signal, or an operator's command.
+/// The sources of a request to stop the node: signals, and operators' commands.
 struct Orders {
     signal: Pin<Box<dyn Future<Output = anyhow::Result<()>>>>,
     admin: Admin,
@@ -95,8 +95,8 @@ impl Orders {
         }
     }
 
-    /// Waits for a signal or an operator's command to stop. The result is that of [`run`]. Must not be called again
-    /// after it has returned.
+    /// Waits for a signal or an operator's command to stop, and returns what [`run`] should return. Must not be called
+    /// again after it has returned.
     async fn next(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),

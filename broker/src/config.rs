@@ -178,8 +178,8 @@ pub struct Limits {
     pub unapplied_bytes_max: u64,
     /// Bytes of recent log entries that one queue keeps in memory.
     pub queue_cached_bytes_max: u64,
-    /// The size of each of three memory budgets: unread deliveries; channels and consumers; queues, exchanges and
-    /// bindings.
+    /// The size of each of three memory budgets: one for deliveries that clients have not read, one for channels and
+    /// consumers, and one for queues, exchanges and bindings.
     pub client_memory_max: Watermark,
     /// If this node's resident memory exceeds this, publishers are blocked on all nodes.
     pub memory_high_watermark: Watermark,

@@ -51,7 +51,8 @@ pub struct Invocation {
     lookup_name: Option<String>,
     /// The node's name for messages, as the operator gave or configured it.
     called: String,
-    /// The address of the node that the command is about. For `join_cluster`, [`Invocation::node`] is the other one.
+    /// The address of the node that the command is about. For `join_cluster` this is the joining node, and
+    /// [`Invocation::node`] is a member of the cluster to join.
     own: String,
     /// Whether the command line or the environment names a node.
     names_node: bool,
@@ -94,7 +95,7 @@ pub enum Failure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     Exit(Exit),
-    /// Pause and retry. If the timeout expires, exit with this.
+    /// Pause and retry. If the timeout expires, exit with the given status and output.
     Again(Exit),
     /// Wait until that process has ended, then exit.
     AwaitEnd(ProcessRow, Exit),
@@ -206,7 +207,8 @@ impl Invocation {
         }
     }
 
-    /// For commands about plugins: the file whose content, if it exists, [`Invocation::set_plugins`] needs.
+    /// For plugin commands: the path of the enabled-plugins file. The caller reads the file, if it exists, and passes
+    /// its content to [`Invocation::set_plugins`].
     pub fn plugins_file(&self) -> Option<&Path> {
         matches!(self.plan.show, Show::Plugins(_)).then_some(&*self.plugins_file)
     }
@@ -694,7 +696,7 @@ fn plugins_file(env: &[(String, String)], config: Option<&str>) -> PathBuf {
     Path::new(config.unwrap_or(config::DEFAULT_FILE)).with_file_name("enabled_plugins")
 }
 
-/// A short, domain-separated hash, which does not help to guess other hashes of the secret.
+/// A short hash of the cluster's secret. It is domain-separated, so it reveals nothing about the secret's other hashes.
 fn secret_hash(secret: &str) -> String {
     use base64::Engine as _;
     use sha2::{Digest as _, Sha256};

@@ -203,7 +203,7 @@ pub(crate) async fn call(
         })?
 }
 
-/// Asks another node to remove this one from the cluster. Then the next start deletes its data.
+/// Asks another node to remove this one from the cluster. This node then deletes its data at its next start.
 pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &Catalog) -> anyhow::Result<()> {
     let own = &config.node.name;
     let request = Request::ForgetClusterNode {

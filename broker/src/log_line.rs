@@ -45,7 +45,7 @@ fn keep(line: &str) {
     kept.push_back(line.trim_end_matches('\n').to_owned());
 }
 
-/// Makes a [`Line`] around the given writer for each event.
+/// The writer factory for text logs: for each log event, gets a writer from `F` and wraps it in a [`Line`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lines<F>(pub F);
 

@@ -23,7 +23,7 @@ pub(crate) async fn terminated() -> anyhow::Result<()> {
 }
 
 fn parse(stat: &str) -> Option<u64> {
-    // The name, in parentheses, may contain any character.
+    // The process name, in parentheses, may contain any character, so split at the last `)`.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     let state = fields.next()?;

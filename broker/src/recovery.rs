@@ -1,12 +1,12 @@
 //! Forced recovery: a cluster that has permanently lost its quorum continues with the data of one or two survivors.
 //!
-//! An operator runs it on each survivor while that is stopped, naming the same survivors everywhere:
+//! An operator stops the survivors and runs the command on each of them, with the same list of survivors:
 //!
 //! ```text
 //! warrenctl recover_lost_majority ─▶ the metadata's group consists of the survivors   (the node's store)
 //!                                 ─▶ DATA_DIR/recovered                               (who they are)
 //! at the next start ─▶ only survivors are linked ─▶ the leader proposes [`Change::ForceRecovery`]
-//!                   ─▶ the others are forgotten, queues go on with the replicas that are left
+//!                   ─▶ the other nodes are removed, queues continue with their surviving replicas
 //! ```
 //!
 //! [`Change::ForceRecovery`]: warren_core::metadata::Change::ForceRecovery
@@ -66,7 +66,7 @@ pub struct Plan {
     placement_epoch: u64,
     replicas: Replicas,
     voters: Vec<NodeId>,
-    /// Names and addresses of the nodes that are given up.
+    /// Names and addresses of the nodes that the recovery abandons.
     gone: Vec<(String, String)>,
 }
 
@@ -254,7 +254,7 @@ pub struct RecoveryRecord {
 }
 
 impl RecoveryRecord {
-    /// The recovery as this incarnation passes it to the metadata replica.
+    /// Builds the [`Recovery`] that the node passes to its metadata replica at start.
     pub fn decision(&self, incarnation: u64) -> Recovery {
         Recovery {
             survivors: self.survivors.iter().map(|name| node_id(name)).collect(),

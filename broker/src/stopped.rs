@@ -42,7 +42,8 @@ pub(crate) struct StoppedNode {
 }
 
 impl StoppedNode {
-    /// Answers calls until one of them or a signal ends this stage. Returns the process's next stage, if any.
+    /// Answers admin calls until a call (such as `start_app`) or a signal ends the stopped stage. Returns the process's
+    /// next stage, if any.
     pub(crate) async fn serve(
         mut self,
         calls_rx: &mut mpsc::Receiver<(String, AdminAnswer)>,
@@ -176,8 +177,8 @@ impl StoppedNode {
         }
     }
 
-    /// Joins the cluster of the node at that address. As in RabbitMQ this deletes the node's data, but only once the
-    /// cluster has accepted it.
+    /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data, but only after the
+    /// cluster has accepted this node.
     async fn join(&self, address: &str) -> anyhow::Result<()> {
         let data_dir = &self.config.node.data_dir;
         let own = &self.config.cluster;
@@ -199,7 +200,7 @@ impl StoppedNode {
                 names.join(", ")
             );
         }
-        // The cluster recognizes a node with a new data directory by this number.
+        // The id of the new data directory. It tells the cluster that this node starts with empty data.
         let directory = next_incarnation(&data_dir.join(INCARNATION))?;
         let call = serde_json::to_string(&joining::request(&self.config, directory)?)?;
         let answer = joining::ask(&self.config, address, self.tls.clone(), call).await;

@@ -154,7 +154,8 @@ pub struct GroupCore<M: Machine> {
     applying: Option<u64>,
     /// A fatal error, which the next [`GroupCore::poll`] returns.
     failed: Option<Error>,
-    /// The entries that stopped being live in the latest round.
+    /// The entries that stopped being live with the last applied `Ready`. The next [`GroupCore::compact`] removes those
+    /// that are compacted.
     freed: Vec<u64>,
     /// The state for recovering from the loss of this replica's log or a peer's: see [`log_loss`].
     log_loss: log_loss::LogLoss,
@@ -312,8 +313,8 @@ impl<M: Machine> GroupCore<M> {
         &self.machine
     }
 
-    /// The entry that the machine is applying. Only seen from outside after the machine has panicked: then this entry
-    /// was the reason.
+    /// The index of the entry that the machine is applying. A caller sees `Some` only after the machine has panicked,
+    /// and it is then the entry that caused the panic.
     pub fn applying(&self) -> Option<u64> {
         self.applying
     }
@@ -560,8 +561,9 @@ impl<M: Machine> GroupCore<M> {
             self.active_ticks = ACTIVE_TICKS;
             self.raw.ping();
         } else if stands && self.leader().is_some() {
-            // A live leader gets the request too, and responds with heartbeats. Without this timeout, a delayed message
-            // from a dead leader would keep an idle follower, which does not tick, following it forever.
+            // Start a timeout for the leader. A live leader gets the vote request too, and responds with heartbeats.
+            // Without the timeout, a delayed message from a dead leader would keep an idle follower, which does not
+            // tick, following that leader forever.
             self.leader_doubt_ticks.get_or_insert(LEADER_DOUBT_TICKS);
         } else if stands && (message.log_term, message.index) < (self.raw.raft.raft_log.last_term(), last_index) {
             // The candidate's log is behind, so it cannot get this replica's vote, but it can vote for this replica.
@@ -584,7 +586,8 @@ impl<M: Machine> GroupCore<M> {
             self.heartbeats.answered();
         }
         let is_candidate = message.get_msg_type() == MessageType::MsgRequestVote;
-        // A refused step is a stale or foreign message: Raft tolerates its loss.
+        // raft-rs rejects stale messages and those from unknown peers. Dropping them is safe: Raft tolerates message
+        // loss.
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(group = self.group, %error, "message ignored");
         }

@@ -101,7 +101,7 @@ pub enum Event {
     Tick,
 }
 
-/// A change of a peer that the failure detector reports.
+/// A change in a peer's liveness, as reported by the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The peer has a new state.

@@ -155,7 +155,7 @@ pub trait LogStore: Send + Sync + 'static {
     /// Every group with a state, ascending.
     fn groups(&self) -> Result<Vec<GroupId>, Error>;
 
-    /// The last state written; none if there is none or the group was dropped.
+    /// The group's latest replica state. `None` if no state was written, or the group was dropped.
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error>;
 
     /// Every generation of the group that an entry or a chunk is stored under, ascending.

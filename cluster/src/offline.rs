@@ -22,13 +22,12 @@ impl Replicas {
         Ok(Self { store })
     }
 
-    /// The state of the group's replica; none if there is none, or if it was removed from its group.
+    /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
     pub fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, log::Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// Brings `machine` to the end of the replica's log, including entries that were not committed. Returns whether
-    /// there is a replica.
+    /// Applies the replica's whole log to `machine`, including uncommitted entries. Returns whether the replica exists.
     pub fn replay<M: Machine>(&self, group: GroupId, machine: &mut M) -> Result<bool, Error> {
         let Some(state) = self.state(group)? else {
             return Ok(false);
@@ -37,7 +36,7 @@ impl Replicas {
         Ok(true)
     }
 
-    /// Forced recovery: from the next start on the group consists of these voters. See
+    /// Performs a forced recovery offline: when the node next starts, the group consists of `voters`. See
     /// [`forced_recovery`](crate::group::forced_recovery).
     pub fn recover(&self, group: GroupId, voters: &[NodeId], placement_epoch: u64) -> Result<(), log::Error> {
         let state = self.store.state(group)?.unwrap_or_default();

@@ -42,7 +42,7 @@ pub enum Callers {
     Verified,
 }
 
-/// Why credentials cannot be used. Each names the file.
+/// Why credentials cannot be used. Each variant names the file at fault.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read.

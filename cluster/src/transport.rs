@@ -251,7 +251,7 @@ pub trait SnapshotSink: Send {
     fn finish(self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError>;
 }
 
-/// Why an inbox does not want a snapshot.
+/// Why an inbox refuses a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refused(pub String);
@@ -354,9 +354,9 @@ pub struct LinkStats {
     pub queued: u64,
     /// Payload bytes in the send queue.
     pub queued_bytes: u64,
-    /// Envelopes handed to the link.
+    /// Envelopes taken from the send queue and passed to the outgoing stream.
     pub sent: u64,
-    /// Bytes of payload handed to the link.
+    /// Payload bytes taken from the send queue and passed to the outgoing stream.
     pub sent_bytes: u64,
     /// Envelopes refused because the queue was full.
     pub refused: u64,

@@ -24,7 +24,7 @@ impl Versions {
         }))
     }
 
-    /// The newest version that this node applies.
+    /// The newest entry version that this node can apply.
     pub fn supported(&self) -> u16 {
         self.0.supported
     }

@@ -8,9 +8,9 @@ pub mod machine;
 pub mod record;
 pub mod version;
 
-/// A node of the cluster. Never 0.
+/// The id of a node in the cluster. Never 0.
 pub type NodeId = u64;
-/// A replicated group. Never reused.
+/// The id of a replicated group. Never reused.
 pub type GroupId = u64;
 
 /// Generated from `schema/transport.proto`: links between nodes, snapshot transfers, operators' calls, the state of

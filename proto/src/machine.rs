@@ -59,7 +59,7 @@ pub trait Machine: 'static {
     /// Applies one entry. Must accept any bytes: every replica ignores undecodable input in the same way.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Self::Effect>);
 
-    /// The whole state in chunks of at most 1 MiB, without the bodies that live entries hold.
+    /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they stay in live entries.
     fn snapshot(&self) -> Vec<Bytes>;
 
     /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.

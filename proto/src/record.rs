@@ -257,7 +257,7 @@ impl<'a> Stored<'a> {
         let properties = take(&mut rest, properties_len, "properties")?;
         Ok(Self {
             persistent: flags & FLAG_PERSISTENT != 0,
-            // Only a publisher sets a priority other than 0, so it counts as set even without the flag.
+            // A non-zero priority can only come from the publisher, so it counts as set even without `FLAG_PRIORITY`.
             priority: (flags & FLAG_PRIORITY != 0 || priority != 0).then_some(priority),
             ttl_ms,
             origin,
@@ -341,7 +341,8 @@ pub enum Command<'a> {
         /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
-    /// Lets time pass (system command): whatever is due by the entry's time happens, such as the expiry of messages.
+    /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message expiry (system
+    /// command).
     Tick,
     /// These dead letters have reached their target queues, so the queue can remove them (system command).
     DeadLettersDelivered(Vec<NumberRange>),

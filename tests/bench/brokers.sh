@@ -45,7 +45,7 @@ prepare() {
   SLOW_DISK=$BENCH/slow_disk.so
   mkdir -p "$BENCH"
   cc -shared -fPIC -O2 -o "$SLOW_DISK" "$TOP/tests/bench/slow_disk.c" -ldl || die "Could not compile slow_disk.c"
-  # Under this name the program acts as the load generator.
+  # The `warren` program acts as the load generator when it is invoked as `warren-perf`.
   PERF=$BENCH/warren-perf
   ln -sf "$(realpath "$WARREN_BIN/warren")" "$PERF"
   mkdir -p "$out/runs" "$BENCH"

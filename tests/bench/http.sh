@@ -55,7 +55,8 @@ polled() {
   pollers=''
 }
 
-# throughput ROUNDS. The order alternates, so that a drift of the machine's speed does not count for one side.
+# throughput ROUNDS: measures a saturated queue with and without HTTP pollers. The order alternates, so that a drift in
+# the machine's speed favours neither run.
 throughput() {
   local round
   for round in $(seq "$1"); do

@@ -22,7 +22,7 @@ from urllib.parse import quote
 HERE = Path(__file__).resolve().parent
 DIFFERENCES = HERE.parent.parent / "broker" / "differences.md"
 ADMINISTRATOR = (os.environ.get("WARREN_TEST_USER", "guest"), os.environ.get("WARREN_TEST_PASSWORD", "guest"))
-# The password of the rows' users, and a salted SHA-256 of it.
+# The password of the users in the test tables, and its salted SHA-256 hash.
 PASSWORD = "mole"
 PASSWORD_HASH = "AQIDBCjX+s2bRWuHLBGFN7Hg+InHklOFS2snOFt1ZMTRm+Nh"
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -50,7 +50,7 @@ class Broker:
 
     def request(self, method, *path, body=None, login=ADMINISTRATOR):
         """Returns the status and the response's text. A string body is sent as it is, any other as JSON."""
-        # With statistics, RabbitMQ lists a queue's policies seconds late.
+        # Disable statistics: with them, RabbitMQ takes seconds to list a queue's new policies.
         url = "/api/%s?disable_stats=true" % "/".join(quote(part, safe="") for part in path)
         credentials = base64.b64encode(":".join(login).encode()).decode()
         headers = {"authorization": "Basic " + credentials, "content-type": "application/json"}

@@ -1,4 +1,4 @@
-// What a case works with: a page of the console, the API, AMQP clients, and the nodes.
+// The fixture for test cases: a console page, the HTTP API, AMQP clients, and control of the nodes.
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { readFileSync } from "node:fs";

@@ -35,8 +35,8 @@ FILES = 950
 # How far a node's memory may exceed its level before the attack: during the attack, and after recovery.
 GROWTH_MIB, KEPT_MIB = 200, 30
 RECOVERY_S = 60
-# Only attacks up to this long may overlap the previous case's recovery; a longer one would use up too much of
-# RECOVERY_S.
+# The longest attack that may start while the nodes are still releasing the previous case's memory. A longer attack
+# would use up too much of that case's RECOVERY_S.
 OVERLAP_S = 20
 LATENCY_MS = 100
 ATTACKERS = 2
@@ -230,7 +230,7 @@ def main():
     failed, earlier = 0, None
     for name in names:
         prepare, attack = CASES[name]
-        # Finish the previous case first if this one takes long, which includes filling a queue in its setup.
+        # Finish the previous case first if this one is slow: it has a long attack, or a setup that fills a queue.
         if earlier and (prepare or SECONDS > OVERLAP_S or not earlier.is_open()):
             failed, earlier = failed + earlier.report(), None
         outcome = Outcome(name, earlier)

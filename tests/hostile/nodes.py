@@ -7,7 +7,7 @@ import subprocess
 import urllib.request
 from base64 import b64encode
 
-# However busy the machine is, nothing that an honest client does may take longer.
+# Timeout for any operation of a well-behaved client, however busy the machine is.
 PATIENCE_S = 30
 
 

@@ -389,7 +389,7 @@ def cases(ctl):
         environment=lambda: dict(http(), **certificates()),
     )
     yield Case("scenario watermill", apart([url], lambda: [watermill(), *go_flags]), limit=900, environment=with_ctl)
-    # Left out: what is not about RabbitMQ, and a test that a slow machine fails whatever the broker.
+    # Skip the tests that do not concern RabbitMQ, and one that fails on a slow machine with any broker.
     notify = ("simple", "multiple_topics", "multiple_servers", "independent_topics", "all_categories", "compression")
     chosen = ["CallTestCase", "CastTestCase", *("NotifyTestCase.test_" + test for test in notify)]
     tests = ["oslo_messaging.tests.functional.test_functional." + test for test in chosen]

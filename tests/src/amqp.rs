@@ -354,7 +354,7 @@ impl Login {
     }
 }
 
-/// A connection with its channels' incoming methods kept in order.
+/// An AMQP connection that buffers the incoming methods of its channels in arrival order.
 pub struct Client {
     /// The underlying socket, for sending raw bytes.
     pub socket: Socket,
@@ -689,7 +689,8 @@ impl Client {
         }
     }
 
-    /// Takes the first wanted method, and keeps the others in order. Data that has arrived is read even after the timeout.
+    /// Waits for the first method that satisfies `wanted`; other methods stay buffered in order. Data that has already
+    /// arrived is read even after the timeout.
     pub(crate) fn try_wait(
         &mut self,
         within: Duration,

@@ -210,7 +210,8 @@ impl Session {
             .ok_or_else(|| End::Lost(format!("the broker answered {}, not {}", answer.describe(), M::NAME)))
     }
 
-    /// The first wanted method, or `None` after the timeout. A close is answered and returned as an error.
+    /// Returns the first method that satisfies `wanted`, or `None` after the timeout. A close from the broker is
+    /// answered and returned as an error.
     fn receive(&mut self, within: Duration, wanted: impl Fn(&Incoming) -> bool) -> Result<Option<Incoming>, End> {
         let incoming = match self.client.try_wait(within, wanted) {
             Ok(incoming) => incoming,

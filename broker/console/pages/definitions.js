@@ -1,4 +1,4 @@
-// Everything that was declared, as a file; and the cluster's features.
+// Export and import of definitions, and the list of the cluster's features.
 import { html, useSignal } from "../lib.js";
 import { get, path, send, usePoll } from "../api.js";
 import { Table } from "../table.js";

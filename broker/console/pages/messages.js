@@ -1,4 +1,4 @@
-// Looking at messages without taking them, and publishing some.
+// Browsing a queue's messages without consuming them, and publishing messages.
 import { html, useEffect, useLayoutEffect, useRef, useSignal } from "../lib.js";
 import { consult, get, path, send, usePoll } from "../api.js";
 import { bytes, count, date, many, time } from "../format.js";

@@ -1,4 +1,4 @@
-// All queues: searched, sorted and counted by the node, which sends one screen of them.
+// The list of queues. The node searches, sorts and counts them, and sends one screenful.
 import { h, html, useMemo } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";

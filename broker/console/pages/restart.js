@@ -1,4 +1,4 @@
-// A restart of all nodes, one after the other, while the clients go on.
+// Rolling restart: restarts the nodes one at a time while the cluster keeps serving clients.
 import { html, useEffect, useSignal } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { duration } from "../format.js";

@@ -1,4 +1,4 @@
-// A virtual host as a picture: exchanges, queues, and where dead letters go.
+// A diagram of a virtual host: exchanges, queues and dead-letter routes.
 import { html, useEffect, useMemo, useSignal } from "../lib.js";
 import { consult, path, usePoll } from "../api.js";
 import { count, many, rate, short } from "../format.js";
@@ -206,7 +206,7 @@ export default function Topology() {
   const lit = useSignal(null);
   const [all, bound, some] = [exchanges.value.data, queues.value.data?.bindings, queues.value.data];
   const drawn = useMemo(() => all && bound && some && graph(all, bound, some.items), [all, bound, some]);
-  // Boxes keep their places while only figures change.
+  // The layout is recomputed only when boxes or lines come or go, not when their numbers change.
   const shape = drawn && JSON.stringify([drawn.boxes.map(({ id }) => id).sort(), drawn.lines.map((line) => [line.from, line.to]).sort()]);
   const places = useMemo(() => drawn && drawn.boxes.length > 0 && arranged(drawn.boxes, drawn.lines), [shape]);
   // Boxes below the screen are added after the first paint.

@@ -1,4 +1,4 @@
-// Users and virtual hosts, and who may do what where.
+// Users, virtual hosts and permissions.
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { count, short } from "../format.js";

@@ -242,10 +242,10 @@ impl Mechanism {
     }
 }
 
-/// Which part of a client's certificate is the user's name, as `ssl_cert_login_from` of RabbitMQ.
+/// Which part of a client's certificate gives the user name, like RabbitMQ's `ssl_cert_login_from`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CertLogin {
-    /// The subject as RFC 4514 writes it.
+    /// The subject's distinguished name, in RFC 4514 format.
     #[default]
     DistinguishedName,
     /// The subject's common name; several are joined with commas.
@@ -254,7 +254,7 @@ pub enum CertLogin {
     SubjectAlternativeName,
 }
 
-/// Which subject alternative name is the user's, as `ssl_cert_login_san_type` of RabbitMQ.
+/// The type of subject alternative name that gives the user name, like RabbitMQ's `ssl_cert_login_san_type`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SanType {
     #[default]
@@ -278,7 +278,7 @@ impl FromStr for SanType {
     }
 }
 
-/// Where in a client's certificate the user's name is.
+/// The settings for extracting the user name from a client's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertName {
     pub from: CertLogin,

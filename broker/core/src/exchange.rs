@@ -175,8 +175,8 @@ pub struct Arrival<'a> {
 }
 
 impl<'a> Arrival<'a> {
-    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. A header that is not
-    /// positive marks a message whose delay has passed already.
+    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
+    /// that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
         let delay = self.headers?.get(DELAY)?.as_i64()?;
         u64::try_from(delay)

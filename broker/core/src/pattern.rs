@@ -59,12 +59,12 @@ impl Pattern {
         })
     }
 
-    /// Whether the expression is found in `name`.
+    /// Whether the expression matches anywhere in `name`.
     pub fn matches(&self, name: &str) -> bool {
         self.matches_bytes(name.as_bytes())
     }
 
-    /// Whether the expression is found in `text`, which need not be UTF-8.
+    /// Whether the expression matches anywhere in `text`, which need not be UTF-8.
     pub fn matches_bytes(&self, text: &[u8]) -> bool {
         match &self.0 {
             Matching::Everything => true,
@@ -73,7 +73,7 @@ impl Pattern {
     }
 }
 
-/// The text as an expression that matches it literally.
+/// Escapes `text`, giving a regular expression that matches it literally.
 pub fn escape(text: &str) -> String {
     pcre2::escape(text)
 }

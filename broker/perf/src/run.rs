@@ -1,4 +1,4 @@
-//! A run from the first connection to the report.
+//! Drives one load test: connects, declares the queues, runs publishers and consumers, and builds the report.
 
 use std::{sync::Arc, time::Duration};
 

@@ -134,7 +134,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// When to measure again, where `disk_free` is the limit for free disk space.
+    /// The time until the next measurement. `disk_free` is the limit for free disk space.
     fn next_interval(&self, disk_free: u64) -> Duration {
         let memory_left = self
             .memory_max

@@ -53,7 +53,8 @@ const KEPT_SLICE_MIN: usize = 64 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Continue,
-    /// Send channel.close-ok. The channel stays until the client has answered the broker's own channel.close.
+    /// Both sides sent channel.close at the same time. Send channel.close-ok, and keep the channel until the client's
+    /// channel.close-ok arrives.
     AnswerClose,
     /// Remove the channel. `answer`: send channel.close-ok first.
     Close {
@@ -153,7 +154,7 @@ impl Channel {
         }
     }
 
-    /// Makes the channel wait until the other nodes have said how many channels there are. See
+    /// Makes the channel wait until the other nodes have reported the user's channel counts. See
     /// [`Waiting::ChannelCount`].
     pub(crate) fn wait_for_channel_count(&mut self) {
         self.waiting = Some(Waiting::ChannelCount);
@@ -438,7 +439,7 @@ impl Channel {
             Method::TxSelect {} => self.select_transaction(client)?,
             Method::TxCommit {} => self.commit(client)?,
             Method::TxRollback {} => self.roll_back(client)?,
-            // Answers to methods of the broker, which need no action.
+            // The client's replies to the broker's basic.cancel and channel.flow need no action.
             Method::BasicCancelOk { .. } | Method::ChannelFlowOk { .. } => {}
             Method::ExchangeDeclare { .. }
             | Method::ExchangeDelete { .. }

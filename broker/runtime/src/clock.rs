@@ -51,7 +51,8 @@ pub fn own_ms() -> u64 {
     }
 }
 
-/// Another node says that its clock shows `time_ms`. Returns the skewed nodes, which may include this one, `own`.
+/// Records that the clock of `node` shows `time_ms`, and updates this node's correction. Returns the skewed nodes,
+/// which may include this node, `own`.
 pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));

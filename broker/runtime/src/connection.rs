@@ -89,8 +89,8 @@ enum Phase {
     Tune,
     /// Waits for connection.open.
     Open,
-    /// connection.open was received, and the other nodes are asked for their counts because there is a connection
-    /// limit. Further input stays in the buffer.
+    /// connection.open was received and a connection limit applies, so the connection waits for the other nodes'
+    /// connection counts. Further input stays in the buffer.
     CheckingLimits,
     Running,
     /// The broker has sent connection.close and waits for connection.close-ok.
@@ -186,7 +186,7 @@ pub struct Connection {
     /// When `reading` last changed.
     reading_changed_ms: u64,
     blocking: blocking::Blocking,
-    /// The answer to connection.open, if the connection was only accepted to be refused.
+    /// The error that answers connection.open, if the listener accepted the socket only to report that error.
     refusal: Option<Fault>,
     counters: Counters,
 }
@@ -411,7 +411,7 @@ impl Connection {
                 self.count_channels();
                 channel.release(&mut self.client);
                 self.client.session.tally.end_channel(channel.tally());
-                // Frames after channel.close belong to the next channel with this number.
+                // Frames that followed channel.close belong to a new channel that reuses this number.
                 for frame in channel.into_held() {
                     self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
                     self.on_channel_frame(frame);
@@ -625,8 +625,8 @@ impl Connection {
         self.reading = reading;
     }
 
-    /// When the client last gave a sign of life. While its socket is deliberately not read, a client counts as alive as
-    /// long as it reads its output, or has none to read.
+    /// When the client was last known to be alive. While its socket is deliberately not read, a client counts as alive
+    /// as long as it reads its output, or has none to read.
     fn last_alive_ms(&self) -> u64 {
         if self.reading {
             self.received_ms.max(self.reading_changed_ms)

@@ -16,7 +16,7 @@ pub const INCARNATION: &str = "incarnation";
 /// The file with the data directory's id, which is the first incarnation that used it.
 pub const DIRECTORY: &str = "directory";
 
-/// The file with what the cluster answered when this node joined it.
+/// The file with the cluster's reply to this node's join request.
 pub const JOINED: &str = "joined";
 /// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";

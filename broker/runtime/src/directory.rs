@@ -130,7 +130,7 @@ pub struct Directory {
     /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
     sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
-    /// Sessions of this node that have ended, with the queues that do not know it yet.
+    /// The "session ended" notices for this node's sessions that queues have not acknowledged yet.
     ending: Mutex<BTreeSet<(GroupId, SessionId)>>,
     /// Incarnations of other nodes that have ended.
     ended: RwLock<FxHashMap<NodeId, Ended>>,
@@ -161,7 +161,7 @@ struct Group {
     leader: Option<NodeId>,
     leader_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
-    /// The nodes whose replicas have crashed, as far as is known since this node last asked for the leader.
+    /// The nodes that have reported a crashed replica since this node last asked who leads the group.
     crashed: BTreeSet<NodeId>,
 }
 
@@ -385,7 +385,7 @@ impl Directory {
         }
     }
 
-    /// Asks the leader to send again what is checked out to a session.
+    /// Asks the queue's leader to resend a session's unsettled deliveries.
     pub fn resync(&self, group: GroupId, leader: &Leader, request: queue::Resync) {
         match leader {
             Leader::Unknown => {}
@@ -542,7 +542,8 @@ impl Directory {
         }
     }
 
-    /// The group's replica on `node` has crashed and stays down. If most replicas have, the queue's users are told.
+    /// Records that the group's replica on `node` has crashed and stays down. If a majority of the replicas have
+    /// crashed, notifies the sessions that watch the queue.
     pub fn replica_crashed(&self, node: NodeId, group: GroupId) {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
@@ -617,7 +618,8 @@ impl Directory {
         entry.mailbox
     }
 
-    /// The group's actor on this node ends, and the queue goes on elsewhere. Returns the actor's mailbox.
+    /// Unregisters the group's actor because this node's replica is removed, while the queue continues on other nodes.
+    /// Returns the actor's mailbox.
     pub fn replica_removed(&self, group: GroupId) -> Option<Post<Inbound>> {
         let mailbox = {
             let mut groups = self.groups();

@@ -85,7 +85,7 @@ pub fn misplaced(reason: &dyn Display) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
-/// Ends the process for a group that cannot go on.
+/// Ends the process after a fatal error in a Raft group.
 pub fn stop_group(reason: &group::Error) -> ! {
     match reason {
         group::Error::Version { .. } => {

@@ -1,4 +1,4 @@
-//! Files of the process: how many it may open, who may read those that it writes, and how much space is left for them.
+//! The process's file descriptor limit, the permissions of its files, and free disk space.
 //!
 //! The store must always be able to open its next file, so clients only get what is left of the limit.
 
@@ -29,7 +29,7 @@ pub struct Sockets {
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
     pub http: usize,
-    /// Sessions of the HTTP API. They have no sockets, so the two descriptors set aside for each are spare.
+    /// Sessions that the HTTP API opens internally. Each counts as two file descriptors, although it has no socket.
     pub internal: usize,
 }
 

@@ -29,7 +29,7 @@ const INTERNAL_WAIT: Duration = Duration::from_secs(30);
 /// The back-off after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
-/// How often a stopping listener looks whether the last connection has gone.
+/// How often a stopping listener checks whether all its connections have ended.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
 /// What all listeners of a node share.
@@ -82,7 +82,7 @@ pub struct Inside {
 }
 
 impl Inside {
-    /// Creates the admission for sessions that share the limits of `service`'s connections.
+    /// Creates the admission control for the HTTP API's sessions, which share the limits of `service`'s connections.
     pub fn new(service: &Service) -> Self {
         Self {
             shared: service.clone().shared(None),
@@ -218,7 +218,7 @@ impl Listener {
     }
 }
 
-/// Opens the port of a suspended listener again when it is resumed. `None` if the listener shall stop.
+/// Waits until a suspended listener is resumed, then binds its port again. `None` if the listener must stop instead.
 async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) -> Option<TcpListener> {
     loop {
         let order = orders

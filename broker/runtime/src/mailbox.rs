@@ -25,7 +25,7 @@ pub enum Refused {
 
 /// A FIFO queue of messages for one receiver.
 pub trait Mailbox<M>: Debug + Send + Sync {
-    /// Puts `message` in unless the mailbox is full.
+    /// Enqueues `message` unless the mailbox is full.
     fn offer(&self, message: M) -> Result<(), Refused>;
 
     /// Enqueues `message` even if the mailbox is full. It is dropped if the receiver has stopped.

@@ -93,8 +93,8 @@ impl NodeInbox {
                     };
                     if !self.directory.has_session(session) {
                         self.directory.session_gone(check.group, session, from);
-                        // This call resends the session's end until the queue acknowledges it. Earlier notices may have
-                        // reached only replicas that a forced recovery has abandoned.
+                        // Send the "session ended" notice again, and keep resending it until the queue acknowledges it.
+                        // Earlier notices may have reached only replicas that a forced recovery has abandoned.
                         self.directory.end_session_in(check.group, session);
                     }
                 }

@@ -74,7 +74,8 @@ impl Passwords {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the password is known to be right without a long check.
+    /// Whether the password can be accepted without computing a slow hash: it is in the cache of verified passwords, or
+    /// it matches a fast hash.
     pub fn is_known(&self, attempt: &LoginAttempt) -> bool {
         let LoginAttempt { hash, password, .. } = attempt;
         hash.as_ref().is_some_and(|hash| match hash.algorithm() {
@@ -90,8 +91,8 @@ impl Passwords {
 
     /// Whether the password is right.
     ///
-    /// If the future is dropped while it waits in line, there is no check. Once a check has begun, it goes on, so that
-    /// nobody can start more checks by hanging up.
+    /// If the future is dropped while it waits in line, there is no check. A check that has begun runs to completion
+    /// and keeps its permit, so a client cannot start extra checks by disconnecting.
     pub async fn check(self: &Arc<Self>, attempt: LoginAttempt) -> bool {
         if self.is_known(&attempt) {
             return true;

@@ -1,4 +1,4 @@
-//! This node's replicas: the one of the metadata, and those of the queues that the metadata place here.
+//! Manages this node's replicas: the metadata replica, and the replicas of the queues that are placed on this node.
 //!
 //! ```text
 //! metadata's log ─▶ MetadataReplica ── what should be ─▶ Replicas ── starts, moves, retires, deletes ─▶ queues' actors
@@ -84,7 +84,7 @@ pub struct Stored {
 /// An input to [`Replicas`]: a metadata change, or the completed deletion of a replica's data.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The metadata report the queue's placement. The queue may be new, and the placement may be unchanged.
+    /// A queue's placement according to the metadata. The queue may be new, and the placement may be unchanged.
     Placed {
         /// The queue's metadata, including its placement.
         queue: Arc<Queue>,
@@ -109,9 +109,9 @@ pub enum Event {
 pub enum Effect {
     /// Start the actor of the queue.
     Start(Arc<Queue>),
-    /// Tell the actor where the queue should be.
+    /// Send the queue's placement to its actor.
     Place(Arc<Queue>),
-    /// Tell the actor the queue's settings.
+    /// Send the queue's settings to its actor.
     Configure(Arc<Queue>),
     /// The actor ends and deletes the replica's data. [`Event::Retired`] must follow.
     Retire(GroupId),

@@ -23,7 +23,7 @@ const MARK: &str = "reset";
 /// The name of the marker file that exists from a reset until the node is in a cluster again.
 pub const BLANK: &str = "blank";
 
-/// Deletes a node's data. The incarnation stays, because the next one must be greater.
+/// Deletes a node's data. Keeps the incarnation number, because the next incarnation must have a greater one.
 pub fn empty(data_dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
     mark(data_dir)?;
@@ -77,8 +77,8 @@ pub fn belongs(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
-/// A node that was reset has found a cluster that did not answer when it started: restarts the node, which then joins.
-/// Returns only if that fails.
+/// Restarts a reset node so that it joins a cluster that it has found only after startup. Returns only if the restart
+/// fails.
 pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     match mark(data_dir) {
         Ok(()) => Stage::Serves.enter().into(),
@@ -86,8 +86,8 @@ pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     }
 }
 
-/// The cluster has removed this node: restarts the process as that of a stopped node without data. Returns only if that
-/// fails.
+/// Called after the cluster has removed this node: restarts the process with the node stopped and its data deleted.
+/// Returns only if the restart fails.
 pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
     // The files are still open here, so the restarted process deletes them.
     match mark(data_dir) {

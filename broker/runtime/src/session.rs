@@ -82,10 +82,10 @@ pub mod topology;
 pub mod trace;
 mod unacked;
 
-/// A consumer without a prefetch limit reports its progress to its queue each time that it was sent this many messages.
+/// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
 const CREDIT_STEP: u64 = 500;
 
-/// What the actor that owns the session has to do for it.
+/// An action that the session's actor must perform for the session.
 #[derive(Debug)]
 pub enum Effect {
     /// Propose a change to the metadata group. Its outcome goes to the operation that this channel waits for.
@@ -234,7 +234,7 @@ pub struct Session {
     pub tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     fanouts: Fanouts,
-    /// The size of all copies of messages with several queues since the last flush.
+    /// The total size of the copies made since the last flush of messages that were routed to several queues.
     copied_bytes: usize,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the

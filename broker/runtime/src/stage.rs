@@ -1,4 +1,4 @@
-//! Whether a node's process runs the node, waits while the node is stopped, or runs it only to leave the cluster.
+//! The stages of a node's process: serving clients, stopped and waiting for commands, or leaving the cluster.
 //!
 //! ```text
 //!            stop_app                       reset, if others are in the cluster
@@ -70,8 +70,8 @@ impl Stage {
         }
     }
 
-    /// Restarts this process in its own stage because its disk is full: `free` bytes were not enough. Returns only if
-    /// that fails.
+    /// Restarts this process in its current stage after the disk has filled up. `free` is the free space at the time of
+    /// the failure, in bytes. Returns only if the restart fails.
     pub(crate) fn start_again(free: u64) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {

@@ -49,7 +49,7 @@ impl Inner {
         }
     }
 
-    /// The member that `wanted` names, see [`naming`]. The address is empty for this node.
+    /// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for this node.
     pub(super) fn find_member(&self, wanted: &str) -> Option<MemberRow> {
         let catalog = self.view.catalog();
         let own = self.facts.name.as_str();

@@ -1,4 +1,4 @@
-//! Feature flags: the versions of log entries, and those of RabbitMQ's flags whose features Warren has.
+//! Feature flags: one for each log entry version, plus the RabbitMQ flags whose features Warren implements.
 
 use warren_cluster::version;
 
@@ -93,7 +93,7 @@ const STABLE: [&str; 5] = [
     "track_qq_members_uids",
 ];
 
-/// Name, phase in RabbitMQ 4.3 and state here of RabbitMQ's deprecated features.
+/// RabbitMQ's deprecated features: (name, deprecation phase in RabbitMQ 4.3, state in Warren).
 pub(crate) const DEPRECATED: [(&str, &str, &str); 5] = [
     ("classic_queue_mirroring", "removed", "denied"),
     ("global_qos", "denied_by_default", "permitted"),

@@ -15,12 +15,12 @@ use super::local::Question;
 /// How long a silent node's last rows stay listed. Older ones say too little about its current clients.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
-/// Each other node's latest answer to one question, and its time.
+/// Each other node's latest answer to one query, and when it arrived.
 #[derive(Default)]
 pub(super) struct LastSeen(Mutex<BTreeMap<NodeId, (Instant, Vec<String>)>>);
 
 impl LastSeen {
-    /// Stores `answers`, and returns the earlier rows of the live nodes that are not among them.
+    /// Stores `answers`, and returns the last known rows of the live nodes that did not answer this time.
     fn update(
         &self,
         answers: Vec<(NodeId, Vec<String>)>,

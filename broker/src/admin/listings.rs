@@ -42,7 +42,7 @@ impl Inner {
         self.ask_replicas(groups, false).await
     }
 
-    /// Like `replicas_of`. With `in_detail`, includes the figures that take a pass over the messages.
+    /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the queue's messages.
     pub(super) async fn ask_replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         let question = Question::Replicas { groups, in_detail };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();

@@ -25,13 +25,13 @@ pub(super) enum Question {
     /// Asks for a [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
     Replicas {
         groups: Vec<u64>,
-        /// Whether to include the figures that take a pass over the queue's messages ([`Detail`]).
+        /// Whether to include the statistics that require a scan of the queue's messages ([`Detail`]).
         #[serde(default)]
         in_detail: bool,
     },
     /// Announces that `node` is about to leave the cluster. The answer has no rows.
     Leaves { node: u64 },
-    /// Start the crashed replica of that group again. No rows.
+    /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
     Resume { group: u64 },
     /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
     Node,
@@ -39,23 +39,24 @@ pub(super) enum Question {
     Connections,
     /// Asks for the node's channels: a [`ChannelRow`] for each.
     Channels,
-    /// Close these connections; a row for each of them.
+    /// Tells the node to close the matching connections. The answer has a row for each.
     Close { meant: ConnectionFilter, reason: String },
-    /// Start or stop tracing that virtual host. No rows.
+    /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
     Trace { vhost: String, on: bool },
     /// Asks for the cluster events that the node has recorded, as [`EventRow`](super::protocol::EventRow)s.
     Events,
     /// Asks for the progress of the replays that the node knows, as [`ReplayRow`]s.
     Replays,
-    /// Stop the replay with this id. No rows.
+    /// Tells the node to stop the replay with this id. The answer has no rows.
     StopReplay { id: u32 },
     /// Tells the node to keep a copy of a replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
-    /// Merge this copy of a sign-in. One row with that node's [`SignIn`], if it has one.
+    /// Asks for the node's record of a console sign-in, after merging `copy` into it. The answer has one row with the
+    /// [`SignIn`], if the node has it.
     SignIn { id: String, copy: Option<SignIn> },
     /// Asks which of these console sign-ins have ended. The answer has a row with the id of each.
     EndedSignIns { ids: Vec<String> },
-    /// End the sign-ins of these users. No rows.
+    /// Tells the node to revoke the console sign-ins of these users. The answer has no rows.
     RevokeSignIns { users: Revocations },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse {
@@ -65,9 +66,9 @@ pub(super) enum Question {
     },
     /// Asks for the part of the node's statistics that [`Ask`] selects.
     Statistics(Ask),
-    /// One row: that node's number of published messages in each size bucket.
+    /// Asks for the node's histogram of published message sizes: one row with the count of each bucket.
     MessageSizes,
-    /// Reset that node's counters of login attempts. No rows.
+    /// Tells `node` to reset its counters of login attempts. The answer has no rows.
     ForgetLogins { node: u64 },
     /// Asks what counts towards the limits of this vhost and user on the node: one row of
     /// [`LimitUsage`](warren_runtime::session::counts::LimitUsage).
@@ -134,7 +135,7 @@ impl fmt::Display for Crash {
     }
 }
 
-/// Figures that take a pass over the queue's messages.
+/// Statistics that require a scan of the queue's messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Detail {

@@ -32,7 +32,7 @@ impl Drop for RebalanceGuard<'_> {
     }
 }
 
-/// Which queues a call is about.
+/// The vhost and name patterns that select the queues of a call.
 struct Selection {
     vhost: Pattern,
     queue: Pattern,
@@ -437,7 +437,7 @@ fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
     })
 }
 
-/// Whether the queue of this leader would have a quorum without that node.
+/// Whether the queue that `leader` leads would still have a quorum without `node`.
 pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
     let others = leader.caught_up_voters.iter().filter(|other| **other != node).count();
     !leader.voters.contains(&node) || 2 * others > leader.voters.len()

@@ -12,7 +12,7 @@ const DEFAULT_NAME: &str = "rabbit";
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
     pub name: &'a str,
-    /// The host of its cluster address.
+    /// The host part of the node's cluster address.
     pub host: &'a str,
 }
 

@@ -94,7 +94,7 @@ impl Inner {
         }
     }
 
-    /// Passes the order to the main task. Only the first order counts.
+    /// Passes an operator's order to stop or exit to the main task. Only the first order takes effect.
     fn give(&self, order: Order) {
         self.orders.send_if_modified(|given| {
             let counts = given.is_none();

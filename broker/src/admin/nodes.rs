@@ -25,8 +25,8 @@ impl Inner {
         let node = node_id(&name);
         let is_rejoining = self.view.catalog().is_rejoining(node, &name, directory);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
-        // A cluster of two cannot commit anything without its other voter. So readmitting that voter must not need a
-        // commit, and the voter cannot have been forgotten in the meantime.
+        // A two-node cluster cannot commit anything without its other voter. So that voter is readmitted without a
+        // commit. This is safe, because removing it in the meantime would have needed a commit too.
         let is_needed = is_rejoining && group.is_pair && group.voters.contains(&node);
         if !is_needed && !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
@@ -75,7 +75,8 @@ impl Inner {
             return Err(Failure::new(status::TEMPORARY, text));
         }
         let is_there = |known: &std::sync::Arc<warren_core::metadata::Node>| known.address == address;
-        // This node's view of a returning member may be stale: committing the join shows whether it was forgotten.
+        // Commit the join even for a returning member: this node's catalog may be stale, and only the commit shows
+        // whether the member was removed meanwhile.
         if !is_needed || !catalog.node(node).is_some_and(is_there) {
             self.submit(Change::JoinNode {
                 node,
@@ -162,7 +163,7 @@ impl Inner {
         Ok(rows)
     }
 
-    /// Waits until the metadata mark the node as down. Other nodes may still reach a node that this one cannot.
+    /// Waits until the node is marked as down in the metadata. Other nodes may still reach a node that this one cannot.
     async fn await_end(&self, node: NodeId, name: &str) -> Result<(), Failure> {
         let until = tokio::time::Instant::now() + END_TIMEOUT;
         while self.view.catalog().node(node).is_some_and(|known| known.live) {
@@ -176,7 +177,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Moves all replicas off that node. Fails if any of them cannot be moved.
+    /// Moves all replicas off `node`. Fails if any of them cannot be moved.
     pub(super) async fn move_away(&self, catalog: &Catalog, node: NodeId, name: &str, runs: bool) -> Rows {
         let there: Vec<Arc<Queue>> = catalog
             .all_queues()
@@ -240,7 +241,7 @@ impl Inner {
         }
     }
 
-    /// The number of replicas on each node that may get more.
+    /// The number of replicas on each node that is eligible for new ones: running and not draining.
     pub(super) fn replica_counts(&self, catalog: &Catalog) -> BTreeMap<NodeId, usize> {
         self.running()
             .into_iter()

@@ -17,31 +17,31 @@
 //! | `cluster_status` | one [`ClusterStatusRow`] |
 //! | `list_certificates` | a [`CertificateRow`] per certificate that the node shows clients or other nodes |
 //! | `quorum_status` | a [`ReplicaRow`] per replica of the queue; [`status::DATA`] if there is no such queue |
-//! | `inspect` | see [`InspectCall`]; [`status::DATA`] without the queue or vhost that it names |
-//! | `act` | see [`ActionCall`]; [`status::NO_USER`] without the user, [`status::DATA`] if it is refused |
+//! | `inspect` | see [`InspectCall`]; [`status::DATA`] if the named queue or vhost does not exist |
+//! | `act` | see [`ActionCall`]; [`status::NO_USER`] for an unknown user, [`status::DATA`] if the action is refused |
 //! | `node` | see [`NodeCall`] |
 //! | `list_queues` ... `list_consumers` | one row per object, ordered by name; an unknown vhost has none |
-//! | `list_permissions`, `list_policies`, `list_vhost_limits`, ... | the same; [`status::DATA`] without the vhost |
-//! | `list_user_permissions`, `list_user_limits`, ... | the same; [`status::UNAVAILABLE`] without the user |
-//! | `add_user` | [`status::SOFTWARE`] if the user is there already |
-//! | `change_password`, `set_user_tags`, `set_permissions` | [`status::NO_USER`] without the user |
-//! | `delete_user` | done, whether or not there was one |
+//! | `list_permissions`, `list_policies`, `list_vhost_limits`, ... | the same; [`status::DATA`] for an unknown vhost |
+//! | `list_user_permissions`, `list_user_limits`, ... | the same; [`status::UNAVAILABLE`] for an unknown user |
+//! | `add_user` | [`status::SOFTWARE`] if the user already exists |
+//! | `change_password`, `set_user_tags`, `set_permissions` | [`status::NO_USER`] for an unknown user |
+//! | `delete_user` | done, whether or not the user existed |
 //! | `authenticate_user` | [`status::DATA`] if the password is wrong or the user unknown |
-//! | `add_vhost` | done, whether or not it was new; `delete_vhost` of one that is not there: [`status::DATA`] |
-//! | `purge_queue` | done; [`status::DATA`] without the queue, [`status::UNAVAILABLE`] if it is a stream |
+//! | `add_vhost` | done, whether or not it was new; `delete_vhost` of an unknown vhost: [`status::DATA`] |
+//! | `purge_queue` | done; [`status::DATA`] for an unknown queue, [`status::UNAVAILABLE`] if it is a stream |
 //! | `peek` | one JSON object with the message's properties; [`status::UNAVAILABLE`] if there is none |
-//! | `add_member`, `delete_member`, `transfer_leadership` | done; [`status::DATA`] without the queue, node or replica |
-//! | `resume_queue` | done; [`status::DATA`] without the queue, or if its replicas have not crashed on that entry |
+//! | `add_member`, `delete_member`, `transfer_leadership` | done; [`status::DATA`]: unknown queue, node or replica |
+//! | `resume_queue` | done; [`status::DATA`] for an unknown queue, or if its replicas have not crashed on that entry |
 //! | `grow`, `grow_to_count`, `shrink` | a [`MoveRow`] per queue |
 //! | `rebalance` | a [`BalanceRow`] per node; [`status::TEMPORARY`] while another one runs |
 //! | `drain`, `revive` | done; applies to the node that is called |
 //! | `check_quorum` | no rows; [`status::UNAVAILABLE`] if a queue would lose its quorum without this node |
 //! | `join_cluster` | one [`JoinedRow`]; [`status::DATA`] if the node cannot join, with the reason |
-//! | `forget_cluster_node` | a [`MoveRow`] per queue that had a replica there; [`status::SOFTWARE`] if it is refused, [`status::UNAVAILABLE`] without the node |
-//! | `delete_queue` | one [`DeletedRow`]; [`status::USAGE`] without the queue (sic: scripts test for rabbitmqctl's) |
+//! | `forget_cluster_node` | a [`MoveRow`] per queue that had a replica there; [`status::SOFTWARE`] if it is refused, [`status::UNAVAILABLE`] for an unknown node |
+//! | `delete_queue` | one [`DeletedRow`]; [`status::USAGE`] for an unknown queue (scripts expect that) |
 //! | `set_policy`, `set_vhost_limits`, `set_user_limits` | [`status::UNAVAILABLE`] and `Validation failed` if invalid |
 //! | `clear_policy`, `clear_parameter` | [`status::UNAVAILABLE`] if there is none |
-//! | `close_connection` | [`status::DATA`] without the connection |
+//! | `close_connection` | [`status::DATA`] for an unknown connection |
 //! | `close_connections` | one [`ClosedRow`] for all reachable nodes |
 //! | `export_definitions` | pieces of one document, in order |
 //! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the invalid entry, and nothing is changed |
@@ -87,7 +87,7 @@ pub mod status {
     /// A named object does not exist, or the input is invalid.
     pub const DATA: u8 = 65;
     pub const NO_USER: u8 = 67;
-    /// The node is unreachable, or something that it needs for the answer is.
+    /// The node is unreachable, or cannot reach something that it needs for the answer.
     pub const UNAVAILABLE: u8 = 69;
     /// The request was refused, or failed for a reason without a more specific status.
     pub const SOFTWARE: u8 = 70;
@@ -332,7 +332,7 @@ pub enum Request {
         /// The vhost whose limits are listed; `None`: all vhosts.
         vhost: Option<String>,
     },
-    /// Adds to the limits of the user.
+    /// Sets the given limits of the user, and keeps the user's other limits.
     SetUserLimits {
         user: String,
         /// The user's limits to set, as a JSON object.
@@ -428,7 +428,7 @@ pub struct MemberRow {
     pub address: String,
 }
 
-/// What a node that has joined needs to know. Nodes exchange and store this, so the field names must not change.
+/// The reply to a join request. Nodes exchange and store it, so the field names must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinedRow {

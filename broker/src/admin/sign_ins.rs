@@ -1,11 +1,12 @@
-//! Sign-ins to the console, which its users know as sessions.
+//! Sign-ins to the console. The console calls them sessions.
 //!
-//! Every node keeps a copy of each sign-in in memory. They are not in the metadata, because operators must be able to
-//! sign in and out while the cluster has no majority. Nodes exchange their copies when a sign-in begins or ends, and
-//! every [`SYNC_INTERVAL_MS`] while it is used. So a restarted node gets it back.
+//! Every node keeps a copy of each sign-in in memory. Sign-ins are not in the metadata, because operators must be able
+//! to sign in and out while the cluster has no majority. Nodes exchange their copies when a sign-in begins or ends, and
+//! every [`SYNC_INTERVAL_MS`] while it is used, so a restarted node gets its copies back.
 //!
-//! An ended sign-in stays as a tombstone until it expires. Each node regularly asks the others for tombstones of its
-//! sign-ins, used or not, so that it learns of an end that it missed before they restart and forget it.
+//! An ended sign-in stays as a tombstone until it expires. Each node regularly asks the others for tombstones of all
+//! its sign-ins, even idle ones. A node that missed a sign-out thus learns of it before the others restart and lose the
+//! tombstone.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,8 +26,8 @@ use super::{Admin, Inner};
 const SYNC_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of sign-ins kept. Beyond it, the user with the most sign-ins loses those that expire first.
 const SIGN_INS_MAX: usize = 4_096;
-/// An eviction removes one in this many of a user's sign-ins at once, so that a flood does not cost a pass over the
-/// table for each sign-in.
+/// An eviction removes 1/`EVICTION_DIVISOR` of a user's sign-ins at once, so that a flood of sign-ins does not cost a
+/// scan of the table for each one.
 const EVICTION_DIVISOR: usize = 16;
 
 /// One sign-in. Its id is a digest of its token, which only the browser keeps.
@@ -67,7 +68,7 @@ impl SignIns {
             .cloned()
     }
 
-    /// Merges a copy into this node's, and returns the result unless it has expired.
+    /// Merges `copy` into this node's copy of the sign-in, and returns the result unless it has expired.
     pub(super) fn merge(&self, id: &str, copy: Option<&SignIn>, now: u64) -> Option<SignIn> {
         if let Some(copy) = copy {
             let mut all = self.all();
@@ -92,7 +93,7 @@ impl SignIns {
         }
     }
 
-    /// Those of the ids for which this node has a tombstone.
+    /// The subset of `ids` for which this node has a tombstone.
     pub(super) fn ended_among(&self, ids: &[String]) -> Vec<String> {
         let all = self.all();
         let has_ended = |id: &str| all.get(id).is_some_and(|entry| entry.sign_in.has_ended);

@@ -16,7 +16,7 @@ impl Admin {
         self.inner.statistics(ask).await
     }
 
-    /// Resets that node's counters of login attempts.
+    /// Resets the counters of login attempts on `node`.
     pub(crate) async fn reset_login_counts(&self, node: NodeId) {
         self.inner.rows_of_all(Question::ForgetLogins { node }).await;
     }

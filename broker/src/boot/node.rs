@@ -49,7 +49,7 @@ pub(super) struct Node {
     writer: Arc<Writer>,
     /// The worker threads, held for the node's lifetime.
     _threads: Vec<Arbiter>,
-    /// Becomes true once the cluster's metadata list this incarnation as alive.
+    /// Becomes true once this incarnation is marked as alive in the metadata.
     ready: watch::Receiver<bool>,
     first: First,
     pub(super) shared: Shared,
@@ -66,19 +66,19 @@ pub(super) struct Shared {
     pub(super) admin: Admin,
     /// The nodes that bootstrapped the cluster together; none if this one joined it later.
     pub(super) founders: Vec<NodeId>,
-    /// Whether an operator wants clients to be served by other nodes.
+    /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) drains: watch::Receiver<bool>,
 }
 
 /// The result of waiting for the cluster.
 pub(super) enum Joining {
-    /// The metadata list this incarnation as alive.
+    /// This incarnation is marked as alive in the metadata.
     Member(Member),
     /// The node stops before it has become a member. Holds the process's next stage, if any.
     Stops(Option<Stage>),
 }
 
-/// The other nodes, as far as this one knows them before it has the metadata.
+/// The peers that this node knows of before it has received the metadata.
 struct Others {
     /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
     founders: Vec<NodeId>,
@@ -271,8 +271,8 @@ impl Node {
         &self.shared.admin
     }
 
-    /// Waits until the metadata list this incarnation as alive, then imports the configured definitions. A node that
-    /// was started to leave its cluster does that instead.
+    /// Waits until this incarnation is marked as alive in the metadata, then imports the configured definitions. A node
+    /// that was started in order to leave its cluster leaves instead.
     pub(super) async fn join(
         &self,
         config: &Config,
@@ -317,10 +317,10 @@ impl Node {
         Ok(Joining::Member(Member::new(self.shared.clone())))
     }
 
-    /// Ends the links and the log writer.
+    /// Shuts down the links and the log writer.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         let Self { links, writer, .. } = self;
-        // The links first: what arrives after the log writer has ended would be lost.
+        // Shut down the links first: anything that arrives after the log writer has stopped would be lost.
         tokio::task::spawn_blocking(move || {
             links.shutdown();
             writer.stop();

@@ -30,7 +30,7 @@ use crate::management;
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// A node that has joined its cluster. The metadata list this incarnation as alive.
+/// A node that has joined its cluster: this incarnation is marked as alive in the metadata.
 pub(super) struct Member {
     shared: Shared,
 }
@@ -40,7 +40,7 @@ impl Member {
         Self { shared }
     }
 
-    /// Serves clients until the node is to end. Returns the next stage of the process.
+    /// Serves clients until a signal or an operator stops the node. Returns the next stage of the process.
     pub(super) async fn serve(
         mut self,
         config: &Config,

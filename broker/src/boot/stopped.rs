@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::renewal;
 use crate::stopped::StoppedNode;
 
-/// Calls that may wait while another one is handled.
+/// The maximum number of operators' calls that may be queued while another one is handled.
 const CALLS_MAX: usize = 16;
 
 /// Answers calls until an operator starts or resets the node, and returns the process's next stage. Returns `None` if

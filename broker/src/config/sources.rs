@@ -10,7 +10,7 @@ use super::{
     options::{self, FLAGS, OPTIONS, Opt},
 };
 
-/// Names the configuration file when no flag does.
+/// The environment variable that names the configuration file if `--config` is not given.
 pub const CONFIG_VARIABLE: &str = "WARREN_CONFIG";
 
 /// Variables that RabbitMQ container setups use. They override the file; our own variables override them.
@@ -80,7 +80,7 @@ impl Value {
         text.parse().map_err(|_| "must be true or false".into())
     }
 
-    /// A number or text, as text.
+    /// The value as a string. Accepts numbers as well as text.
     pub(super) fn loose_text(&self) -> Result<String, String> {
         match self {
             Self::Integer(number) => Ok(number.to_string()),

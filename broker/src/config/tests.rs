@@ -78,7 +78,7 @@ fn the_example_file_documents_every_option_at_its_default() {
     }
 }
 
-/// One legal value per option that is not its default, as a variable or a flag gives it.
+/// A valid, non-default value for each option, written as in an environment variable or a flag.
 const OTHERS: [(&str, &str); 61] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),

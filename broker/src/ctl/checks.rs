@@ -6,7 +6,7 @@ use super::line::{ByteUnit, Diagnostic};
 use super::report;
 use crate::admin::protocol::{Listener, StatusRow};
 
-/// Other names of protocols that scripts use.
+/// Aliases that scripts use for protocol names.
 const ALIASES: [(&str, &str); 12] = [
     ("amqp091", "amqp"),
     ("amqp0.9.1", "amqp"),
@@ -44,7 +44,7 @@ fn bad(text: String) -> CheckResult {
     CheckResult { is_healthy, text, json }
 }
 
-/// The message before the call. `{node}` stands for the node's name.
+/// The banner that is printed before the check runs. `{node}` stands for the node's name.
 pub(super) fn banner(check: &Diagnostic) -> Option<String> {
     const DEPRECATED: &str = "This command is DEPRECATED and is a no-op. It will be removed in a future version.";
     let text = match check {

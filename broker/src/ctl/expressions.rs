@@ -29,24 +29,24 @@ pub(super) enum Expression {
     /// Whether the cluster has more than one node.
     IsClustered,
     ClusterName,
-    /// The nodes in this field of the cluster's status.
+    /// The nodes listed in the named field of the cluster's status.
     Nodes(&'static str),
     Alarms,
     /// The number at this JSON pointer in the node's status.
     Number(&'static str),
-    /// How many nodes this field of the cluster's status has.
+    /// The number of nodes listed in the named field of the cluster's status.
     Count(&'static str),
     /// The other running nodes.
     OthersRunning,
-    /// A string: this field of the node's status.
+    /// The string in the named field of the node's status.
     Text(&'static str),
-    /// A list of strings: this field of the node's status.
+    /// The list of strings in the named field of the node's status.
     Texts(&'static str),
     /// The enabled plugins, as atoms.
     Plugins,
     /// The running applications.
     Applications,
-    /// The cluster's nodes, and those that run.
+    /// Two lists: all nodes of the cluster, and the running nodes.
     ClusterStatus,
     /// The node's memory usage, as a property list.
     Memory,

@@ -93,7 +93,7 @@ impl Style {
         }
     }
 
-    /// Formats a single object with `words`, unless JSON or Erlang output is requested.
+    /// Formats a single object as text with the function `words`, unless JSON or Erlang output is requested.
     pub(super) fn report(self, row: &Value, words: impl Fn(&Value, bool) -> String) -> String {
         match self.formatter {
             Some(Formatter::Json) => format!("{row}\n"),

@@ -67,7 +67,8 @@ pub(super) fn commands_with(prefix: &str) -> Vec<String> {
 /// The index of the command's name in `args`; `None` if it is missing or unknown.
 fn command_at(args: &[OsString]) -> Option<usize> {
     let line = Line::command();
-    // Whether the word is an option whose value is the next word. `None`: an option of the command, which may have one.
+    // Whether the word is a global option that takes the next word as its value. `None` for a command's own option,
+    // which may or may not take a value.
     let takes_value = |word: &str| {
         let is_it = |arg: &&clap::Arg| {
             let long = arg.get_long().is_some_and(|long| word.strip_prefix("--") == Some(long));

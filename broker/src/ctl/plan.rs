@@ -45,7 +45,7 @@ pub(super) enum Show {
     Rows {
         columns: Columns,
     },
-    /// Rows that are known without a call.
+    /// Prints fixed rows, without calling a node.
     Known {
         columns: Columns,
         rows: Vec<Value>,
@@ -86,7 +86,7 @@ pub(super) enum Show {
     Document {
         file: Option<String>,
     },
-    /// How much was imported.
+    /// Prints how many entries an import changed, and its notes.
     Imported,
     /// Succeeds once this many nodes are running.
     Online(usize),
@@ -98,7 +98,7 @@ pub(super) enum Show {
     },
     /// A hash of the cluster's secret, without a call.
     SecretHash,
-    /// The node's process ends.
+    /// The output of a command that ends the node's process.
     Ended {
         /// Whether to wait for the process to exit.
         waits: bool,
@@ -517,7 +517,8 @@ impl Plan {
         }
     }
 
-    /// A listing with the columns `wanted`. If that is empty, uses `usual`; if both are, all columns.
+    /// A listing with the columns `wanted`. Falls back to `usual` if `wanted` is empty, and to all columns if both are
+    /// empty.
     fn rows<R: Row>(request: Request, wanted: Vec<String>, usual: &[&str]) -> Result<Self, Exit> {
         let all = R::columns();
         let wanted: Vec<String> = wanted

@@ -193,7 +193,8 @@ impl Logins {
         let digest = self.digest(peer, &name, &password);
         let source = source_of(peer);
         self.throttle(source, &digest).await?;
-        // Read before the check, so that an old password cannot get a token that is bound to the new one.
+        // Read the user before checking the password. Otherwise, if the password changes meanwhile, the old password
+        // could get a token that is bound to the new one.
         let user = self.view.user(&name);
         let attempt = self.view.catalog().login_attempt(peer, &name, password.as_bytes());
         let is_right = self.passwords.is_known(&attempt) || {

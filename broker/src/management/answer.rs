@@ -101,8 +101,8 @@ impl Answer {
         Self::error(503, "unavailable", reason)
     }
 
-    /// Converts a session's refusal. `in_full` starts the text with AMQP's reply code and its name, as RabbitMQ's publish
-    /// and get endpoints do.
+    /// Converts a session's refusal to an error response. With `in_full`, the text starts with the AMQP reply code and
+    /// its name, as in RabbitMQ's publish and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),

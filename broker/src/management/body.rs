@@ -157,7 +157,7 @@ fn decompress(gzip: Bytes) -> Producer {
 pub(super) struct Body {
     first: Bytes,
     rest: Option<Producer>,
-    /// Compresses `first` and `rest`, unless they are sent as they are.
+    /// The encoder for `first` and `rest`; `None` if they are sent unchanged.
     gzip: Option<GzEncoder<Vec<u8>>>,
     is_compressed: bool,
 }

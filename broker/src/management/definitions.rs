@@ -1,4 +1,4 @@
-//! Definitions, as the operator's tool exports and imports them.
+//! The endpoints that export and import definitions, in the same format as `warrenctl`.
 
 use std::rc::Rc;
 

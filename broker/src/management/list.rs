@@ -62,7 +62,8 @@ async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) ->
         items.retain(|item| name(item).to_lowercase().contains(&lower));
         return Ok(items);
     }
-    // The prefix also stops the client from raising the match limits, which PCRE accepts only at the start.
+    // The `(?i)` prefix also stops the client from raising the match limits: PCRE accepts such settings only at the
+    // very start of a pattern.
     let pattern = Pattern::new(&format!("(?i){wanted}"));
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
     let mut kept = Vec::new();

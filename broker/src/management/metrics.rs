@@ -86,7 +86,7 @@ impl Selection {
             per_object,
             families: match endpoint {
                 "detailed" => Some(all("family")),
-                // Warren has no breakdown and reports only the total.
+                // Warren has no memory breakdown and reports only the total.
                 "memory-breakdown" => Some(vec!["node_coarse_metrics".to_owned()]),
                 _ => None,
             },

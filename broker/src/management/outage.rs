@@ -1,4 +1,5 @@
-//! Requests while nodes are unreachable: each waits for them at most once, and an error names them.
+//! Handles requests while nodes are unreachable. A request waits for each such node at most once, and a 503 response
+//! names the unreachable nodes.
 
 use std::rc::Rc;
 
@@ -34,7 +35,8 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
     )))
 }
 
-/// Fails with 503 without a majority. For bulk changes, whose response does not report the outcome for each queue.
+/// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their response does not
+/// report the outcome for each queue.
 pub(super) fn need_majority(api: &Api) -> Result<(), Answer> {
     if api.admin.has_majority() {
         return Ok(());

@@ -164,7 +164,8 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         }
         row.insert("memory".to_owned(), detail.memory.into());
     }
-    // Listing connections wakes every one of them, and autoscalers poll single queues.
+    // List connections only if the queue has clients: listing wakes every connection, and autoscalers poll this
+    // endpoint.
     let has_clients = queue.exclusive_owner.is_some() || leader.is_some_and(|leader| !leader.consumers.is_empty());
     let clients = if has_clients {
         api.admin.connections().await

@@ -74,7 +74,7 @@ struct Listener {
     tls: Option<Credentials>,
 }
 
-/// Serves the API and the metrics at the configured addresses, on that arbiter and for as long as it lives.
+/// Serves the API and the metrics at the configured addresses. Runs on the given arbiter until the arbiter stops.
 pub(crate) fn start(
     config: &Config,
     tls: Option<&Credentials>,

@@ -1,10 +1,10 @@
-//! Checks the README's invariants by the names that code would need to break them.
+//! Checks the README's invariants: identifiers that could break one may appear only in the modules listed here.
 
 use super::{ROOTS, broker, is_within, sources};
 
 /// Names that only certain modules may contain.
 struct Rule {
-    /// How the invariant begins in the README.
+    /// The first words of the invariant in the README.
     invariant: &'static str,
     roots: &'static [&'static str],
     /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by spaces.

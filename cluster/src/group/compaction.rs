@@ -56,7 +56,8 @@ impl<M: Machine> GroupCore<M> {
         let group = self.group;
         let state = &self.raw.store().state;
         let (generation, compacted) = (state.generation, state.compacted_index);
-        // Remove only the entries freed in the previous round: this round's effects may still read those freed now.
+        // Remove only the entries freed by the previous `Ready`: the effects of the current one may still read the
+        // entries that it freed.
         let mut freed = std::mem::take(&mut self.freed);
         self.raw.mut_store().state.freed.clear();
         freed.retain(|index| *index <= compacted);
@@ -132,7 +133,7 @@ impl<M: Machine> GroupCore<M> {
         // Entries since the previous snapshot stay, so that a replica that was away briefly needs only the log.
         state.compacted_index = old.snapshot_index;
         state.compacted_term = old.snapshot_term;
-        // Persist the freed entries, because the process may restart before the next round removes them.
+        // Persist the list of freed entries, because the process may restart before the next `compact` removes them.
         state.freed.clone_from(&self.freed);
         state.freed.retain(|index| *index <= old.snapshot_index);
         let state = state.clone();

@@ -147,7 +147,7 @@ impl<M: Machine> GroupCore<M> {
             && (self.learners.is_empty() || !self.has_unapplied_conf_change())
     }
 
-    /// Whether the log holds a change of members that this replica has not applied, be it committed or not.
+    /// Whether the log holds a membership change, committed or not, that this replica has not applied.
     fn has_unapplied_conf_change(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let rest = log.slice(

@@ -42,7 +42,7 @@ pub enum Reconfiguration {
     /// The group has the target voters. [`GroupCore::is_reconfiguration_durable`] tells whether the removed replicas
     /// may be deleted.
     Done,
-    /// A step is on its way, or the next one waits for a replica to catch up or to be reachable.
+    /// A membership change is in flight, or the next one waits for a replica to catch up or to become reachable.
     InProgress,
 }
 

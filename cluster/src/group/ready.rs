@@ -218,7 +218,7 @@ impl<M: Machine> GroupCore<M> {
                 time_ms,
                 version,
             };
-            // A skipped entry still moves the machine's time and version on.
+            // A skipped entry is applied with an empty payload, so it still advances the machine's time and version.
             let payload = if self.options.skipped_entries.contains(&entry.index) {
                 &[]
             } else {

@@ -6,9 +6,9 @@
 //!                                     ─▶ the group installs the snapshot, and drops its old generation
 //! ```
 //!
-//! A staged snapshot has a generation of its own, so it never mixes with the log that the replica still uses.
-//! A transfer that breaks off leaves nothing: its generation is dropped, by the sink or by the next start of the node.
-//! Knows nothing of mailboxes: the caller says how the event reaches the replica.
+//! A staged snapshot has a generation of its own, so it never mixes with the log that the replica still uses. An
+//! aborted transfer leaves no data behind: its generation is dropped by the sink, or when the node next starts. This
+//! module knows nothing of mailboxes: the caller passes a callback that delivers the event to the replica.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +22,7 @@ use crate::log::{LogEntry, LogStore, Write};
 use crate::transport::{self, BoxError, Refused, SnapshotEnd, SnapshotOffer, SnapshotSink};
 use crate::{GroupId, NodeId};
 
-/// Groups that receive a snapshot at the moment.
+/// The groups that are currently receiving a snapshot.
 type Receiving = Arc<Mutex<BTreeSet<GroupId>>>;
 
 /// Stages the snapshots that arrive at one node, at most one for each group at a time.
@@ -49,10 +49,10 @@ impl SnapshotStager {
     }
 
     /// Accepts a snapshot that node `from` offers. `deliver` hands [`Event::SnapshotStaged`] to the replica that the
-    /// snapshot is for; it is called once, when everything is on the disk.
+    /// snapshot is for; it is called once, when the whole snapshot is persisted.
     ///
     /// # Errors
-    /// When the group receives a snapshot already.
+    /// If the group is already receiving a snapshot.
     pub fn begin(
         &self,
         from: NodeId,
@@ -96,7 +96,7 @@ fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
     store.state(group).ok().flatten().map(|state| state.generation)
 }
 
-/// One snapshot on its way into the store.
+/// The sink that writes one incoming snapshot to the store.
 struct Staging {
     group: GroupId,
     generation: u32,
@@ -114,7 +114,7 @@ struct Staging {
 }
 
 impl Staging {
-    /// Writes, and waits until it is on the disk. So at most one part of the transfer waits in memory for the writer.
+    /// Submits `writes` and blocks until they are synced, so that at most one part of the transfer is queued in memory.
     fn write(&self, writes: Vec<Write>) -> Result<(), BoxError> {
         let synced = Arc::new(Synced::default());
         let done = Done {

@@ -1,7 +1,7 @@
 //! The `Storage` for raft-rs: serves the tail of the log from memory, and older entries from the store.
 //!
-//! An entry is readable here from the moment it was appended, whether its sync is done or not; the cache therefore
-//! keeps every entry until the writer has reported it.
+//! An entry is readable as soon as it is appended, even before it is synced. So the cache keeps every entry until the
+//! writer reports it as persisted.
 //!
 //! raft-rs gets entries with placeholders (see [`super::codec`]); the payloads stay here.
 
@@ -21,9 +21,9 @@ use crate::log::{LogEntry, LogStore, ReplicaState};
 
 /// The capacity of the cache for single entries read from the store.
 const READ_CACHE_ENTRIES: usize = 8;
-/// How many range reads are cached until the end of the round: one for each follower, and one for applying.
+/// How many range reads are cached until the end of a poll: one for each follower, and one for applying.
 const RECENT_READS_MAX: usize = 4;
-/// Bytes after which the read cache keeps only its newest entry.
+/// The size limit for the read cache, in bytes. Its newest entry is kept even if it is larger.
 const READ_CACHE_BYTES: usize = 2 << 20;
 
 /// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it, each group shrinks its
@@ -58,12 +58,12 @@ pub(super) struct LogView {
     reads_total: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be needed next.
     recent_reads: RefCell<VecDeque<Vec<LogEntry>>>,
-    /// Payloads of entries that raft-rs has and that were not appended yet.
+    /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
     pub(super) snapshot_wanted: Cell<bool>,
-    /// The error of a failed read for raft-rs. raft-rs would panic on it and lose the reason, so it got a dummy result
-    /// instead. Its output must be discarded from then on.
+    /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the reason, so it was
+    /// given a dummy result instead. All later output of raft-rs must be discarded.
     failed: Cell<Option<crate::log::Error>>,
 }
 
@@ -118,7 +118,7 @@ impl LogView {
         self.failed.take().map_or(Ok(()), Err)
     }
 
-    /// Drops the held payloads and cached range reads at the end of a round.
+    /// Drops the held payloads and cached range reads at the end of a poll.
     pub(super) fn release_payloads(&mut self) {
         self.held_payloads.clear();
         self.recent_reads.get_mut().clear();
@@ -149,7 +149,7 @@ impl LogView {
         entries.into_iter().map(with_payload).collect()
     }
 
-    /// The payload of an entry that raft-rs has.
+    /// Looks up the payload of an entry for which raft-rs only has a placeholder.
     pub(super) fn payload(&mut self, place: EntryId) -> Result<Bytes, crate::log::Error> {
         if let Some(payload) = self.held_payloads.get(&place) {
             return Ok(payload.clone());
@@ -198,12 +198,13 @@ impl LogView {
         stored_last
     }
 
-    /// The writer has stored everything up to `index`.
+    /// Records that the writer has persisted all entries up to `index`.
     pub(super) fn persisted(&mut self, index: u64) {
         self.persisted = self.persisted.max(index.min(self.last_index));
     }
 
-    /// Drops cached entries that are stored and applied, oldest first, down to the bound (or all of them).
+    /// Evicts cached entries that are persisted and applied, oldest first, until the cache is within its size limit.
+    /// With `all`, evicts every such entry.
     pub(super) fn evict(&mut self, applied: u64, all: bool) {
         let keep = match all {
             true => 0,
@@ -241,7 +242,7 @@ impl LogView {
         }
     }
 
-    /// Replaces everything by a snapshot that was staged under `state.generation`.
+    /// Replaces the log and the replica state with the snapshot that was staged under `state.generation`.
     pub(super) fn reset(&mut self, state: ReplicaState) {
         self.cache.clear();
         self.cache_bytes = 0;
@@ -252,7 +253,7 @@ impl LogView {
         self.state = state;
     }
 
-    /// One entry by index, compacted or not, as long as it is kept.
+    /// Reads the entry at `index`, even in the compacted part of the log. `None` if the entry is not stored.
     pub(super) fn entry(&mut self, index: u64) -> Result<Option<LogEntry>, crate::log::Error> {
         if let Some(entry) = self.cached(index) {
             return Ok(Some(entry.clone()));

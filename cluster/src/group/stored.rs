@@ -19,7 +19,7 @@ impl Io {
         Ok(self.store.state(group)?.is_some())
     }
 
-    /// The state of the group's replica in the store; none if there is none, or if it was removed from its group.
+    /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
     pub fn stored(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
@@ -34,7 +34,7 @@ impl Io {
         });
     }
 
-    /// Tells `listener` once everything that was submitted for the group so far is written. `number` is passed through.
+    /// Notifies `listener`, with `number`, once all writes submitted for the group so far are written.
     pub fn after_writes(&self, group: GroupId, number: u64, listener: Arc<dyn Persisted>) {
         let done = Done {
             listener,

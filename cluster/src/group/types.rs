@@ -13,17 +13,17 @@ use crate::{GroupId, NodeId};
 /// The limits and settings of one group.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Largest append sent to a follower at once, in bytes; a single larger entry still goes.
+    /// The size limit for one append to a follower, in bytes. A single entry that exceeds it is still sent.
     pub append_bytes_max: u64,
     /// The maximum number of appends in flight to one follower.
     pub appends_in_flight_max: usize,
-    /// Proposed but not committed bytes after which proposals are refused.
+    /// The limit for uncommitted proposals, in bytes. Beyond it, new proposals are refused.
     pub uncommitted_bytes_max: u64,
     /// The size limit for the cache of applied entries, in bytes.
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
-    /// Log bytes after which the machine's state is stored and the log compacted.
+    /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
     /// Whether followers are told of each commit at once, rather than with the next append or heartbeat.
     pub eager_commit: bool,
@@ -90,9 +90,9 @@ impl Options {
 pub enum Role {
     /// Proposals are accepted, and everything committed before this term has been applied.
     Leader,
-    /// Elected, but earlier entries are still to be applied.
+    /// This replica has won the election, but has not applied all entries of earlier terms yet.
     Elected,
-    /// Follows, or looks for a leader.
+    /// This replica is a follower or a candidate.
     Follower,
 }
 
@@ -111,7 +111,7 @@ pub enum Event {
     PeerUp(NodeId),
     /// Messages to and from a peer may have been lost. Says nothing about whether it is reachable.
     LinkReset(NodeId),
-    /// Try to become leader now (a new group's preferred leader).
+    /// Start an election now. Sent to the preferred leader of a new group.
     Campaign,
     /// A peer's snapshot is completely staged under `generation`.
     SnapshotStaged {
@@ -175,7 +175,7 @@ pub enum Effect<E> {
         /// The leader of that term, if known.
         leader: Option<NodeId>,
     },
-    /// Send the stored snapshot and the entries live below it.
+    /// Send the stored snapshot to a peer, together with the live entries that the snapshot covers.
     SendSnapshot {
         /// The node to send the snapshot to.
         to: NodeId,
@@ -188,10 +188,10 @@ pub enum Effect<E> {
     },
 }
 
-/// Why a proposal was not taken. Nothing of it will ever be applied.
+/// Why a proposal was refused. A refused proposal is never applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another replica leads, or none.
+    /// This replica is not the leader.
     #[error("this replica does not lead its group")]
     NotLeader,
     /// Too many bytes are uncommitted, or a leader transfer is in progress.
@@ -199,13 +199,13 @@ pub enum ProposeError {
     Full,
 }
 
-/// Why a replica cannot go on. The node must stop.
+/// A fatal error of a replica. The node must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store has failed or is corrupt.
     #[error(transparent)]
     Log(#[from] crate::log::Error),
-    /// raft-rs refused to go on.
+    /// raft-rs returned an error.
     #[error("group {group}: {source}")]
     Raft {
         /// The group whose replica has failed.
@@ -278,7 +278,7 @@ pub fn check_version(group: GroupId, index: u64, version: u16, versions: &Versio
 /// The part of a replica's log that is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cache {
-    /// The first entry in memory.
+    /// The index of the first entry in memory.
     pub first_index: u64,
     /// The size of the entries in memory, in bytes.
     pub bytes: u64,

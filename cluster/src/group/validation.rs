@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use raft::{RaftLog, StateRole, Storage};
 
-/// The limit for indexes and terms. Real ones never come close, and arithmetic on a peer's numbers cannot overflow.
+/// The limit for indexes and terms in a peer's message. Real values never come close, and the limit keeps arithmetic on
+/// them from overflowing.
 const NUMBER_MAX: u64 = u64::MAX / 4;
 
 /// Whether the message is of a type that peers exchange, complete and self-consistent.
@@ -94,7 +95,7 @@ pub(super) fn is_plausible<S: Storage>(message: &Message, term: u64, role: State
         MessageType::MsgAppend if message.term >= term && message.index >= log.committed => {
             log.term(log.committed).is_ok_and(|least| message.log_term >= least)
         }
-        // No follower can acknowledge more than the leader of its term has.
+        // A follower cannot acknowledge entries beyond the end of its leader's log.
         MessageType::MsgAppendResponse if message.term == term && role == StateRole::Leader => {
             message.commit <= last && (message.reject || message.index <= last)
         }

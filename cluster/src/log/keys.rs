@@ -23,12 +23,12 @@ pub(crate) const ENTRIES: &str = "entries";
 /// Column family of everything else.
 pub(crate) const REPLICAS: &str = "default";
 
-/// Bytes of an entry's key.
+/// The length of an entry's key, in bytes.
 pub(crate) const ENTRY_KEY_LEN: usize = 20;
-/// Bytes of a chunk's key.
+/// The length of a chunk's key, in bytes.
 const CHUNK_KEY_LEN: usize = 25;
 const CRC_LEN: usize = 4;
-/// Bytes of an entry's value before its data.
+/// The length of the header that precedes the data in an entry's value, in bytes.
 pub(crate) const ENTRY_HEADER_LEN: usize = CRC_LEN + 9;
 
 const TAG_STATE: u8 = 2;
@@ -54,7 +54,7 @@ pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     Some((&key[12..]).get_u64())
 }
 
-/// The generation in the key of an entry or a chunk, none if it is neither.
+/// Extracts the generation from the key of an entry or a chunk; `None` for any other key.
 pub(crate) fn generation(key: &[u8]) -> Option<u32> {
     let at = match (key.len(), key.first()) {
         (ENTRY_KEY_LEN, _) => 8,

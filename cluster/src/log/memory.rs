@@ -98,7 +98,7 @@ impl MemoryStore {
         self.lock().unsynced.len()
     }
 
-    /// Synced writes so far.
+    /// The number of synced writes so far.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }

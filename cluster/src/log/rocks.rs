@@ -72,7 +72,8 @@ pub struct RocksStore {
     upkeep: Upkeep,
 }
 
-/// The entries that a batch removes. Upkeep is told after the write, or it could compact before the tombstones exist.
+/// The entries that a batch removes. The upkeep thread is notified only after the write, or it could compact before the
+/// tombstones exist.
 #[derive(Default)]
 struct Removals {
     has_single_deletes: bool,

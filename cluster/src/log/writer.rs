@@ -1,14 +1,14 @@
 //! One thread per node writes the logs of all Raft groups to the disk.
 //!
-//! It takes the requests that are waiting, writes them as one batch, syncs once if any of them asks for that, and then
-//! reports each. While it writes, requests for the next batch arrive: the slower the disk, the larger the batches. See
-//! also `writer/gathering.rs`.
+//! It takes the queued requests, writes them as one batch, syncs once if any of them requires a sync, and then reports
+//! each as persisted. While it writes, requests for the next batch arrive: the slower the disk, the larger the batches.
+//! See also `writer/gathering.rs`.
 //!
-//! If more is waiting than the disk can write in a short time, a batch takes only a part of it, with an equal share for
-//! every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the order of
-//! submission, but not those of different groups.
+//! If more bytes are queued than the disk can write in a short time, a batch takes only some of them, with an equal
+//! share for every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the
+//! order of submission, but not those of different groups.
 //!
-//! A failure is final. It is reported once, nothing is tried again, and nothing more is accepted.
+//! A failed write is fatal: the writer reports it once, does not retry, and refuses all further requests.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,14 +25,14 @@ use crate::GroupId;
 mod gathering;
 mod sharing;
 
-/// A write that takes longer is logged.
+/// A write that takes longer than this is logged.
 const SLOW: Duration = Duration::from_secs(1);
 
 /// Writes of one group that are persisted atomically.
 pub struct Request {
     /// The writes, applied in order after the group's earlier requests. All must belong to the same group.
     pub writes: Vec<Write>,
-    /// Whether the writes must be on the disk before `done`.
+    /// Whether the writes must be synced to disk before `done` is called.
     pub sync: bool,
     /// The completion callback.
     pub done: Option<Done>,
@@ -137,7 +137,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Bytes submitted and not yet reported.
+    /// The size of the requests that are submitted but not yet reported as persisted, in bytes.
     pub fn pending_bytes(&self) -> usize {
         self.shared.pending_bytes.load(Ordering::Relaxed)
     }
@@ -251,7 +251,8 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits for requests and moves them into the empty `batch`. False when stopped and drained.
+/// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
+/// empty.
 fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> bool {
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {

@@ -73,7 +73,7 @@ pub enum AdminRowError {
     /// The operator's tool has disconnected.
     #[error("the operator has disconnected")]
     Gone,
-    /// More than about 4 MiB in one row.
+    /// The row is larger than about 4 MiB.
     #[error("a row is too long")]
     TooLong,
 }
@@ -101,7 +101,7 @@ impl AdminAnswer {
         let _gone = self.end.send(None);
     }
 
-    /// The call failed. `status` is from sysexits.h. Never waits.
+    /// Ends the call with an error. `status` is an exit status from sysexits.h. Never blocks.
     pub fn fail(self, status: u32, text: impl Into<String>) {
         let _gone = self.end.send(Some(AdminError::new(status, text)));
     }
@@ -146,7 +146,7 @@ pub(super) async fn serve(
         .is_ok()
         && permit.is_ok()
     {
-        // The tool closes the stream when it has read the end.
+        // The tool closes the stream once it has read the whole answer.
         let _late = tokio::time::timeout(HANG_UP, responses.closed()).await;
     }
 }
@@ -193,7 +193,7 @@ pub struct AdminRows {
 }
 
 impl AdminRows {
-    /// The next row. `None`: the answer is complete. After an error there is nothing more.
+    /// Returns the next row, or `None` once the answer is complete. No rows follow an error.
     pub async fn next(&mut self) -> Option<Result<String, AdminError>> {
         if self.ended {
             return None;

@@ -1,6 +1,6 @@
 //! The transport over gRPC: one thread that owns all links, the server that the peers call, and the clock.
 //!
-//! Everything runs on a single-threaded runtime of its own, so that liveness never waits behind message work,
+//! Everything runs on a single-threaded runtime of its own, so that message processing never delays failure detection,
 //! and so that the inbox is called by one thread. Only snapshots' sources and sinks run elsewhere.
 
 use std::collections::{BTreeMap, HashMap};
@@ -32,13 +32,15 @@ use super::{
 use crate::NodeId;
 use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
-/// The longest gRPC message: a batch is closed at `BATCH_LEN` bytes of payload and counts 64 bytes for each envelope.
+/// The size limit for a gRPC message. It leaves room for a batch: about `BATCH_LEN` bytes of payload, plus 64 bytes for
+/// each envelope.
 pub(super) const MESSAGE_LEN_MAX: usize = 4 * BATCH_LEN;
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;
-/// The limit for concurrent incoming snapshots allows for at least this many peers, even if there are fewer.
+/// The limit for concurrent incoming snapshots is `snapshots_max` times the number of peers. At least this many peers
+/// are assumed.
 const SNAPSHOT_PEERS_MIN: usize = 8;
 /// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
@@ -180,7 +182,7 @@ impl Link {
 }
 
 impl GrpcTransport {
-    /// [`GrpcTransport::bind`] and [`Bound::open`] in one, for an inbox that does not need the transport.
+    /// Calls [`GrpcTransport::bind`] and then [`Bound::open`]. For an inbox that can be built without the transport.
     pub fn start(
         identity: Identity,
         listen: SocketAddr,
@@ -660,7 +662,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
     }
 }
 
-/// Waits for the order to stop, then a short time for the operators' calls in progress, so that they get their answers.
+/// Waits for the stop signal, then briefly for admin calls in progress, so that operators still get their answers.
 async fn stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
     let _stopped = stop_rx.await;
     let all = u32::try_from(shared.options.admin_calls_max).unwrap_or(u32::MAX);

@@ -12,7 +12,8 @@ use warren_proto::transport as wire;
 
 use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError};
 
-/// Bytes of payload after which a batch is closed; no envelope on the wire is longer.
+/// A batch is complete once it has this many payload bytes. Longer payloads are split into fragments of at most this
+/// size.
 pub(super) const BATCH_LEN: usize = 1 << 20;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
@@ -38,7 +39,7 @@ pub(super) struct StreamToken {
 }
 
 impl StreamToken {
-    /// Waits until the queue was reset. For one task at a time.
+    /// Waits until the queue is reset. Only one task may wait at a time.
     pub(super) async fn ended(&self) {
         self.ended.notified().await;
     }

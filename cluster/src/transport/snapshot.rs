@@ -1,4 +1,5 @@
-//! Snapshots between nodes: each on a connection of its own, in fragments of about a MiB, one part at a time.
+//! Transfers snapshots between nodes. Each transfer has its own connection, and sends one part at a time, in fragments
+//! of about 1 MiB.
 //!
 //! Sources and sinks run on threads that may block. A buffer of two messages connects each of them to its stream.
 
@@ -317,7 +318,8 @@ async fn next(
     }
 }
 
-/// Runs on a thread that may block. `Ok(false)`: the parts ended early, and the sink was dropped.
+/// Passes the received parts to the inbox's sink, on a thread that may block. Returns `Ok(false)` if the transfer ended
+/// early and the sink was dropped.
 fn drain(
     inbox: &dyn Inbox,
     from: NodeId,

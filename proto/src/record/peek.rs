@@ -5,8 +5,8 @@ use super::{
     SessionId, take_u32, take_u64,
 };
 
-/// Returns the session that sent the first batch in `bytes`, and the batch's number of commands if its first command is
-/// a publish, else 0. Returns defaults if `bytes` is too short.
+/// Returns the session that sent the first batch in `bytes`, and a count: the batch's number of commands if it starts
+/// with a publish, otherwise 0. Returns defaults if `bytes` is too short.
 pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
     let mut rest = bytes;
     let session = || -> Result<SessionId> {

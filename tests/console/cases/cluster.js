@@ -1,4 +1,4 @@
-// The cluster, its clients, and who may do what.
+// Tests the console's pages for the cluster, its clients, and user permissions.
 import assert from "node:assert/strict";
 import { until } from "../stage.js";
 
@@ -32,7 +32,7 @@ export default {
     await stage.accessible(page, "the rolling restart");
     const [first] = await stage.api("GET", "nodes");
     const number = first.name.at(-1);
-    // The console is served by the node that restarts, too.
+    // The node being restarted is also the one that serves the console.
     stage.undo(() => stage.nodes("start", number));
     await stage.nodes("kill", number);
     await stage.nodes("start", number);

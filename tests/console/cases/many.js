@@ -98,7 +98,7 @@ async function measureFirstView(page, session) {
   // Sizes are keyed by URL, so that a repeated poll counts once.
   const sizes = new Map(await page.evaluate(() => performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0])));
   limit("first view, files", sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000, 100, "KB");
-  // The data includes the cluster's events, of which a busy machine has more.
+  // This counts as a timing limit, because the data includes cluster events, and a busy machine produces more.
   timingLimit("first view, files and data", sum([...sizes.values()]) / 1000, 100, "KB");
   timingLimit("first view", ms, 1000, "ms");
 }

@@ -26,7 +26,7 @@ out = tool("amqp-consume", "-q", queue, "-c", "2", "-p", "1", "--", "sh", "-c", 
 equal(out.replace("\n", ""), "<second><third>", "amqp-consume")
 tool("amqp-get", "-q", queue, status=2)
 
-# A temporary queue of the tool's own on a topic exchange.
+# amqp-consume declares its own temporary queue and binds it to a topic exchange.
 consumer = subprocess.Popen(
     ["amqp-consume", "--url=" + URLS[0], "-e", "amq.topic", "-r", queue + ".#", "-A", "-c", "1", "cat"],
     stdout=subprocess.PIPE,

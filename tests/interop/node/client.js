@@ -171,8 +171,8 @@ async function tls() {
   await assert.rejects(amqp.connect(`amqps://guest:guest@${endpoints[0]}`), /certificate/);
 }
 
-// Reconnecting as applications do it: to the next node, declaring everything anew; what was not confirmed is published
-// again. Ends when messages were published and received on a second connection, and nothing confirmed is missing.
+// Reconnects like a typical application: moves to the next node, redeclares everything, and republishes unconfirmed
+// messages. Returns once it has published and received on a second connection, and every confirmed message has arrived.
 async function recover(queue, exchange) {
   const received = new Set();
   const confirmed = [];

@@ -22,7 +22,7 @@ from prometheus_server import JOBS, PATIENCE, PROGRAMS, for_alert, prometheus, q
 NODES = os.environ["WARREN_TEST_METRICS"].split(",")
 RANGE = "[10s]"
 
-# What the dashboards show for each node, and as a sum.
+# The metrics that the dashboards show per node and summed over the cluster.
 GAUGES = "queue_messages_ready queue_messages_unacked global_publishers global_consumers connections channels queues"
 RATES = """connections_opened connections_closed channels_opened channels_closed queues_declared queues_created
     queues_deleted global_messages_received global_messages_received_confirm global_messages_confirmed

@@ -41,7 +41,7 @@ def prometheus(directory, nodes, job_names=tuple(JOBS)):
         for job in job_names
     ]
     settings = {"global": {"scrape_interval": "1s", "scrape_timeout": "1s"}, "scrape_configs": jobs}
-    # JSON is YAML.
+    # Prometheus expects YAML, and JSON is valid YAML.
     (directory / "prometheus.yml").write_text(json.dumps(settings))
     log = directory / "log"
     with log.open("wb") as output:

@@ -31,7 +31,8 @@ LEFT_OUT = {
         "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],
     },
 }
-# New queues are led by the node that leads the fewest. Node 1 gets more idle ones than the tests give any other node.
+# The number of idle queues that keep new leaders off node 1. A new queue is led by the node that leads the fewest
+# queues, so this number must exceed what the tests put on any other node.
 FILLERS = 40
 
 built, suite = Path(sys.argv[1]), sys.argv[2]
@@ -44,7 +45,7 @@ for reason, patterns in LEFT_OUT[suite].items():
         tests = [test for test in tests if not re.search(pattern, test)]
     print("%d left out: %s" % (before - len(tests), reason))
 
-# No node fails here, so a busy machine must not look like a failure.
+# No node fails in this scenario, so use a long failure-detection timeout that a busy machine does not trigger.
 with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 10000}) as cluster:
 
     def check_that_node_1_gets_no_leaders():
@@ -55,7 +56,7 @@ with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 
 
     for vhost in ("~fillers", "rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):
         cluster.api("PUT", "/vhosts/" + vhost)
-    # A test of rabbitmqadmin deletes every virtual host that it can.
+    # Protect the filler queues: one rabbitmqadmin test deletes every virtual host that it can.
     cluster.api("POST", "/vhosts/~fillers/deletion/protection")
     cluster.api("PUT", "/users/rust3", {"password": "rust3", "tags": ""})
     cluster.api("PUT", "/permissions/%2F/rust3", {"configure": ".*", "write": ".*", "read": ".*"})
@@ -73,14 +74,14 @@ with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 
         "PATH": os.environ["PATH"],
         "HOME": here,
         "TLS_CERTS_DIR": here,
-        # Otherwise every client parses all of the system's certificates.
+        # Trust only the test CA, so that each client does not have to parse all of the system's certificates.
         "SSL_CERT_FILE": here + "/ca_certificate.pem",
         "SSL_CERT_DIR": here,
         # With few queues, listings are current: the tests need not wait for statistics.
         "TEST_STATS_DELAY": "0",
     }
     check_that_node_1_gets_no_leaders()
-    # One at a time, because they share names. The ignored ones are those for TLS.
+    # Run the tests one at a time, because they share names. Include the ignored tests, which cover TLS.
     command = [program, "--test-threads=1", "--include-ignored", "--exact", *tests]
     equal(subprocess.run(command, cwd=built, env=environment).returncode, 0, "the suite's exit status")
     check_that_node_1_gets_no_leaders()

@@ -64,7 +64,7 @@ pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
     }
 }
 
-/// The same method as an `M`, if it is one.
+/// Converts `method` to an `M`; `None` if it is another method.
 fn read<C: Method, M: Method>(method: &C) -> Option<M> {
     if C::ID != M::ID {
         return None;

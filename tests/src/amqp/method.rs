@@ -42,7 +42,7 @@ macro_rules! methods {
         $(impl Call for $name { type Reply = $reply; })?
     )*
 
-        /// The name of a method, or its numbers.
+        /// The name of a method, or its class and method ids if it is unknown.
         pub fn name(id: (u16, u16)) -> String {
             match id {
                 $(($class, $id) => $text.to_owned(),)*

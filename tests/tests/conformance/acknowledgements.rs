@@ -38,7 +38,7 @@ fn an_unknown_delivery_tag_is_a_channel_error() {
 
     let fresh = client.channel();
     client.send(fresh, &ack(1));
-    // The tag is another channel's.
+    // The delivery tag belongs to another channel.
     client
         .closed(fresh)
         .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");

@@ -215,7 +215,7 @@ fn pipelined_methods_are_answered_in_order() {
     client.expect::<ExchangeDeclareOk>(channel);
     client.expect::<QueueDeclareOk>(channel);
     client.expect::<QueueBindOk>(channel);
-    // The confirm may come any time from here on; the answers keep their order.
+    // From here on the confirm may arrive between any two replies, but the replies keep their order.
     let mut seen = vec![];
     while seen.len() < 3 {
         client.until("an answer", |client| {

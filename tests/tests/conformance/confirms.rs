@@ -174,7 +174,7 @@ fn publishes_to_a_queue_being_deleted_are_answered() {
             client.publish(channel, "", &queue, &Properties::persistent(), b"either way");
         }
         deleter.call(deleting, &delete(&queue));
-        // An ack or a nack: RabbitMQ acknowledges what the deleted queue never held, Warren does not.
+        // Accept an ack or a nack: RabbitMQ acks a publish that never reached the deleted queue; Warren nacks it.
         client.answered(channel);
     }
     client.close();

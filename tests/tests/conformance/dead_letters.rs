@@ -246,7 +246,7 @@ fn purge_and_delete_are_no_deaths() {
     client.call(channel, &purge);
     fill(&mut client, &queue, &["deleted"]);
     client.call(channel, &crate::case::delete(&queue));
-    // A message that is dead-lettered afterwards must be the only one to arrive.
+    // Dead-letter a marker message. If only the marker arrives, the purge and the deletion dead-lettered nothing.
     let last = case.queue("last");
     let mut arguments = dead_letters_to("", Some(&dead));
     arguments.0.extend(Table::from([("x-max-length", 0)]).0);

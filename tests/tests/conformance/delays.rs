@@ -25,7 +25,8 @@ fn after(delay: impl Into<Value>) -> Properties {
     }
 }
 
-/// Declares a delayed exchange of type `kind`, with a channel in confirm mode. `None` for RabbitMQ, which has none.
+/// Declares a delayed exchange of type `kind`, with a channel in confirm mode. Returns `None` for RabbitMQ, which lacks
+/// this exchange type.
 #[track_caller]
 fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
     if differs("delayed-exchange") {

@@ -13,7 +13,8 @@ fn of_len(name: &str, len: impl Into<Value>) -> ExchangeDeclare {
     }
 }
 
-/// Declares an exchange that keeps `len` messages, with a channel in confirm mode. `None` for RabbitMQ, which has none.
+/// Declares an exchange that keeps `len` messages, with a channel in confirm mode. Returns `None` for RabbitMQ, which
+/// needs a plugin for this exchange type.
 #[track_caller]
 fn begin(case: &Case, len: i32) -> Option<(Client, u16, String)> {
     if differs("exchange-plugins") {

@@ -53,7 +53,7 @@ fn next() -> TcpStream {
     stream
 }
 
-/// Reads one response, by its length.
+/// Reads one response, using its `Content-Length` header to find the end of the body.
 fn read(stream: &TcpStream, method: &str) -> Response {
     let mut reader = BufReader::new(stream);
     let mut headers = String::new();
@@ -359,7 +359,7 @@ fn broken_requests_are_refused_and_harm_nobody() {
     }
     assert_eq!(get("/whoami")["name"], "guest");
     drop(silent);
-    // Paths with every printable character, and a few more.
+    // Try a path with each printable ASCII character, and one with a non-ASCII character.
     for byte in (0x21..0x7f_u8).chain([0xc3]) {
         let path = format!("/api/queues/%2F/http.{}", char::from(byte));
         let status = send("GET", &path, GUEST, "").status;

@@ -127,7 +127,7 @@ fn anonymous_clients_are_guests() {
     let case = Case::new();
     let mut client = Login {
         mechanism: "ANONYMOUS".into(),
-        // Trace information, which the broker ignores.
+        // For ANONYMOUS, the SASL response is only trace information, which the broker ignores.
         response: b"somebody".to_vec(),
         ..Login::default()
     }
@@ -175,7 +175,7 @@ fn a_wrong_login_is_refused_with_403() {
 
 #[test]
 fn a_wrong_login_of_an_old_client_ends_without_a_close() {
-    // Clients that do not announce authentication_failure_close take a close here for a protocol error.
+    // A client that does not announce authentication_failure_close would treat connection.close as a protocol error.
     let login = Login {
         response: plain("guest", "wrong"),
         properties: Table::default(),

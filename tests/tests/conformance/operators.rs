@@ -77,7 +77,7 @@ fn a_queue_has_all_of_its_columns() {
         ("message_bytes_unacknowledged", 4.0),
         ("message_bytes_persistent", 8.0),
         ("memory", 1_000.0),
-        // A queue at rest may have nothing in memory.
+        // An idle queue may hold no messages in memory.
         ("messages_ram", 0.0),
         ("messages_ready_ram", 0.0),
         ("messages_unacknowledged_ram", 0.0),

@@ -616,7 +616,7 @@ fn get_takes_one_message_and_tells_how_many_are_left() {
         },
     );
     fill(&mut publisher, &queue, &["four", "five"]);
-    // A message taken with no_ack is gone, and its tag means nothing.
+    // A message fetched with no_ack is removed at once, so its delivery tag cannot be acked.
     let (delivery, left) = client.get(channel, &queue, true).expect("two are ready");
     assert_eq!((delivery.tag, left), (4, 1));
     // basic.deliver and basic.get share one sequence of delivery tags.

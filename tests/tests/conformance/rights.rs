@@ -157,7 +157,7 @@ struct Asked {
 }
 
 impl Asked {
-    /// All rights but `access` to the queue or exchange `name`.
+    /// Grants every permission except `access` to the queue or exchange `name`.
     fn but(access: &str, kind: &str, name: &str, user: &str) -> Self {
         // These regular expressions have no negation, so match names whose last character differs from the forbidden
         // name's.

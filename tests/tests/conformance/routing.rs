@@ -6,7 +6,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 
 use crate::case::{Case, bind, counts, differs, drain, unbind};
 
-/// Publishes with confirm, so that whatever is routed has arrived.
+/// Publishes and waits for the confirm, so that the message is in all its target queues on return.
 #[track_caller]
 fn publish(client: &mut Client, channel: u16, exchange: &str, key: &str, properties: &Properties) {
     client.publish(channel, exchange, key, properties, key.as_bytes());

@@ -1,4 +1,4 @@
-//! A queue whose state machine panics on a log entry stops alone, until an operator skips the entry.
+//! If a queue's state machine panics on a log entry, only that queue stops, until an operator skips the entry.
 
 use warren_tests::client::{End, Event, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};

@@ -14,7 +14,7 @@ const QUEUE: &str = "damaged";
 const COUNT: u64 = 200;
 /// Time limit for a damaged node to exit or recover.
 const DECIDED: Duration = Duration::from_secs(20);
-/// How long two of three nodes get to wrongly form a quorum.
+/// How long to watch whether the damaged node and a lagging node wrongly form a quorum.
 const ALONE: Duration = Duration::from_secs(5);
 
 fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
@@ -153,7 +153,7 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     let fate = start(what, &mut cluster, 2, &[0, 1]);
     publish(&cluster, 0, COUNT + 50..COUNT + 60);
     if fate == Fate::Recovered {
-        // Now the node is one of only two replicas that hold the messages.
+        // Kill a healthy node, so that the quorum depends on the recovered one.
         cluster.kill(1);
         publish(&cluster, 0, COUNT + 60..COUNT + 70);
         all_there(what, &cluster, 2, COUNT + 70);

@@ -1,5 +1,5 @@
-//! The leader is killed in the middle of each feature. The pending action must still happen, exactly once and not
-//! early.
+//! For each queue feature, the leader is killed while an action such as an expiry is pending. The action must still
+//! happen, exactly once and not early.
 
 use std::time::{Duration, Instant};
 
@@ -88,7 +88,7 @@ impl World {
         drain(&mut self.client, channel, queue)
     }
 
-    /// The killed node comes back, catches up, and finds the queue empty as the others do.
+    /// Restarts the killed node, waits until it has caught up, and stops the cluster.
     #[track_caller]
     fn finish(mut self) {
         self.client.close();

@@ -7,7 +7,7 @@ use warren_tests::cluster::{NODES, PATIENCE, name};
 use crate::load::{Load, cluster_with};
 
 const ROUNDS: usize = 10;
-/// Confirms that each publisher must get in each state of the cluster.
+/// Confirms that each publisher must receive before the test moves to its next step.
 const PROGRESS: u64 = 100;
 const QUEUES: [(&str, &str); 2] = [("kills.classic", "classic"), ("kills.quorum", "quorum")];
 

@@ -27,12 +27,12 @@ const SILENCE: Duration = Duration::from_secs(45);
 const TICK: Duration = Duration::from_millis(10);
 const BATCH: usize = 8;
 
-/// What all threads of a load share.
+/// State shared by all publisher and consumer threads.
 struct Shared {
     addresses: Vec<String>,
     publishing: AtomicBool,
     consuming: AtomicBool,
-    /// Confirms of each publisher.
+    /// The number of confirms that each publisher has received.
     confirmed: Vec<AtomicU64>,
     delivered: AtomicU64,
     notes: Mutex<Notes>,
@@ -81,7 +81,7 @@ impl Shared {
     }
 }
 
-/// Publishers and consumers at work.
+/// The running publisher and consumer threads.
 pub(crate) struct Load {
     shared: Arc<Shared>,
     publishers: Vec<JoinHandle<Vec<Sending>>>,
@@ -234,7 +234,7 @@ pub(crate) fn cluster_with(queues: &[(&str, &str)]) -> Cluster {
     cluster
 }
 
-/// Declares queues of these types through the nodes in turn.
+/// Declares the given (name, type) queues, going round-robin over the nodes.
 #[track_caller]
 pub(crate) fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
     for (node, (queue, kind)) in queues.iter().enumerate() {

@@ -53,7 +53,7 @@ impl Book {
         Ok(answers)
     }
 
-    /// Collects acks and nacks until every publish has one or `within` elapses. `base` offsets the delivery tags.
+    /// Collects acks and nacks until every publish has one or `within` elapses.
     fn listen(&mut self, session: &mut Session, answers: &mut Answers, within: Duration) -> Result<(), End> {
         let deadline = Instant::now() + within;
         let base = answers.open.first().copied().unwrap_or(1) - (answers.confirmed + answers.nacked) as u64;

@@ -174,7 +174,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
         "{}",
         failed.log
     );
-    // Joining with the tool on the stopped node's machine needs no configuration change.
+    // Running `join_cluster` locally on the stopped node needs no configuration change.
     fs::remove_dir_all(&data).expect("it is there");
     cluster.prepare_new(NEW);
     ctl(&cluster, NEW, &["join_cluster", &seed]);

@@ -11,7 +11,7 @@ const QUEUE: &str = "starts";
 /// The misconfigured node.
 const BAD: usize = 2;
 
-/// The other nodes take a message and confirm it.
+/// Asserts that each correctly configured node still accepts and confirms a publish.
 #[track_caller]
 fn others_serve(cluster: &Cluster) {
     for node in 0..BAD {

@@ -331,7 +331,7 @@ fn all_listeners_share_the_limit_and_an_alternative_name_logs_in() {
     let told: ConnectionClose = third.expect().expect("a third connection is told");
     assert_eq!((told.code, told.text.as_str()), (530, text));
     session.close(PATIENCE).expect("a whole cluster closes");
-    // A refused connection lingers for a moment.
+    // Retry, because a refused connection briefly still counts against the connection limit.
     await_some("room again", PATIENCE, || match plain() {
         Ok(session) => session.close(PATIENCE).map_err(|end| end.to_string()),
         Err(end) => Err(end.to_string()),

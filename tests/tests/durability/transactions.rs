@@ -12,7 +12,7 @@ const QUEUE: &str = "transactions";
 const EACH: u64 = 20;
 /// One in this many transactions is rolled back.
 const ROLLED_BACK: u64 = 5;
-/// Commits that must be made in each state of the cluster.
+/// Commits that must succeed before the test moves to its next step.
 const PROGRESS: u64 = 10;
 const ROUNDS: usize = 4;
 

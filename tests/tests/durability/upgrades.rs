@@ -94,7 +94,7 @@ fn one_node_that_holds_back_holds_all_back() {
     cluster.await_healthy();
     declare(&cluster, &[(QUEUE, "quorum")]);
     let load = Load::start(&cluster, &[QUEUE], 2);
-    // Let every node propose entries as leader; the metadata leader's own proposals are covered too.
+    // Let each node lead the queue in turn. The entry version must not be raised under any leader.
     for node in 0..NODES {
         cluster
             .ctl(0, &["transfer_leadership", QUEUE, &name(node)])

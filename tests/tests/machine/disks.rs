@@ -19,7 +19,7 @@ const SIZE_MIB: u64 = 400;
 const LARGE_MIB: u64 = 2_048;
 /// The exit status of a node whose store failed.
 const STORE_FAILED: i32 = 74;
-/// Confirms that each publisher must get in each state of the cluster.
+/// Confirms that each publisher must receive before the test moves to its next step.
 const PROGRESS: u64 = 100;
 
 /// One node's disk.
@@ -295,7 +295,7 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
     end(cluster, disks);
 }
 
-/// A publisher that sends as fast as it may.
+/// A publisher that sends as fast as the broker allows.
 struct Flood {
     session: Session,
     confirmed: u64,

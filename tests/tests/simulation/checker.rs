@@ -26,7 +26,7 @@ pub(crate) struct MessageId {
 #[derive(Clone, Debug, Default)]
 struct Message {
     confirmed: bool,
-    /// Deliveries without the redelivered flag, as a message and as a dead letter.
+    /// Counts of deliveries without the redelivered flag: from the original queue, and as a dead letter.
     fresh: [u32; 2],
     deliveries: u32,
     /// Whether a client has acknowledged or discarded the message.
@@ -46,7 +46,7 @@ pub(crate) struct Violation(pub(crate) String);
 #[derive(Default)]
 pub(crate) struct Checker {
     messages: BTreeMap<MessageId, Message>,
-    /// The stream's messages by offset, as any reader has seen them, and their offsets.
+    /// The stream message that readers have seen at each offset. `offsets` is the inverse map.
     stream: BTreeMap<u64, MessageId>,
     offsets: BTreeMap<MessageId, u64>,
     /// Groups whose queue was deleted. A lagging node may recreate a group that the others have removed.

@@ -64,9 +64,10 @@ pub(crate) struct Client {
     connections: u64,
     /// Messages published over all connections.
     pub(crate) published: u64,
-    /// Held messages by delivery tag.
+    /// Unsettled deliveries by delivery tag.
     held: BTreeMap<u64, MessageId>,
-    /// The last first-delivery message number on this connection, per (queue, publisher, publisher's connection).
+    /// For the ordering check: the number of the latest message that arrived on this connection without the redelivered
+    /// flag, by (queue, publisher, publisher's connection).
     last: BTreeMap<(usize, u64, u64), u64>,
     /// The next stream offset to read.
     pub(crate) position: u64,

@@ -87,7 +87,7 @@ impl Store {
         read
     }
 
-    /// Reopens the store after a crash that `kept` unsynced write batches survived.
+    /// Reopens the store after a crash. `kept` is the number of unsynced write batches that survive.
     pub(crate) fn reopen(&self, kept: usize) {
         self.memory.crash_keeping(kept);
         self.broken.store(false, Ordering::Relaxed);

@@ -129,7 +129,8 @@ impl World {
             }
             // Lose one disk at a time: two disks may hold the only copies of an entry.
             10 => {
-                // Lose no disk while another node is permanently down, and around a forced recovery.
+                // Do not lose a disk while a node is being forgotten or a queue force-shrunk, or after the cluster's
+                // forced recovery.
                 let may = !self.has_recovered
                     && !matches!(self.task, Task::Forget(_) | Task::Shrink(..))
                     && (!self.is_only_founder(id) || self.ready_nodes().len() == self.members.len());

@@ -50,7 +50,7 @@ use super::wire::Net;
 /// Milliseconds since 1970 when the simulation begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// A queue's timer, as its actor keeps it.
+/// The timer state that a queue's actor keeps in production.
 #[derive(Default)]
 struct Alarm {
     /// When the timer fires, in simulated time.
@@ -111,7 +111,7 @@ impl Forwarded for NoOperators {
     fn answered(&self, _: NodeId, _: AdminRows) {}
 }
 
-/// One client's connection, as its actor would keep it.
+/// The server side of a client connection: the state that its actor keeps in production.
 pub(crate) struct Session {
     pub(crate) core: Connection,
     leaders: Leaders,
@@ -119,7 +119,7 @@ pub(crate) struct Session {
     directory: Arc<Directory>,
     input: BytesMut,
     outcomes: Vec<(Option<ChannelId>, oneshot::Receiver<Outcome>)>,
-    /// The client at the other end of the socket, and which of its connections; none when the socket is gone.
+    /// The client's index and connection number; `None` once the socket is closed.
     pub(crate) client: Option<(usize, u64)>,
     pub(crate) timer_us: Option<u64>,
     begun_us: u64,
@@ -318,7 +318,7 @@ impl NodeRun {
         Ok(run)
     }
 
-    /// Whether clients are let in.
+    /// Whether the node accepts client connections.
     pub(crate) fn is_ready(&self) -> bool {
         self.metadata.has_joined()
     }
@@ -407,7 +407,7 @@ impl NodeRun {
         self.directory.has_session(session)
     }
 
-    /// Queues' groups that have a replica here, as far as this node knows.
+    /// The queue groups that have a replica on this node, according to its own catalog.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         let catalog = self.view.catalog();
         let here = catalog
@@ -679,7 +679,7 @@ impl NodeRun {
             Turn::Look => {}
         }
         let mut turned = Turned::default();
-        // Whether the socket was not read when the turn began.
+        // Whether reading from the socket was paused when the turn began.
         let mut stalled = !session.core.wants_input();
         loop {
             session.outcomes_to_core();
@@ -728,7 +728,7 @@ impl NodeRun {
     }
 }
 
-/// What a connection's actor is woken by.
+/// The input that starts a turn of a connection's actor.
 pub(crate) enum Turn {
     Bytes(Bytes),
     Lost,

@@ -86,7 +86,7 @@ pub(crate) struct Options {
     pub(crate) publishers: u64,
     pub(crate) consumers: u64,
     pub(crate) getters: u64,
-    /// Messages that one publisher publishes in all.
+    /// The total number of messages per publisher.
     pub(crate) messages: u64,
     pub(crate) body_max: u64,
     /// Maximum number of unconfirmed messages per publisher.

@@ -107,7 +107,7 @@ pub(crate) struct Coverage {
     transient: u64,
     /// Messages that had to reach several queues.
     fanned_out: u64,
-    /// Messages that were allowed to reach no queue.
+    /// Messages that must not reach any queue.
     unroutable: u64,
     /// Confirmed messages whose transient queue was deleted later.
     transient_ended: u64,

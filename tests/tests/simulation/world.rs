@@ -62,9 +62,9 @@ pub(crate) enum Event {
     Snapshot(NodeId, u64, NodeId, Box<OutgoingSnapshot>),
     /// A node's process starts.
     Start(NodeId),
-    /// Bytes from a client; none: its socket is closed.
+    /// Bytes from a client; `None` means that the client closed its socket.
     FromClient(NodeId, u64, u64, Option<Bytes>),
-    /// Bytes for a client, on the connection with this number; none: the socket is closed.
+    /// Bytes for a client, on the connection with this number; `None` means that the socket was closed.
     ToClient(usize, u64, Option<Bytes>),
     /// A client performs its next action.
     Act(usize),
@@ -519,8 +519,8 @@ impl World {
             return false;
         };
         if run.catalog().is_forgotten(id, directory) {
-            // The node's clock is behind, so its new directory id counts as forgotten. The operator advances the clock
-            // and resets the directory.
+            // Directory ids come from the clock. This node's clock is behind, so its new id is in the range that was
+            // forgotten. The operator advances the clock and resets the data directory.
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.directory = 0;
                 node.skew_ms += 5_000;
@@ -789,7 +789,7 @@ impl World {
         // A queue that was declared before all nodes had joined may have two replicas.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
-        // A raised entry version shows that every node has announced itself.
+        // The entry version is only raised once every node has registered in the metadata.
         let mut runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         let is_agreed = runs.any(|run| run.catalog().version() == version::NEXT);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
@@ -849,8 +849,8 @@ impl World {
             [only] => id = only,
             _ => return,
         }
-        // Lose no node for good until all nodes have registered in the metadata. The cluster raises its log format
-        // version only then, so check that version.
+        // Do not take a node down permanently until all nodes have registered in the metadata. The cluster raises its
+        // entry version only then, so check that version.
         let have_agreed = |id: &NodeId| self.catalog_of(*id).version() == version::NEXT;
         if !self.ready_nodes().iter().any(have_agreed) {
             return;

@@ -19,7 +19,7 @@ pub const SHARE_MIN: usize = 4096;
 /// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in a burst is freed.
 const KEEP_MAX: usize = 64 * 1024;
 
-/// Where encoders put bytes.
+/// A destination for encoded bytes.
 pub trait Sink {
     /// A buffer to append to.
     fn buffer(&mut self) -> &mut BytesMut;

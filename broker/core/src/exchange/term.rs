@@ -2,7 +2,7 @@
 
 use crate::model::{ShortStr, Value};
 
-/// Formats a value for a message that puts quotes around it: strings appear without Erlang notation.
+/// Formats a value for an error text that puts its own quotes around it: strings appear without Erlang notation.
 pub(crate) fn text(value: &Value) -> String {
     match value {
         Value::LongStr(text) | Value::ByteArray(text) => String::from_utf8_lossy(text).into_owned(),

@@ -10,15 +10,15 @@ use std::cell::Cell;
 /// needs so many steps, whatever the patterns.
 const STEPS_MAX: u32 = 100_000;
 
-/// When a connection or queue has taken this many steps, it stops routing messages and lets others have their turn.
+/// After this many routing steps, a connection or queue stops routing messages and yields to other actors.
 pub const TURN_STEPS_MAX: u32 = 100_000;
 
 /// Copying this many targets takes as long as one step.
 const TARGETS_PER_STEP: usize = 8;
 
-/// A message is refused if its routing takes more comparisons than this, with arguments of header bindings or terms of
-/// selectors. The limit is higher than [`STEPS_MAX`], because each message is compared with all such bindings of its
-/// exchange.
+/// A message is refused if its routing takes more comparisons than this. Each argument of a headers binding and each
+/// term of a selector counts. The limit is higher than [`STEPS_MAX`], because each message is compared with all such
+/// bindings of its exchange.
 const COMPARISONS_MAX: u32 = 1_000_000;
 
 /// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.

@@ -80,7 +80,8 @@ pub enum Change {
         directory: u64,
         /// The highest entry version that the node supports.
         version: u16,
-        /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
+        /// This incarnation's sessions with numbers below this one have ended: the node was marked down while they were
+        /// open.
         sessions_from: u64,
     },
     /// Raises the entry version that leaders may use. `nodes` lists the incarnations known to support it. Refused
@@ -104,7 +105,7 @@ pub enum Change {
     /// Forced recovery after quorum loss: the cluster continues with the survivors' data and forgets all other nodes.
     ForceRecovery {
         survivors: Vec<NodeId>,
-        /// The other nodes' data directories are forgotten up to this id, inclusive.
+        /// The other nodes' data directories with ids up to and including this one are banned from the cluster.
         until: u64,
         /// The new cluster id.
         cluster_id: String,

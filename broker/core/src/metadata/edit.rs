@@ -307,7 +307,7 @@ impl Edit<'_> {
         Some(queue)
     }
 
-    /// Has the queue's replicas skip these entries of their log.
+    /// Sets the log entries that the queue's replicas must skip instead of applying.
     pub(super) fn skip_entries(&mut self, known: &Queue, skipped_entries: Vec<u64>) {
         let queue = self.replace_queue(Queue {
             skipped_entries,

@@ -225,7 +225,7 @@ impl Queue {
         }
     }
 
-    /// Whether all replicas were lost for good, with all that the queue held.
+    /// Whether all replicas, and so all of the queue's messages, were lost permanently.
     pub fn is_lost(&self) -> bool {
         self.recovery_epoch() > 0 && self.founders().is_empty()
     }
@@ -259,7 +259,7 @@ impl Queue {
         self.home().is_some()
     }
 
-    /// Whether `session` may use the queue at all; 405 for anybody but an exclusive queue's owner.
+    /// Checks that `session` may use the queue. An exclusive queue refuses all sessions but its owner (405).
     pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
         match self.exclusive_owner {
             Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
@@ -353,7 +353,7 @@ impl Exchange {
         self.routes.store(matcher);
     }
 
-    /// The group that holds messages for the exchange, if it keeps any.
+    /// The group of the exchange's hidden queue, if its type has one.
     pub fn own_group(&self) -> Option<GroupId> {
         self.kind.keeps_messages().then_some(self.id)
     }
@@ -448,7 +448,8 @@ pub struct User {
     /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
-    /// Rights outside AMQP: `administrator`, `monitoring`, `impersonator`, ...
+    /// The user's tags, such as `administrator`, `monitoring` or `impersonator`. They grant rights beyond the per-vhost
+    /// permissions.
     pub tags: Vec<String>,
     pub limits: Limits,
 }
@@ -484,14 +485,14 @@ pub struct Node {
     pub draining: bool,
     /// The id of its data directory, which is the first incarnation that used it; 0: unknown.
     pub directory: u64,
-    /// Groups with lower ids predate the node's data directory. If the node has no data for one, it may have lost its
-    /// log.
+    /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
+    /// may have lost that group's log.
     pub first_group: GroupId,
     /// The id of the command that added the node; 0 for a founder of the cluster.
     pub joined: u64,
     /// The highest entry version that the node supports.
     pub version: u16,
-    /// This incarnation's sessions with lower numbers have ended.
+    /// This incarnation's sessions with numbers below this one have ended.
     pub sessions_from: u64,
 }
 
@@ -499,7 +500,7 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgotten {
     pub name: String,
-    /// Data directories with ids up to this one are forgotten. The node may rejoin with a newer one.
+    /// The node's data directories with ids up to this one are banned. The node may rejoin with a newer directory.
     pub until: u64,
     /// The id of the command that removed the node.
     pub at: u64,

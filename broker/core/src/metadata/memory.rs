@@ -58,7 +58,8 @@ pub struct TopologyMemory {
 }
 
 impl Catalog {
-    /// The estimated memory of what was declared. Predeclared exchanges do not count.
+    /// The estimated memory use of the declared queues, exchanges and bindings, in `vhost` and in total. Predeclared
+    /// exchanges do not count.
     pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
         TopologyMemory {
             vhost: self.vhosts.get(vhost).map_or(0, |space| space.memory),

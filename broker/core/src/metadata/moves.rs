@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! PlaceQueue ─▶ replicas: old and new nodes, wanted: the new ones ─▶ the queue's leader changes its group's members
-//!            QueueMoved ◀── it consists of the wanted ones ◀──┘
-//!                └─▶ replicas: the new nodes; the others delete what they have
+//!            QueueMoved ◀── members are the wanted nodes ◀────┘
+//!                └─▶ replicas: the new nodes; the other nodes delete their replicas
 //! ```
 //!
 //! Each change of the target replicas has a placement epoch, so that the completion of an earlier move is not mistaken

@@ -26,7 +26,7 @@ use super::{Effect, moves};
 /// The maximum number of survivors in a forced recovery. With two, the one with the more recent log wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
-/// Forced recoveries are counted from this bit of an epoch upwards. Ordinary membership changes use the lower bits.
+/// The bits of an epoch from this one upwards count forced recoveries. Ordinary membership changes use the lower bits.
 const COUNT_BIT: u32 = 56;
 
 /// The epoch of the metadata group's forced recovery number `count`.

@@ -70,7 +70,7 @@ impl Permission {
         }
     }
 
-    /// Whether every text is a regular expression. Called before a change is proposed.
+    /// Checks that all three regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
         for expression in [&self.configure, &self.write, &self.read] {
             if expression.pattern.is_none() {
@@ -136,7 +136,7 @@ impl TopicPermission {
         }
     }
 
-    /// Whether both texts are regular expressions. Called before a change is proposed.
+    /// Checks that both regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
         for topic in [&self.write, &self.read] {
             if topic.filled.pattern.is_none() {
@@ -168,7 +168,7 @@ impl TopicPermission {
 pub struct TopicPermissions(pub(super) BTreeMap<ExchangeName, TopicPermission>);
 
 impl TopicPermissions {
-    /// Whether the topic exchange may be published to, or bound to, with that key.
+    /// Whether the user may publish or bind to the topic exchange with this routing key.
     pub fn allows(&self, access: Access, exchange: &str, routing_key: &str) -> bool {
         let permission = self.0.get(exchange);
         permission.is_none_or(|permission| permission.allows(access, routing_key))

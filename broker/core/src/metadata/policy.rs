@@ -26,7 +26,7 @@ pub(super) mod checks;
 
 pub use self::checks::{check_definition, is_operator_key, is_without_effect};
 
-/// The keys and values of a policy, as JSON has them.
+/// The keys and values of a policy, as a JSON object.
 pub type Definition = Map<String, Value>;
 
 /// The kinds of objects that a policy applies to.

@@ -6,18 +6,18 @@ use super::arguments::Kind;
 use super::facts::{Destination, Resource};
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 
-/// What kind of refusal it is. Each protocol has its own codes for these.
+/// The category of a refusal. Each protocol maps it to its own error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     /// The user lacks the permission, or the operation is forbidden for all users.
     AccessRefused,
-    /// Something that was named does not exist.
+    /// The request names an object that does not exist.
     NotFound,
     /// The resource belongs to another session.
     Locked,
-    /// The request contradicts what exists, or itself.
+    /// The request conflicts with the current state, or is invalid in itself.
     PreconditionFailed,
-    /// The virtual host does not exist, or a limit of the whole connection is reached.
+    /// The virtual host does not exist or the user has no access to it, or a connection or channel limit is reached.
     NotAllowed,
     /// The broker, or this type of queue, has no such feature.
     NotSupported,
@@ -98,10 +98,10 @@ pub enum Refusal {
     InvalidProperty { property: &'static str, resource: Resource },
     #[error("Cannot declare a server-named queue for type {}", .0.module())]
     ServerNamed(Kind),
-    /// The exchange's type does not take such arguments.
+    /// The exchange's arguments are not valid for its type.
     #[error("{0}")]
     InvalidExchange(String),
-    /// The exchange's type does not take such a routing key or such arguments.
+    /// The binding's routing key or arguments are not valid for the exchange's type.
     #[error("{0}")]
     InvalidBinding(String),
     #[error("invalid regular expression '{0}'")]
@@ -110,7 +110,7 @@ pub enum Refusal {
     InvalidPolicy(String),
     #[error("Validation failed\n\n{0}")]
     InvalidLimit(String),
-    /// There is no policy, or no other parameter, of that name.
+    /// The named policy or runtime parameter does not exist.
     #[error("Parameter does not exist")]
     NoParameter,
     #[error("cannot declare queue '{queue}': queue limit in vhost '{vhost}' ({max}) is reached")]
@@ -181,7 +181,7 @@ fn and_more(more: usize) -> String {
 }
 
 impl Refusal {
-    /// What kind of refusal it is.
+    /// The category of this refusal.
     pub fn reason(&self) -> Reason {
         match self {
             Self::NoExchange(_) | Self::NoQueue(_) | Self::NoUser(_) | Self::NoParameter => Reason::NotFound,

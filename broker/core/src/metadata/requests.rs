@@ -13,7 +13,8 @@ use warren_proto::NodeId;
 use super::change::Request;
 use super::refusal::{Reason, Refusal};
 
-/// How many numbers above a gap are remembered. Beyond that, the missing requests are never performed.
+/// How many applied request numbers above a gap are remembered. If there are more, the requests in the gap are skipped
+/// and never performed.
 const AHEAD_MAX: usize = 1 << 16;
 /// How many refusals are remembered for each node.
 pub(super) const REFUSED_MAX: usize = 256;

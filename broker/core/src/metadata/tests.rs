@@ -127,7 +127,7 @@ impl Node {
         }
     }
 
-    /// Another node with the same state that was restored instead of applying every entry.
+    /// A second node with the same state, restored from a snapshot instead of applying every entry.
     fn restored(&self) -> Self {
         let mut machine = MetadataMachine::new();
         machine

@@ -39,7 +39,7 @@ pub enum Unroutable {
 /// Routing searches its visited exchanges linearly while there are fewer than this, then uses a hash set.
 const FEW_EXCHANGES: usize = 16;
 
-/// The latest published [`Catalog`]. Clones are handles on the same one; any thread may read at any time.
+/// A handle to the latest published [`Catalog`]. Clones see the same catalog; any thread may read at any time.
 #[derive(Clone, Default)]
 pub struct View {
     catalog: Arc<ArcSwap<Catalog>>,
@@ -316,7 +316,7 @@ impl Catalog {
         self.permissions.get(&(UserName::from(user), VhostName::from(vhost)))
     }
 
-    /// What `user` may do with topic exchanges of `vhost`; everything if `None`.
+    /// The topic permissions of `user` in `vhost`; `None` means no restrictions.
     pub fn topic_permissions(&self, user: &str, vhost: &str) -> Option<&Arc<TopicPermissions>> {
         if self.topics.is_empty() {
             return None;
@@ -336,19 +336,19 @@ impl Catalog {
         self.groups.get(&group)
     }
 
-    /// The queue, or the 404 that a client gets.
+    /// Returns the queue, or a not-found refusal (404) for the client.
     pub fn expect_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>, Refusal> {
         self.queue(vhost, name)
             .ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
     }
 
-    /// The exchange, or the 404 that a client gets.
+    /// Returns the exchange, or a not-found refusal (404) for the client.
     pub fn expect_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>, Refusal> {
         self.exchange(vhost, name)
             .ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
     }
 
-    /// The distinct queues that a message gets to, by all its routing keys (the publish's own, CC and BCC).
+    /// The distinct queues that a message is routed to, using all its routing keys (its own, CC and BCC).
     ///
     /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay`]) replaces all its targets. A
     /// recent-history exchange's hidden queue ([`Queue::is_history`]) gets the message in addition to the targets.
@@ -470,7 +470,7 @@ impl Catalog {
             .map(|((user, vhost), permissions)| (user, vhost, permissions))
     }
 
-    /// A parameter of the whole cluster.
+    /// The value of a global runtime parameter.
     pub fn global_parameter(&self, name: &str) -> Option<serde_json::Value> {
         let key = (VhostName::from(""), String::new(), name.to_owned());
         serde_json::from_str(self.parameters.get(&key)?).ok()
@@ -497,7 +497,7 @@ impl Catalog {
             .filter(move |policy| policy.set.operator == operator)
     }
 
-    /// The policies that a queue of that type and name has, or would have.
+    /// The policies that apply to a queue with this type and name, whether or not the queue exists.
     pub fn policies_of_queue(&self, vhost: &str, kind: Kind, name: &str) -> EffectivePolicies {
         let space = self.vhosts.get(vhost);
         space.map_or_else(EffectivePolicies::default, |space| space.policies_of_queue(kind, name))
@@ -541,12 +541,12 @@ impl Catalog {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
-    /// How many replicas and leaders of queues have been given to a node.
+    /// The number of queue replicas and preferred leaders that are placed on a node.
     pub fn load(&self, node: NodeId) -> Load {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
-    /// Every exchange of a vhost by name, the default exchange included; none if there is no such vhost.
+    /// All exchanges of a vhost, sorted by name, including the default exchange. Empty if the vhost does not exist.
     pub fn exchanges(&self, vhost: &str) -> impl Iterator<Item = &Arc<Exchange>> {
         self.vhosts
             .get(vhost)
@@ -554,7 +554,7 @@ impl Catalog {
             .flat_map(|space| space.exchanges.values())
     }
 
-    /// Every queue of a vhost by name.
+    /// All queues of a vhost, sorted by name.
     pub fn queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
         self.vhosts
             .get(vhost)
@@ -572,12 +572,12 @@ impl Catalog {
         self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
     }
 
-    /// Every queue of the cluster by group.
+    /// All queues of the cluster, sorted by group id.
     pub fn all_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
         self.groups.values()
     }
 
-    /// Every binding of a vhost by source, without those that the default exchange has with every queue.
+    /// All bindings of a vhost, sorted by source. Excludes the default exchange's implicit binding to every queue.
     pub fn bindings(&self, vhost: &str) -> impl Iterator<Item = &Arc<Binding>> {
         self.vhosts
             .get(vhost)
@@ -585,7 +585,7 @@ impl Catalog {
             .flat_map(|space| space.bindings.values())
     }
 
-    /// The bindings that lead out of an exchange.
+    /// The bindings whose source is this exchange.
     pub fn bindings_from(&self, vhost: &str, source: &str) -> impl Iterator<Item = &Arc<Binding>> {
         let source = ExchangeName::from(source);
         self.vhosts
@@ -594,7 +594,7 @@ impl Catalog {
             .flat_map(move |space| space.outgoing(&source))
     }
 
-    /// The bindings that lead to a queue or an exchange.
+    /// The bindings whose destination is this queue or exchange.
     pub fn bindings_to(&self, vhost: &str, destination: &Destination) -> impl Iterator<Item = &Arc<Binding>> {
         self.vhosts
             .get(vhost)

@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
         if self.is_at_end() { Ok(()) } else { Err(Error::Trailing) }
     }
 
-    /// Takes the next `len` bytes and returns where they start.
+    /// Skips the next `len` bytes and returns the offset at which they start.
     #[inline]
     pub(crate) fn skip(&mut self, len: usize) -> Result<usize, Error> {
         self.bit = 0;
@@ -156,7 +156,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A reader confined to the part that follows a four-octet length; `self` moves past it.
+    /// Reads a four-octet length and returns a reader for that many following bytes. `self` skips these bytes.
     pub(crate) fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let at = self.skip(len)?;

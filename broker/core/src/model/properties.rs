@@ -172,7 +172,7 @@ pub struct Properties {
 }
 
 impl Properties {
-    /// Decodes flags and values, which must be all of `bytes`.
+    /// Decodes the property flags and values. Trailing bytes are an error.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut properties = Self::default();
         walk(bytes, |flag, at| {
@@ -245,7 +245,7 @@ impl Properties {
         out[start..start + 2].copy_from_slice(&flags.to_be_bytes());
     }
 
-    /// Flags and values as bytes, as queues store them.
+    /// Encodes the property flags and values, in the form that queues store.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::new();
         self.encode(&mut out);

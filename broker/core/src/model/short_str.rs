@@ -1,4 +1,4 @@
-//! Short strings: UTF-8 of at most 255 bytes, a slice of whatever buffer they came in.
+//! Short strings: UTF-8 of at most 255 bytes, stored as a slice of the buffer that they were read from.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -14,7 +14,7 @@ pub const LEN_MAX: usize = 255;
 
 /// Valid UTF-8 of at most [`LEN_MAX`] bytes; a clone shares the bytes.
 ///
-/// Reading it as `str` walks the bytes once more (safe Rust has no way to remember that they were checked), so code
+/// Reading it as `str` validates the UTF-8 again (safe Rust has no way to remember that it was checked), so code
 /// that runs per message compares and copies [`ShortStr::as_bytes`].
 #[derive(Clone, Default)]
 pub struct ShortStr(Bytes);
@@ -55,7 +55,7 @@ impl ShortStr {
 
     #[inline]
     pub fn as_str(&self) -> &str {
-        // Every constructor has checked the bytes, so the default is never taken.
+        // Every constructor has validated the UTF-8, so the conversion cannot fail.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 

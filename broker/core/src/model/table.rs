@@ -117,7 +117,7 @@ impl Table {
         });
     }
 
-    /// The table as bytes, its length included.
+    /// Encodes the table, including its length prefix.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::new();
         self.encode(&mut out);
@@ -160,7 +160,7 @@ impl Table {
         self.0.len()
     }
 
-    /// The number of its values, including nested ones.
+    /// The number of values in the table, including nested ones.
     pub fn count_values(&self) -> usize {
         self.0.iter().map(|(_, value)| value.count()).sum()
     }
@@ -435,7 +435,7 @@ impl PartialOrd for Table {
     }
 }
 
-/// Some total order that agrees with equality, for use as a key.
+/// An arbitrary total order that is consistent with equality, so that tables can be map keys.
 impl Ord for Table {
     fn cmp(&self, other: &Self) -> Ordering {
         self.sorted().cmp(&other.sorted())

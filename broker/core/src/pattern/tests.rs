@@ -54,7 +54,7 @@ fn a_hostile_name_costs_bounded_time_and_is_refused() {
         let compiled = Pattern::new(pattern).expect("legal");
         let began = Instant::now();
         assert!(!compiled.matches(&hostile), "{pattern}");
-        // Without the limits, the match would practically never end. It usually takes far less than this.
+        // Without the limits, the match would practically never end. With them, it usually takes far less than 2 s.
         assert!(began.elapsed() < Duration::from_secs(2), "{pattern}");
     }
 }

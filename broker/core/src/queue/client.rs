@@ -31,11 +31,11 @@ use self::stream::StreamReader;
 use super::machine::REFUSED_WINDOW;
 use crate::message::may_have_deduplication_key;
 
-/// The number of batches that can be sent before an answer arrives.
+/// The maximum number of batches in flight: sent to the queue and not answered yet.
 const SENT_BATCHES_MAX: usize = 128;
-/// The size of all batches that can be sent before an answer arrives. A single larger batch is still sent.
+/// The maximum total size of the batches in flight. A single larger batch is still sent.
 const SENT_BYTES_MAX: usize = 4 << 20;
-/// A batch is completed at this size. Many batches fit in one log entry, and the queue can put other sessions' batches
+/// A batch is sealed at this size. Many batches fit in one log entry, and the queue can put other sessions' batches
 /// between them.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The highest number of commands in a batch.
@@ -44,7 +44,7 @@ const BATCH_COMMANDS_MAX: u32 = 256;
 const SILENCE_MS: u64 = 1_000;
 /// While deliveries keep arriving, an answer may be delayed behind them, so the client waits longer, up to this time.
 const ARRIVING_MS: u64 = 5_000;
-/// The shortest time between two requests to send something again.
+/// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
 const REPEAT_MS: u64 = 250;
 /// If the queue's events have shown no progress for this long, a batch was lost and must be sent again.
 const STUCK_MS: u64 = 100;
@@ -99,7 +99,7 @@ pub enum Notice {
     Confirmed(ChannelId, NumberRange),
     /// The queue has refused these publishes, or it has not answered in time.
     Refused(ChannelId, NumberRange),
-    /// The queue has ended, and may not have had these publishes.
+    /// The queue was deleted, and may not have stored these publishes.
     Lost(ChannelId, NumberRange),
     /// The reply to a request.
     Answer(ChannelId, Asked, Reply),
@@ -111,9 +111,9 @@ pub enum Notice {
     TimedOut(ChannelId, Asked),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
-    /// More messages are ready for a consumer than its allowance lets through.
+    /// This consumer has used up its allowance, and the queue has more messages ready for it.
     MoreWaits(u32),
-    /// The leader's log lacks the next entry for a consumer of a stream.
+    /// This stream consumer cannot continue, because its next entry is missing from the leader's log.
     ReaderLost(u32),
     /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
     Forgotten,
@@ -343,7 +343,7 @@ impl QueueClient {
         true
     }
 
-    /// Requests a confirm for all settlements so far, under this confirm number, as if they were a publish.
+    /// Requests a confirm with this confirm number once the queue has applied all settlements so far, as for a publish.
     pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
         let (channel, tag) = confirm;
@@ -741,7 +741,7 @@ impl QueueClient {
         self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
     }
 
-    /// Handles events without anything new: the queue has received a batch twice, or one is missing.
+    /// Handles events that report no newly applied commands: the queue has received a batch twice, or has missed one.
     fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<Notice>) {
         if self.unapplied.is_empty() {
             return;
@@ -811,7 +811,8 @@ impl QueueClient {
         }
     }
 
-    /// Answers the requests for allowances whose consumers have received all deliveries from before the change.
+    /// Reports the reply to each allowance change once its consumer has received all deliveries that preceded the
+    /// change.
     fn answer_allowed(&mut self, out: &mut Vec<Notice>) {
         let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
             let Asked::Allow(consumer) = request.asked else {

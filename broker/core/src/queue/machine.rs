@@ -280,7 +280,7 @@ pub struct QueueMachine {
     session_slots: BTreeMap<SessionId, u32>,
     consumers: Consumers,
     live_entries: LiveEntries,
-    /// The sessions that ended last, oldest first.
+    /// The most recently ended sessions, oldest first.
     ended_sessions: VecDeque<SessionId>,
     attribute_index: AttributeIndex,
     dead_letters: DeadLetters,

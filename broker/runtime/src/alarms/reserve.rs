@@ -24,8 +24,8 @@ const BYTES_MAX: u64 = 128 << 20;
 const PART: u64 = 16;
 /// A node does not start with less free space than this.
 const START_BYTES_MIN: u64 = 8 << 20;
-/// After the node has failed for lack of space, its next start needs this much more than was free then, but never more
-/// than [`ENOUGH_BYTES`].
+/// After the node has failed on a full disk, its next start waits until the free space has grown by this many bytes, or
+/// has reached [`ENOUGH_BYTES`].
 const RETRY_BYTES: u64 = 16 << 20;
 const ENOUGH_BYTES: u64 = 256 << 20;
 /// The interval for polling the free space.

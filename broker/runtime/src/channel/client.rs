@@ -56,7 +56,8 @@ pub(crate) struct Client {
     pub(crate) transaction_bytes: usize,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
-    /// The body size of the largest message that has begun in this turn, if it is large enough to need admission.
+    /// The largest body size that a content header announced in this turn, if it exceeds `LARGE_MESSAGE_BYTES`. The
+    /// connection's back-pressure takes it into account at the end of the turn.
     pub(crate) large_message: Option<usize>,
     /// The resource alarms in the cluster.
     pub(crate) alarms: ActiveAlarms,
@@ -135,7 +136,7 @@ impl Client {
     }
 }
 
-/// Maps the session's refusals to AMQP reply codes. No other code does.
+/// The only place that maps the session's refusals to AMQP reply codes.
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.reason {

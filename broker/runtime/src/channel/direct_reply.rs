@@ -129,7 +129,8 @@ impl Channel {
         self.proceed(client, Progress::Done(answer), Reply::unless(no_wait));
     }
 
-    /// The requester's node has said whether the requester still exists. No answer counts as no.
+    /// Answers the waiting queue.declare once the requester's node has reported whether the requester still exists.
+    /// After a timeout, `exists` is false.
     pub(crate) fn on_pseudo_queue_found(&mut self, client: &mut Client, name: &str, exists: bool) -> Result<(), Fault> {
         match self.waiting.take() {
             Some(Waiting::PseudoQueue { queue, no_wait }) if *queue == *name => {

@@ -54,7 +54,8 @@ impl Channel {
         self.schedule_rebalance(client);
     }
 
-    /// Ends the wait for the consumer's queue to apply an allowance: it has done so, was deleted or has not answered.
+    /// Stops waiting for the consumer's queue to apply an allowance. Called when the queue has applied it, was deleted
+    /// or did not answer in time.
     pub(super) fn on_allowance_applied(&mut self, client: &mut Client, consumer: u32) {
         self.window.on_applied(consumer);
         self.schedule_rebalance(client);
@@ -95,7 +96,8 @@ impl Channel {
         client.session.ask(group, self.id, Asked::Allow(consumer), &allow);
     }
 
-    /// Answers basic.qos once no queue applies a higher limit any more. Returns whether it did.
+    /// Sends basic.qos-ok if the channel waits to do so and all queues have applied their lowered allowances. Returns
+    /// whether it was sent.
     pub(crate) fn finish_qos(&mut self, client: &mut Client) -> bool {
         if self.window.is_lowering() || !matches!(self.waiting, Some(Waiting::Prefetch)) {
             return false;

@@ -9,7 +9,7 @@ use super::Channel;
 use super::client::Client;
 use crate::session::{Answer, Operation, Progress, Refusal};
 
-/// What a channel waits for. It is one thing at a time.
+/// What a channel waits for. A channel waits for at most one thing at a time.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     /// The answer of a queue or of the metadata group to a request.
@@ -18,8 +18,7 @@ pub(crate) enum Waiting {
     Prefetch,
     /// Another node has to say whether a requester of direct replies still exists.
     PseudoQueue { queue: QueueName, no_wait: bool },
-    /// The other nodes have to say how many channels they count for the user, because there is a limit. For
-    /// channel.open.
+    /// channel.open waits for the user's channel counts from the other nodes, to enforce the user's channel limit.
     ChannelCount,
 }
 

@@ -151,7 +151,8 @@ impl Window {
         }
     }
 
-    /// Ends the wait for the consumer's queue to apply an allowance: it has done so, was deleted or has not answered.
+    /// Stops waiting for the consumer's queue to apply an allowance. Called when the queue has applied it, was deleted
+    /// or did not answer in time.
     pub(super) fn on_applied(&mut self, id: u32) {
         let Some(share) = self.shares.get_mut(&id) else { return };
         share.unanswered = share.unanswered.saturating_sub(1);
@@ -241,8 +242,8 @@ impl Window {
             .collect();
         // The consumer that has waited longest for a message comes first.
         waiting.sort_unstable();
-        // First everybody gets a fair share. Beyond that an allowance is doubled each time, since most consumers need
-        // little.
+        // The first pass gives each consumer with a backlog its fair share. The second pass at most doubles an
+        // allowance, since most consumers need little.
         let wanted = |share: &Share| share.allowance.saturating_mul(2).max(fair_share).max(1).min(capacity);
         let mut unreserved = self.unreserved();
         for is_first_round in [true, false] {

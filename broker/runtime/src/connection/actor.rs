@@ -204,7 +204,7 @@ impl ConnectionActor {
         }
     }
 
-    /// Calls `act`. If it panics, this connection ends, and nothing else.
+    /// Calls `act`. A panic in it ends only this connection.
     fn contained(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>)) {
         if let Err(panic) = contain(|| act(self, context)) {
             self.crashed(&panic, context);

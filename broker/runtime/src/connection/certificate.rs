@@ -18,7 +18,7 @@ const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 pub struct Certificate {
     /// The distinguished name as RFC 4514 writes it: `CN=orders,O=Example`.
     pub subject: String,
-    /// The distinguished name of its issuer.
+    /// The distinguished name of the certificate's issuer.
     pub issuer: String,
     /// The validity period, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub validity: String,

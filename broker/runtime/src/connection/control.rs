@@ -13,7 +13,7 @@ use crate::directory::Deleted;
 use crate::session::limits::TABLE_VALUES_MAX;
 use crate::session::opening;
 
-/// Class and method id of connection.open, for a fault that is found after it was handled.
+/// Class and method id of connection.open, for reporting a fault that is detected after the method was handled.
 const OPEN: (u16, u16) = (10, 40);
 
 impl Connection {
@@ -276,7 +276,7 @@ impl Connection {
         }
     }
 
-    /// Closes the channel or the connection because of a fault. All faults end here.
+    /// Closes the channel or the connection because of a fault. Every fault goes through this function.
     pub(super) fn fault(&mut self, number: u16, fault: Fault) {
         if number != 0 && !fault.code.is_hard() {
             if let Some(channel) = self.channels.get_mut(&number) {

@@ -51,7 +51,7 @@ impl Connection {
         }
     }
 
-    /// Passes on the messages that were held back until the client had settled earlier ones.
+    /// Sends the client the deliveries that were held back until it had settled earlier ones.
     pub(super) fn deliver_held(&mut self) {
         let mut position = 0;
         while let Some(delivery) = self.client.session.queues.next_held(&mut position) {

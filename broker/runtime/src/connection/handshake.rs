@@ -126,7 +126,8 @@ impl Identity {
         catalog.login_attempt(peer, &self.user, password)
     }
 
-    /// Lets the client in. Returns the user and the SASL mechanism. `is_proven`: the password is right, or none is needed.
+    /// Decides whether the client may log in. Returns the user and the SASL mechanism. `is_proven` says whether the
+    /// password was correct or none was needed.
     pub(super) fn admit(
         &self,
         is_proven: bool,

@@ -22,7 +22,7 @@ pub(super) struct Gate {
     state: Cell<State>,
     /// The connection has unfinished work, so it needs a turn even if the socket has no input.
     has_work: Cell<bool>,
-    /// The connection's last turn has read a lot.
+    /// The connection read so much in its last turn that it must wait in line with the other busy connections.
     is_busy: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }

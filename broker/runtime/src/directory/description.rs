@@ -29,7 +29,7 @@ pub struct Description {
     pub is_pair: bool,
     /// The epoch of the group's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
-    /// Voters that could lead at once, as the leader sees them.
+    /// The voters that have caught up and could take over leadership at once, in the leader's view.
     pub caught_up_voters: Vec<NodeId>,
     /// The statistics of the queue's state machine.
     pub stats: Stats,
@@ -48,7 +48,7 @@ pub struct Description {
 /// Why a replica has crashed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Crash {
-    /// The panic's message and place.
+    /// The panic's message and source location.
     pub reason: String,
     /// The log entry on which it crashed; `None` if it did not crash while it applied an entry.
     pub entry: Option<u64>,

@@ -77,8 +77,8 @@ pub enum Inbound {
     /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
     /// this node must honour. The listener is notified when the deletion is on disk.
     Retire(Arc<dyn Persisted>),
-    /// Everything that a crashed replica had submitted to the log is written, so the replica can be opened again. The
-    /// number identifies the request for this notification.
+    /// Restart a crashed replica: all log writes that it had submitted are now complete. The number identifies the
+    /// restart request, so that a stale notification is ignored.
     Restart(u64),
     /// An operator wants a crashed replica to start again.
     Resume,
@@ -93,7 +93,7 @@ pub enum Inbound {
     Browse {
         /// The position in the queue at which browsing begins.
         from: BrowseFrom,
-        /// Receives one part of the messages.
+        /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
     /// Sample arriving messages for the live tail. Only the leader answers.

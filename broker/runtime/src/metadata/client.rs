@@ -28,7 +28,7 @@ pub struct Submit {
     pub answer: Option<oneshot::Sender<Outcome>>,
 }
 
-/// A handle on this node's replica of the metadata. Clones are the same handle.
+/// A handle to this node's replica of the metadata. Clones refer to the same replica.
 #[derive(Clone)]
 pub struct MetadataClient {
     view: View,
@@ -94,7 +94,7 @@ impl MetadataClient {
         });
     }
 
-    /// The queue has ended: takes it out of the metadata.
+    /// Submits the deletion of a queue from the metadata, after its state machine has ended.
     pub fn remove_queue(&self, group: GroupId) {
         self.submit_later(Change::DeleteQueue { group });
     }

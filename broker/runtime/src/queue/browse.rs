@@ -1,4 +1,5 @@
-//! Reads messages for an operator who looks at them, a small part at a time: the queue's own work goes on between two parts.
+//! Reads messages for an operator who browses a queue. It reads one small part at a time, so that the queue can do its
+//! normal work in between.
 
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 

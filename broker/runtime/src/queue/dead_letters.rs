@@ -90,7 +90,7 @@ struct PublisherSession {
     /// Dead letters that the state machine can remove.
     delivered: Vec<u64>,
     notices: Vec<Notice>,
-    /// Whether a target has ended this session, because it counted this node as dead.
+    /// Whether this session was ended because this node was marked down. A new session must then replace it.
     is_lost: bool,
 }
 
@@ -351,7 +351,7 @@ impl DeadLetterPublisher {
             }
             // The dead-letter session belongs to no user, so it ignores deletions of users and vhosts.
             SessionEvent::Deleted(_) => {}
-            // The cluster has counted this node as dead and ended its sessions.
+            // The cluster has marked this node as down and ended its sessions.
             SessionEvent::Close { .. } => session.is_lost = true,
             // Only sessions with channels get direct replies.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}

@@ -42,7 +42,7 @@ pub(super) struct Outbox {
     leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their links were full.
     uninformed: BTreeSet<NodeId>,
-    /// Whether the queue has ended and the metadata still contains it.
+    /// Whether the queue's state machine has ended and [`Outbox::take_queue_ended`] has not reported that yet.
     has_ended: bool,
     /// The number of deliveries to consumers of a stream since this replica started.
     stream_deliveries: u64,
@@ -218,8 +218,8 @@ impl Outbox {
                     bytes += message.len();
                     self.add_to_buffer(session, next.effect, next.term, message);
                 }
-                // Sends from time to time, so that a link that is full again stops the loop before it has read too many
-                // messages.
+                // Flush regularly, so that the loop stops reading messages from the log soon after the link is full
+                // again.
                 if bytes > EVENTS_BYTES_MAX {
                     bytes = 0;
                     self.send_to_node(node);

@@ -163,7 +163,8 @@ impl PendingBatches {
         }
     }
 
-    /// Whether the batch repeats a large one that waits here, or in an entry after `applied`.
+    /// Whether the batch is a resend of a large batch that is still pending, or was proposed in an entry after index
+    /// `applied`.
     pub(super) fn is_large_duplicate(&mut self, batch: &[u8], applied: u64) -> bool {
         let Some(id) = id_if_large(batch) else { return false };
         self.large

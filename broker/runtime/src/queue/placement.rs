@@ -18,7 +18,8 @@ const REQUESTED_SPREAD_MS: u64 = 300;
 const ASK_INTERVAL_MS: u64 = 200;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
-/// A node with clock skew keeps leading a queue if leadership returns within this time after it was transferred away.
+/// If leadership returns to a node within this time after the node transferred it away because of clock skew, the node
+/// keeps it.
 const HANDED_BACK_MS: u64 = 60_000;
 
 /// A voter of the group, as its leader sees it.
@@ -92,7 +93,7 @@ impl PlacementPlan {
         self.needs_reconfiguration
     }
 
-    /// Must be called when the group has the decided members.
+    /// Must be called once the group's members match the decided placement.
     pub(super) fn reconfigured(&mut self) {
         self.needs_reconfiguration = false;
         self.ask_ms = None;
@@ -135,8 +136,8 @@ impl PlacementPlan {
         missing
     }
 
-    /// The node to transfer leadership to, if it is time for that. If this node hands its queues over, any other
-    /// replica can take over, else only the preferred leader.
+    /// The node to transfer leadership to, if a transfer is due. If this node is draining, any other replica can take
+    /// over; otherwise only the preferred leader can.
     pub(super) fn transfer_target(
         &mut self,
         queue: &Queue,

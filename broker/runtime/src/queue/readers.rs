@@ -57,14 +57,15 @@ struct Reader {
     next: u64,
     /// The number of the last delivery that the session has room for.
     delivery_max: u64,
-    /// Total size of all deliveries so far in bytes, and the size at which to stop. The last delivery may exceed it.
+    /// The total size of all deliveries so far, in bytes. Delivery stops at `bytes_max`; the last delivery may exceed
+    /// it.
     bytes: u64,
     bytes_max: u64,
     /// The offset after the last delivered message.
     from: u64,
     /// The offset of the next message to look at. Higher than `from` after messages that did not match the filter.
     position: u64,
-    /// The offset before which the session expects no more messages.
+    /// The reader's position as last reported to the session, by a delivery or by `ReaderPassed`.
     reported: u64,
     cursor: Option<Cursor>,
     /// Skips the messages of entries that are older than this, until the first newer entry.
@@ -138,9 +139,9 @@ pub(super) struct Readers {
     decoded: VecDeque<Arc<DecodedEntry>>,
     /// The reader that had the last turn.
     last_served: Option<Key>,
-    /// Whether a reader could continue at once.
+    /// Whether the last call of [`Readers::work`] used up the read budget while a reader had more to read.
     continues: bool,
-    /// The bytes that were read until `read_ms`, minus the allowance for the time that has passed since then.
+    /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
     read: usize,
     read_ms: u64,
     /// The stream's next offset at the last call of [`Readers::work`], to detect new messages.

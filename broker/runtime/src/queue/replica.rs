@@ -55,7 +55,7 @@ const BACKLOG_MIN: u64 = 1_000;
 /// The size limit for commands that wait for the next entry, in bytes. Beyond it, batches are dropped; their sessions
 /// send them again.
 const PENDING_BYTES_MAX: usize = 16 << 20;
-/// After a forced recovery, the leader checks again after these times whether its sessions still exist.
+/// The delays after a forced recovery at which the leader checks again whether the queue's sessions still exist.
 const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
@@ -125,7 +125,8 @@ impl QueueReplica {
             skipped_entries: queue.skipped_entries.clone(),
             ..options
         };
-        // The node may have lost an earlier replica of this group. Then the leader has to say who the members are now.
+        // If the node may have lost an earlier replica of this group, the founders may be outdated. The replica then
+        // starts without members and learns them from the leader.
         let founders = if may_have_lost_log && queue.placement_epoch() > 0 {
             &[]
         } else {
@@ -226,7 +227,7 @@ impl QueueReplica {
             }
             Inbound::ReplicaIs { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
             Inbound::Drains(_) => self.check_placement(TransferReason::Requested, now_ms),
-            // `Leaves` is only for the metadata group, the others are for replicas that have crashed.
+            // `Leaves` is only for the metadata group, `Restart` and `Resume` only for crashed replicas.
             Inbound::Leaves(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
             Inbound::Retire(listener) => {
                 self.dead_letters.stop();
@@ -303,8 +304,8 @@ impl QueueReplica {
         self.shell.core().is_active() || !self.pending.is_empty() || self.must_step_down()
     }
 
-    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the time of the next
-    /// check. `None` if this replica does not lead.
+    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the next time that other
+    /// work is due. `None` if this replica does not lead.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         if self.role != Role::Leader {
             return None;
@@ -395,7 +396,7 @@ impl QueueReplica {
         self.transfer_leadership(now_ms);
         self.report_unreachable_nodes(now_ms);
         self.propose_and_perform(now_ms)?;
-        // Dead letters are sent only once per call, in limited number, so that other work is not held up.
+        // Each call sends only a limited number of dead letters, so that they do not hold up other work.
         if let Some(delivered) = self.send_dead_letters(now_ms)? {
             self.pending.push(delivered);
             self.propose_and_perform(now_ms)?;
@@ -604,7 +605,7 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Replaces the queue's metadata, unless they are older than the known ones.
+    /// Replaces the queue's metadata, unless `queue` has older settings than the current metadata.
     fn update_queue(&mut self, queue: Arc<Queue>) {
         if queue.configured >= self.queue.configured {
             self.queue = queue;
@@ -712,8 +713,8 @@ impl QueueReplica {
         }
     }
 
-    /// The incarnation of a node that has no session in this queue, if an unapplied batch could still create such a
-    /// session.
+    /// The last known incarnation of `node`, for a node that has no session in this queue yet. `None` unless an
+    /// unapplied batch could still create one.
     fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
         if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
             return None;

@@ -9,7 +9,7 @@ const REQUEST_INTERVAL_MS: u64 = 1_000;
 /// The next deadline of a queue's state machine. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
-    /// The deadline by the clock of the leaders, which determines the time of log entries.
+    /// The deadline in log time, the time with which leaders stamp log entries.
     pub deadline_ms: u64,
     /// The same moment by this node's clock.
     pub at_ms: u64,
@@ -36,7 +36,7 @@ impl WakeSchedule {
         entry.into_iter().chain(check_ms).min()
     }
 
-    /// Whether the machine's deadline has passed and an entry has to be requested for it. Counts as requested if so.
+    /// Whether the machine's deadline has passed and an entry has to be requested for it. If so, records the request.
     pub fn needs_entry(&mut self, now_ms: u64) -> bool {
         let Some(due) = self.due.filter(|due| due.at_ms <= now_ms) else {
             return false;

@@ -1,4 +1,4 @@
-//! A queue's replica that survives its own panics.
+//! Supervises a queue's replica: contains its panics and restarts it.
 //!
 //! ```text
 //!            panic                     its writes are done
@@ -11,7 +11,7 @@
 //! node. All replicas apply the same entries, so an entry on which the state machine panics stops every replica of the
 //! queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the queue.
 //!
-//! Errors of the store are not contained: the node ends.
+//! Storage errors are not contained: they stop the node.
 
 use std::sync::Arc;
 
@@ -196,7 +196,7 @@ impl SupervisedReplica {
         }
     }
 
-    /// Calls `act` with the replica. `None`: it is stopped, or has crashed now.
+    /// Calls `act` with the replica. Returns `None` if the replica is stopped, or if `act` panics.
     fn run<T>(&mut self, now_ms: u64, act: impl FnOnce(&mut QueueReplica) -> T) -> Option<T> {
         let State::Running(replica) = &mut self.state else {
             return None;
@@ -299,7 +299,8 @@ impl SupervisedReplica {
             }
             Inbound::Retire(listener) => io.retire_stored(group, listener)?,
             Inbound::Stop { delete: true } => io.delete_stored(group),
-            // The other messages only matter to a running replica, or carry news that it looks up when it starts.
+            // The other messages only matter to a running replica, or report changes that the replica looks up anyway
+            // when it restarts.
             _ => {}
         }
         Ok(())

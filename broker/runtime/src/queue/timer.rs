@@ -8,7 +8,7 @@ use actix::prelude::*;
 use super::schedule::{Deadline, WakeSchedule};
 use crate::clock::now_ms;
 
-/// A running timer that fires at most this much too late is kept.
+/// A running timer is not re-armed if it would fire at most this long after the new deadline.
 const SLACK_MS: u64 = 1;
 
 /// The timer for a queue actor's next deadline.
@@ -47,7 +47,7 @@ impl QueueTimer {
         self.timer = Some((timer, due_ms));
     }
 
-    /// Whether the machine's deadline has passed and a log entry must be requested for it. Counts as requested if so.
+    /// Whether the machine's deadline has passed and a log entry must be requested for it. If so, records the request.
     pub(super) fn needs_entry(&mut self, now_ms: u64) -> bool {
         self.schedule.needs_entry(now_ms)
     }

@@ -1,7 +1,7 @@
 //! A transient queue: the same state machine as for a durable queue, but without a log, in the memory of one node.
 //!
-//! Each mailbox message takes the place of a log entry. It is kept while the queue holds a message from it, in memory or,
-//! if there are many, in a file.
+//! Each mailbox message takes the place of a log entry. The entry is kept as long as any of its messages is in the
+//! queue: in memory, or paged out to a file if memory is short.
 //!
 //! It uses no actor and no clock: its shell, `transient/actor.rs`, passes in messages and the time.
 

@@ -1,5 +1,5 @@
-//! The actor around this node's replica of the metadata and the owner of its queues' replicas: their mailbox, their
-//! timer, the clock, and the threads that the actors of queues and exchanges run on.
+//! The actor that runs this node's metadata replica and the owner of its queue replicas. It provides their mailbox,
+//! timer and clock, and the threads that queue and exchange actors run on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// What the actor needs of the node around it.
+/// The node's services and settings that the actor needs.
 pub struct Environment {
     /// The published catalog.
     pub view: View,
@@ -52,7 +52,7 @@ pub struct Environment {
     pub recovery_epoch: u64,
     /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
     pub founds_alone_after: Duration,
-    /// What the links tell other nodes about this node's cluster.
+    /// The cluster membership that this node announces to its peers when a link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if any.
     pub recovery: Option<Recovery>,
@@ -66,7 +66,7 @@ pub struct Environment {
     pub queue_options: Options,
     /// Where transient queues keep what does not fit into memory.
     pub paging_files: PagingFiles,
-    /// Becomes true once the metadata list this incarnation as alive.
+    /// Becomes true once this incarnation is recorded as alive in the metadata.
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
     pub drains: watch::Sender<bool>,
@@ -125,8 +125,8 @@ pub struct ReplicasActor {
 }
 
 impl ReplicasActor {
-    /// Opens the replica of the metadata and starts the actor on the caller's arbiter. Returns it with a handle for
-    /// those who change the metadata.
+    /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's address and a
+    /// client for submitting metadata changes.
     pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient) {
         let mut client = None;
         let address = Self::create(|ctx| {

@@ -7,8 +7,7 @@
 //! ```
 //!
 //! A change is answered only when every reachable node has applied it, so what a client was told holds on all of them.
-//! A request is repeated until its answer comes out of the log, so it may be logged twice; the machine skips
-//! duplicates.
+//! A request is repeated until it has been applied, so it may be logged twice; the machine skips duplicates.
 //!
 //! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
 //! rounds.
@@ -44,20 +43,21 @@ const REPEAT_TICKS: u32 = 5;
 const WAIT_TICKS: u32 = 100;
 /// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
 const BARRIER_TICKS: u32 = 50;
-/// Ticks between two proposals that a node's incarnation has ended, while the metadata still count it as alive.
+/// The interval in ticks at which the end of a node's incarnation is proposed again, until the node is marked as down
+/// in the metadata.
 const REPEAT_END_TICKS: u32 = 50;
-/// Ticks between two reminders to queues that have not confirmed the end of a session.
+/// The interval in ticks at which the node reminds queues that have not confirmed the end of a session.
 const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::Leaves`] expires.
 const LEAVING_TICKS: u32 = 50;
-/// Every this many rounds of [`ENDS_TICKS`], the leader checks whether the entry version can be raised.
+/// The leader checks whether the entry version can be raised once in this many periods of [`ENDS_TICKS`].
 const RAISE_ROUNDS: u32 = 3;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
 const WAITING_MAX: usize = 65_536;
 
-/// What the replica needs of the node around it.
+/// The node's services and settings that the replica needs.
 pub struct Setup {
     /// The handle through which this replica submits changes to itself.
     pub client: MetadataClient,
@@ -76,7 +76,7 @@ pub struct Setup {
     /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the pause between two
     /// attempts of other nodes to reach this one, so that an existing cluster finds it first.
     pub founds_alone_after_ticks: u64,
-    /// What the links tell other nodes about this one's cluster.
+    /// The cluster membership that this node announces to its peers when a link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if there was one.
     pub recovery: Option<Recovery>,
@@ -90,11 +90,11 @@ pub struct Setup {
     pub options: Options,
 }
 
-/// A forced recovery: the cluster goes on with the data of the survivors, and without all other nodes.
+/// A forced recovery: the cluster continues with the surviving nodes and their data, and removes all other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub survivors: Vec<NodeId>,
-    /// The highest data directory id of the abandoned nodes that the cluster forgets.
+    /// The abandoned nodes' data directories with ids up to and including this one are banned from the cluster.
     pub until: u64,
     /// The cluster id after the recovery. Once the metadata have it, the recovery is done.
     pub cluster_id: String,
@@ -124,7 +124,7 @@ pub enum News {
         /// The peer's current state.
         state: PeerState,
     },
-    /// What another node says about its cluster.
+    /// A peer's introduction, which describes the cluster that the peer belongs to.
     Introduced(Introduction),
     /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
@@ -163,7 +163,7 @@ pub struct Unpublished {
     answers: Answers,
 }
 
-/// Outcomes of changes, and who waits for them.
+/// Outcomes of changes, each with the sender on which its requester is answered.
 type Answers = Vec<(oneshot::Sender<Outcome>, Outcome)>;
 
 /// Changes of bindings by exchange.
@@ -197,7 +197,8 @@ pub struct MetadataReplica {
     foreign_barriers: Vec<(NodeId, Barrier)>,
     /// The log position of the published view.
     published: u64,
-    /// The applied entries' decisions about queues. They are handed out once the view shows them.
+    /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
+    /// the catalog that contains them.
     decisions: Vec<Decision>,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
@@ -210,11 +211,11 @@ pub struct MetadataReplica {
     peers: BTreeMap<NodeId, PeerState>,
     /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
     unreachable_ticks: BTreeMap<NodeId, u32>,
-    /// Whether the metadata list this incarnation as alive.
+    /// Whether this incarnation is recorded as alive in the metadata.
     joined: bool,
     /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
     sessions_from: u64,
-    /// The last thing that each other node said about its cluster.
+    /// Each peer's latest introduction.
     introductions: BTreeMap<NodeId, Introduction>,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
@@ -291,13 +292,13 @@ impl MetadataReplica {
         self.shell.core()
     }
 
-    /// Whether the metadata list this incarnation as alive, which proves that it has reached a majority.
+    /// Whether this incarnation is recorded as alive in the metadata, which proves that it has reached a majority.
     pub fn has_joined(&self) -> bool {
         self.joined
     }
 
-    /// Proposes, applies and answers what is due. The round that it returns must be carried out before anything else is
-    /// handed to the replica.
+    /// Proposes pending changes and applies committed entries. The caller must carry out the returned round before it
+    /// passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Round>, Error> {
         if self.role == Role::Leader && !self.pending.is_empty() {
             match self.shell.propose(&self.pending, now_ms) {
@@ -365,7 +366,7 @@ impl MetadataReplica {
         None
     }
 
-    /// Publishes what a round applied. Returns what was decided about queues, which the owner of this node's replicas
+    /// Publishes the catalog of a round. Returns the decisions about queues, which the owner of this node's replicas
     /// must apply before [`MetadataReplica::conclude`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished {
@@ -514,7 +515,8 @@ impl MetadataReplica {
         });
     }
 
-    /// Called when the metadata list this incarnation as alive, so that all earlier changes have been applied here.
+    /// Called once this incarnation is recorded as alive in the metadata. All earlier changes have been applied here by
+    /// then.
     fn mark_joined(&mut self) {
         if std::mem::replace(&mut self.joined, true) {
             return;
@@ -534,7 +536,7 @@ impl MetadataReplica {
         match known {
             Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
             Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
-            // The metadata do not list this incarnation yet. The node repeats its announcement until it is answered.
+            // This incarnation is not in the metadata yet. The node repeats its announcement until it is answered.
             Some(_) | None => {}
         }
     }
@@ -717,8 +719,8 @@ impl MetadataReplica {
         self.reconfigure();
     }
 
-    /// Proposes to mark live nodes as down if their incarnation has certainly ended, or if they have been unreachable
-    /// for long. That includes nodes that this one never reached.
+    /// Proposes to mark a live node as down if its incarnation has certainly ended, or if it has been unreachable for
+    /// [`Setup::down_after_ticks`]. That includes nodes that this node has never reached.
     fn watch_nodes(&mut self) {
         let catalog = self.setup.client.view().catalog();
         let own = self.setup.directory.node();
@@ -750,7 +752,7 @@ impl MetadataReplica {
         self.unreachable_ticks = absent;
     }
 
-    /// Takes in one message. [`MetadataReplica::drive`] must follow.
+    /// Handles one message. [`MetadataReplica::drive`] must follow.
     pub fn handle(&mut self, message: Inbound) {
         match message {
             Inbound::Group(event) => self.shell.handle(event),

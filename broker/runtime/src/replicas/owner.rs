@@ -18,8 +18,9 @@ use crate::mailbox::Post;
 
 /// Starts the actors of queues: on this node's threads, or in a simulation.
 pub trait Start {
-    /// Starts the actor. `register` is given its mailbox first: the log writer may answer the actor's first write
-    /// before this returns, and a group with a single replica waits for that answer for ever.
+    /// Starts the actor. Its mailbox is passed to `register` first, because the log writer may acknowledge the actor's
+    /// first write before this returns. If that acknowledgement were lost, a group with a single replica would wait
+    /// forever.
     fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>));
 }
 

@@ -42,7 +42,7 @@ fn on(replicas: &[NodeId], placement_epoch: u64) -> Arc<Queue> {
     })
 }
 
-/// A queue after a forced recovery with one survivor, which has replicas on these nodes since.
+/// A queue that was force-recovered from `survivor` and now has its replicas on `replicas`.
 fn recovered(survivor: NodeId, replicas: &[NodeId], recovery_epoch: u64) -> Arc<Queue> {
     queue(Placement::Replicated {
         replicas: replicas.to_vec(),

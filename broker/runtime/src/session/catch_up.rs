@@ -14,8 +14,8 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// How many counters of published batches the node has. Queues share them, by group id modulo this number.
 const COUNTERS: usize = 64;
-/// How often a thread must poll its sockets to have read them all. Once is not enough: the runtime polls a connection
-/// that has just been served after all others.
+/// How many times a thread must poll its sockets to have read them all. Once is not enough: the runtime polls a
+/// connection that has just been served after all others.
 const POLLS: usize = 3;
 
 thread_local! {

@@ -1,4 +1,4 @@
-//! What the cluster tells a session, the session's timers, and its end.
+//! Handles a session's events from the cluster, its timers and its shutdown.
 //!
 //! [`Events`] from a queue's leader are handled in three steps: [`Session::begin_events`], [`Session::accept`] for each
 //! delivery, and [`Session::finish_events`]. The caller handles the notices of each step before the next.
@@ -16,7 +16,8 @@ pub const LINGER_MS: u64 = 10_000;
 pub(crate) const TICK_MS: u64 = 300;
 /// How soon a batch is sent again after the mailbox or link was full.
 const RETRY_MS: u64 = 10;
-/// Interval for checking whether a client with held read-ahead messages has paused.
+/// Interval for checking whether a client has stopped consuming, so that the messages read ahead for it must return to
+/// their queue.
 const HELD_TICK_MS: u64 = 50;
 
 impl Session {

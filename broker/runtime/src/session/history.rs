@@ -94,8 +94,8 @@ impl Session {
         }
     }
 
-    /// Handles an answer other than a message to a request of [`Session::continue_history`]. `None`: the queue was
-    /// deleted or did not answer in time.
+    /// Handles a reply that carries no message, for a request made by [`Session::continue_history`]. `reply` is `None`
+    /// if the queue was deleted or did not answer in time.
     pub(super) fn history_answered(
         &mut self,
         channel: ChannelId,

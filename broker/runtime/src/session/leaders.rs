@@ -19,8 +19,8 @@ pub struct Leaders {
     directory: Arc<Directory>,
     view: View,
     session: SessionId,
-    /// The leaders by group id. An entry exists for each queue whose leader changes the directory reports to the
-    /// session.
+    /// The leaders by group id. The session watches each of these queues in the directory, which reports leader
+    /// changes.
     known: FxHashMap<u64, Leader>,
     /// Queues that were deleted before the session watched them. The directory does not report those.
     gone: Vec<u64>,

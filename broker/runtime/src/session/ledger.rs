@@ -28,7 +28,7 @@ pub struct Ledger {
     tally: ChannelTally,
 }
 
-/// What became of publishes in one of their queues.
+/// The outcome of publishes in one of their target queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Stored,
@@ -94,8 +94,8 @@ impl Ledger {
     }
 
     /// Sends a routed message to its queues. If it is `mandatory` and has no queue, the caller must tell the publisher.
-    /// A caller that collects the queues' verdicts itself, as a transaction does, passes `own_number` for them and must
-    /// not enable confirms.
+    /// A caller that collects the queues' verdicts itself, as a transaction does, passes its own sequence number in
+    /// `own_number` and must not enable confirms.
     #[inline]
     pub fn publish(
         &mut self,

@@ -50,13 +50,14 @@ pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
 /// A connection may use this much memory for channels and consumers, even if that exceeds its share of the node-wide
 /// limit [`Limits::declared`], as long as the node is within that limit.
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
-/// While [`Limits::unread`] is rationed, a client that holds its share and reads nothing for this long is disconnected.
+/// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its share and reads
+/// nothing for this long is disconnected.
 pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
 /// A connection that has made more declarations than this may only declare more while the topology takes less than 3/4
 /// of [`Limits::topology_bytes_max`].
 pub(crate) const FEW_DECLARATIONS: usize = 100;
 
-/// How many of a node's connections may be without a login at a time.
+/// Maximum number of a node's connections that have not logged in yet.
 pub fn unauthenticated_max(connections_max: usize) -> usize {
     connections_max.div_ceil(4).min(1_024)
 }
@@ -120,7 +121,7 @@ pub struct Limits {
     pub topology_bytes_max: usize,
     /// Number of replicas of a new durable queue whose arguments do not set it.
     pub group_size: usize,
-    /// Which node leads a new durable queue, unless its arguments or a policy say.
+    /// Which node leads a new durable queue, unless its arguments or a policy specify a leader locator.
     pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined yet.
     pub members: Vec<NodeId>,

@@ -53,7 +53,7 @@ pub fn check_vhost(catalog: &Catalog, user: &str, vhost: &str) -> Result<VhostNa
     Ok(known.name.clone())
 }
 
-/// Refuses a new channel if this node has as many as it may.
+/// Refuses a new channel if this node has reached its channel limit.
 pub fn check_node_channels(limits: &Limits, counts: &ConnectionCounts) -> Result<(), Refusal> {
     let (node, max) = (&limits.node_name, limits.channels_max);
     if max == 0 || counts.channels() < max {

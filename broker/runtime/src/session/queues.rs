@@ -270,7 +270,7 @@ impl Queues {
         let group = events.group;
         let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
         self.awaits_node |= is_too_large;
-        // Other queues must not keep the output so full that those which are behind never get their turn.
+        // Reserve room in the output for queues whose deliveries were skipped, or the other queues could starve them.
         let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
         (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
             && self.known(group).is_some_and(|client| client.skip(events, delivery))

@@ -21,8 +21,8 @@ pub(crate) struct RepliesInTransit {
 }
 
 impl RepliesInTransit {
-    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in `effects` have had
-    /// no chance to leave, and do not count.
+    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in `effects` do not
+    /// count, because they could not be sent yet.
     pub(super) fn update(&mut self, effects: &[Effect], now_ms: u64) {
         let mut unsent = 0;
         for effect in effects {

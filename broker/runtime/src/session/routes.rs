@@ -61,8 +61,8 @@ impl Routes {
         self.entries.insert(self.key.clone().into_boxed_slice(), groups);
     }
 
-    /// Whether the route of a message published to `exchange` may depend on more than its routing key. That is so if
-    /// the exchange, or another one that it leads to, uses headers, properties, chance or delays.
+    /// Whether the route of a message published to `exchange` may depend on more than its routing key. That is the case
+    /// if the exchange, or one that it routes to, routes by headers, by properties, at random or with a delay.
     pub(crate) fn depends_on_more_than_key(&mut self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
         if exchange.is_empty() {
             return false;

@@ -244,7 +244,7 @@ impl Clients {
         self.vhosts.retain(|name, vhost| {
             vhost.messages.sample(tick);
             vhost.traffic.sample(tick);
-            // A deleted vhost has no queues, so this releases all its entries.
+            // A deleted vhost has no queues, so pruning returns all its route counters to the quota.
             vhost.routes.prune(name, catalog, &mut self.quota);
             catalog.vhost(name).is_some()
         });

@@ -23,7 +23,7 @@ pub(crate) type SessionQuota = Quota<4_096>;
 pub(super) type NodeQuota = Quota<100_000>;
 
 impl<const MAX: usize> Quota<MAX> {
-    /// Frees the entries of `items`, which the caller drops.
+    /// Returns the entries of `items` to the quota. The caller then drops `items`.
     pub(super) fn release(&mut self, items: &Items) {
         self.0 = self.0.saturating_sub(items.0.len());
     }

@@ -1,5 +1,5 @@
-//! Converts field tables and message properties to plain JSON, and JSON to tables. Types that JSON lacks become the
-//! closest type in a round trip.
+//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip turns a field type that
+//! JSON lacks into the closest type that JSON has.
 
 use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};

@@ -34,7 +34,8 @@ pub(in crate::admin) struct Target<'a> {
     pub(super) first: Option<&'a First>,
 }
 
-/// A new cluster's default user and vhost, which definitions replace. Until then the user has no password and no tags.
+/// A new cluster's default user and vhost, which the definitions imported at boot replace. Until that import, the user
+/// has no password and no tags.
 #[derive(Clone, Debug)]
 pub struct First {
     pub user: String,

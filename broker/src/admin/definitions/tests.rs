@@ -194,7 +194,7 @@ fn export_and_import_round_trip() {
     let mut other = World::new();
     other.import(&exported, None);
     assert_eq!(export::cluster(other.catalog(), "name"), exported);
-    // A second import only repeats the changes that are not compared with the existing state.
+    // A second import repeats only the kinds of change that the planner does not compare with the existing state.
     let again = other.plan(&exported, None).expect("every entry does");
     assert!(
         again.iter().all(|change| matches!(

@@ -12,7 +12,7 @@ pub struct ActionCall {
     /// The queue or exchange; for a binding, its source.
     pub name: String,
     pub action: Action,
-    /// The body of the equivalent HTTP request. [`Action::Unbind`] takes that of [`Action::Bind`].
+    /// The body of the equivalent HTTP request. [`Action::Unbind`] takes the same body as [`Action::Bind`].
     pub body: Value,
 }
 

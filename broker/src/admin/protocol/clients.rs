@@ -38,7 +38,7 @@ pub struct ConnectionRow {
     pub channels: u64,
     /// The AMQP version, as an Erlang tuple: `{0,9,1}`.
     pub protocol: String,
-    /// Always empty: only AMQP 1.0 connections have one.
+    /// Always empty: only AMQP 1.0 connections have a container id.
     pub container_id: String,
     pub auth_mechanism: String,
     /// Whether the connection uses TLS. If not, the next four fields are empty.

@@ -27,7 +27,7 @@ pub enum InspectCall {
     },
     /// One [`DeadLettersRow`]: the queue's dead letters, grouped by origin.
     DeadLetters { vhost: String, queue: String, scan: Scan },
-    /// One [`NodeLossRow`]: how losing that node would affect the queues.
+    /// One [`NodeLossRow`]: how losing `node` would affect the queues.
     NodeLoss { node: String },
     /// A [`RouteRow`] for each queue that a message with this key and these headers would go to. Nothing is published.
     Route {
@@ -181,7 +181,7 @@ pub struct ReplayRow {
     /// A description of the destination.
     pub target: String,
     pub state: ReplayState,
-    /// Messages that the queue had at the beginning.
+    /// The number of messages in the source queue when the replay started.
     pub total: u64,
     pub looked_at: u64,
     pub moved: u64,
@@ -220,7 +220,7 @@ pub struct EventRow {
     pub text: String,
 }
 
-/// How bad a [`FindingRow`] is.
+/// The severity of a [`FindingRow`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {

@@ -64,7 +64,7 @@ pub struct QueueRow {
     pub disk_reads: u64,
     pub disk_writes: u64,
     pub consumers: u64,
-    /// The fraction of the last seconds in which messages did not have to wait for a consumer, 0 to 1.
+    /// The fraction of time in which messages did not have to wait for a consumer: a moving average, 0 to 1.
     pub consumer_utilisation: f64,
     pub consumer_capacity: f64,
     /// Memory that the leader's node uses for the queue, including cached bodies, in bytes.
@@ -77,8 +77,8 @@ pub struct QueueRow {
     pub leader: String,
     pub members: Vec<String>,
     pub online: Vec<String>,
-    /// For scripts that watch mirrored queues: the replicas that do not lead, and those of them that are online. Empty
-    /// unless they are asked for.
+    /// For scripts that monitor mirrored queues: the followers, and in the next field the online followers. Both are
+    /// empty unless the request names mirror columns.
     pub mirror_pids: Vec<String>,
     pub synchronised_mirror_pids: Vec<String>,
     /// The mirror columns again, under the names that earlier versions of RabbitMQ use.
@@ -101,7 +101,7 @@ impl QueueRow {
         "owner_pid",
         "members",
     ];
-    /// Columns for which a leader has to go through its messages.
+    /// Columns for which a queue's leader has to scan its messages.
     const DETAIL_COLUMNS: [&str; 6] = [
         "messages_ram",
         "messages_ready_ram",
@@ -134,7 +134,7 @@ impl QueueRow {
         }
     }
 
-    /// Whether the leaders have to go through their messages for these columns.
+    /// Whether the queues' leaders have to scan their messages for these columns.
     pub fn asks_in_detail(columns: &[String]) -> bool {
         columns
             .iter()

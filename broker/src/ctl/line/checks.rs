@@ -33,7 +33,7 @@ pub(in crate::ctl) enum SuiteFormat {
 /// A value of a configuration file, and how it is encrypted.
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct Encrypted {
-    /// An Erlang term to encrypt: <<"text">>, "text", an atom or an integer; or what was encrypted
+    /// An Erlang term to encrypt: <<"text">>, "text", an atom or an integer; or the encrypted value to decrypt
     #[arg(allow_hyphen_values = true)]
     pub(in crate::ctl) value: String,
     pub(in crate::ctl) passphrase: String,

@@ -29,7 +29,7 @@ use super::{Received, check_encoded_len, unavailable};
 
 /// The id of the single channel that an HTTP API session uses.
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
-/// After publishes of this size the handler waits for a flush, because limits only see what was flushed.
+/// After publishing this many bytes, the handler waits for a flush, because the memory limits count only flushed bytes.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct State {
@@ -62,7 +62,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Waits until the queues have applied what they were sent.
+    /// The session is ending, and waits until the queues have applied its commands.
     Draining {
         until_ms: u64,
     },
@@ -199,7 +199,7 @@ impl State {
         self.session.is_drained()
     }
 
-    /// Begins to end the session. The queues requeue unsettled messages when they are told of its end.
+    /// Starts closing the session. The queues requeue its unsettled messages when they learn that it has ended.
     pub(super) fn end(&mut self) {
         if self.phase != Phase::Open {
             return;

@@ -40,7 +40,7 @@ pub(super) struct Handle {
 }
 
 impl Handle {
-    /// Runs `act` as one turn of the session. If it panics, this session ends, and nothing else.
+    /// Runs `act` as one turn of the session. A panic in `act` ends only this session.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> Result<T, Refusal> {
         let mut slot = self.state.borrow_mut();
         if let Some(state) = slot.as_mut() {
@@ -109,7 +109,8 @@ pub(super) fn start(
     let (events_tx, events_rx) = mpsc::unbounded_channel();
     let events_tx = EventSender(events_tx);
     let id = shared.directory.open_session(events_tx.clone());
-    // Statistics and the firehose name a client by two socket addresses.
+    // Statistics and the firehose identify a client by its peer and local socket addresses, so use placeholders for the
+    // ports and the local address.
     let (peer, local) = (SocketAddr::new(peer, 0), SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0));
     shared
         .directory

@@ -312,8 +312,8 @@ fn number(call: &Call, key: &str, default: usize) -> Result<usize, Answer> {
     number.map_err(|_| Answer::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
 }
 
-/// One screen of the list. `search` has words that names must contain, `attention` one of the names of [`Attention`].
-/// The flags `curves`, `bindings` and `replicas` add these details to the rows.
+/// Responds with one page of the queue list. The parameter `search` has words that names must contain, and `attention`
+/// filters by one [`Attention`] flag. The flags `curves`, `bindings` and `replicas` add these details to the rows.
 pub(in crate::management) async fn queues(api: Rc<Api>, call: Call) -> Answered {
     let (from, count) = (number(&call, "from", 0)?, number(&call, "count", COUNT)?.min(COUNT_MAX));
     let attention = match call.query("attention").filter(|name| !name.is_empty()) {

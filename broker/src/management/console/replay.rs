@@ -268,7 +268,8 @@ impl Replay {
             if self.plan.takes(&got) {
                 if let Some(pace) = self.plan.pace {
                     sleep_until(next).await;
-                    // Timers are coarser than a fast pace, so the replay may catch up on a short delay.
+                    // At high rates the timer's resolution is coarser than `pace`, so let the replay make up for a
+                    // delay of up to `CATCH_UP`.
                     next = (next + pace).max(Instant::now() - CATCH_UP);
                 }
                 self.plan.limit -= 1;
@@ -305,7 +306,7 @@ impl Replay {
             return Ok(());
         }
         let properties = copied(&got.properties, &self.user);
-        // An unroutable copy is confirmed too, so its original must not wait for that confirm.
+        // An unroutable copy is confirmed too. Fail here, or that confirm would ack the original and lose the message.
         if !self.target.publish("", &queue, &properties, &got.body).await? {
             return Err(Refusal::new(
                 Reason::PreconditionFailed,

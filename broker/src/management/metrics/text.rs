@@ -91,7 +91,7 @@ impl Text {
             self.written.push_str(labels);
             self.written.push('}');
         }
-        // Most values are 0, and formatting takes longer than the rest of the line.
+        // Fast path for 0: most values are 0, and formatting a number takes longer than writing the rest of the line.
         if matches!(value, Number::Integer(0) | Number::Float(0.0)) {
             self.written.push_str(" 0\n");
         } else {

@@ -22,8 +22,8 @@ pub(super) struct Format {
     names: BTreeMap<NodeId, String>,
     running: Vec<String>,
     extent: Extent,
-    /// Whether absent texts are null or left out. RabbitMQ leaves them out of lists, and rabbitmqadmin 1 relies on
-    /// that.
+    /// Whether absent string fields are written as null instead of omitted. RabbitMQ omits them in lists, and
+    /// rabbitmqadmin 1 relies on that.
     has_nulls: bool,
 }
 

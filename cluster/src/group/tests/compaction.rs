@@ -4,7 +4,7 @@ use super::single::Single;
 use super::*;
 use crate::version::Versions;
 
-/// The entries that are stored, of all generations.
+/// The indexes of the entries that are stored in generation 0.
 fn stored(alone: &Single) -> Vec<u64> {
     let last = alone.core.status().last_index;
     let entries = alone.store.entries(GROUP, 0, 0..last + 1, usize::MAX);
@@ -61,7 +61,7 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
                 }
             }
         }
-        // Entries freed in one round are removed in the next.
+        // Entries freed by one `Ready` are removed with the next.
         alone.propose(1);
         alone.propose(1);
         assert_eq!(useless(&alone), [], "with a gap of {gap}");

@@ -225,8 +225,8 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     world.event(3, Event::PeerDown(1));
     world.crash(1);
     lose_for_good(&mut world, &[2]);
-    // Node 3 was removed, and left a tombstone that forbids later replicas there to vote for a log that is behind its
-    // old one. The group is recovered with node 1.
+    // Node 3 was removed. Its tombstone forbids later replicas on that node to vote for a candidate whose log is behind
+    // the removed replica's. The group is recovered with node 1.
     let before = world.replicas.get_mut(&3).expect("a known node");
     let mut writes = before
         .core

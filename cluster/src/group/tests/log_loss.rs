@@ -145,7 +145,7 @@ fn two_replicas_recover_though_one_was_configured_for_three() {
     assert!(world.propose(4));
     world.settle();
     world.become_of(&[1, 2]);
-    // The leader loses its disk, and knows only what its configuration says.
+    // The leader loses its disk, and restarts with the initial members from its configuration.
     let lost = world.leader();
     let other = 3 - lost;
     world.lose_disk(lost);
@@ -243,7 +243,7 @@ fn begun_group() -> World {
 fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
     let mut world = begun_group();
     world.lose_disk(3);
-    // By the time node 3 is back, the leader has never received its report.
+    // Nodes 1 and 2 restart while node 3 is down, so the new leader has no log report from node 3.
     for node in [1, 2] {
         world.crash(node);
         world.open(node);
@@ -465,7 +465,8 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     let lost = world.followers()[0];
     world.lose_disk(lost);
     world.open(lost);
-    // Only the replica's own messages arrive. By the time it receives anything, its readmission entry is compacted.
+    // The replica's messages are delivered, but all messages to it are dropped until its readmission entry is
+    // compacted.
     for round in 0..200 {
         world.event(lost, Event::Tick);
         world.packets.retain(|(_, to, _)| *to != lost);

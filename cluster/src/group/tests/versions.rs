@@ -1,4 +1,4 @@
-//! Entries of versions that this replica knows, and of later ones.
+//! Tests with entry versions that the replica supports, and with newer ones.
 
 use super::single::Single;
 use super::*;

@@ -127,7 +127,7 @@ pub(super) struct World {
     pub(super) joined: Vec<NodeId>,
     pub(super) replicas: BTreeMap<NodeId, Replica>,
     pub(super) packets: Vec<(NodeId, NodeId, Packet)>,
-    /// Values whose effect a leader performed: a majority has them.
+    /// The values whose effect a leader has performed, so they must be committed.
     pub(super) confirmed: Vec<u64>,
     /// The number of snapshots sent.
     pub(super) snapshots: usize,

@@ -28,7 +28,7 @@ const MIB: u64 = 1 << 20;
 /// Fewer bytes than this are not worth reclaiming.
 const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
 const REPLICAS_SLACK: u64 = 32 * MIB;
-/// More pending ranges than this are compacted as one.
+/// If more ranges than this await compaction, they are replaced with one range that covers all entries.
 const RANGES_MAX: usize = 64;
 
 /// The handle of the upkeep thread.

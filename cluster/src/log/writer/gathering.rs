@@ -10,8 +10,9 @@
 //!   with waiting:      | 1,000 | | 1,000 | | 1,000 | | 1,000 |
 //! ```
 //!
-//! So if much less is waiting than recent syncs carried, the writer waits, but no longer than half the time of a sync.
-//! After each wait that gathered too little, it skips twice as many waits as before, up to 32.
+//! So if far fewer bytes are queued than recent syncs wrote, the writer waits for more, for at most half the duration
+//! of a sync. If a wait gathers too few bytes, the writer backs off: it syncs the next batches without waiting. Their
+//! number doubles with each unsuccessful wait, up to 32.
 //!
 //! A request that arrives during a write has to wait for that write. So under overload, a batch is limited to the bytes
 //! that the disk writes in [`BATCH_TIME`], or in a multiple of its latency if that is longer.
@@ -27,7 +28,7 @@ const SYNC_MIN: Duration = Duration::from_micros(200);
 const WAIT_MAX: Duration = Duration::from_millis(10);
 /// How long a large batch should take.
 const BATCH_TIME: Duration = Duration::from_millis(10);
-/// The bounds for the size of a batch while more is waiting.
+/// The bounds for a batch's size limit, which applies when more requests are queued than fit into one batch.
 const BATCH_BYTES_MIN: usize = 256 << 10;
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
@@ -41,7 +42,7 @@ pub(super) struct Gathering {
     recent_bytes: [usize; 2],
     /// How long the last sync took.
     sync: Duration,
-    /// How many waits were skipped after the last one that gathered too little, and how many are still to be skipped.
+    /// The current backoff: how many waits to skip after the last unsuccessful one, and how many of those remain.
     penalty: u32,
     waits_to_skip: u32,
     batch_bytes_max: usize,
@@ -88,7 +89,7 @@ impl Gathering {
         self.batch_bytes_max
     }
 
-    /// How many bytes are enough for the next sync.
+    /// The number of queued bytes at which the writer syncs without waiting for more.
     pub(super) fn enough_bytes(&self) -> usize {
         let recent = self.recent_bytes[0].max(self.recent_bytes[1]);
         recent / 4 * 3
@@ -110,7 +111,7 @@ impl Gathering {
         may_wait
     }
 
-    /// Records whether enough has arrived during a wait.
+    /// Records whether a wait gathered enough bytes, and resets or doubles the backoff.
     pub(super) fn waited(&mut self, has_gained: bool) {
         self.penalty = match has_gained {
             true => 0,

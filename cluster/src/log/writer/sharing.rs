@@ -17,7 +17,8 @@ struct Group {
     taken: usize,
 }
 
-/// Moves requests with about `bytes_max` bytes from `waiting` to `take`. Those that stay come first in the next batch.
+/// Removes requests of about `bytes_max` bytes in total from `waiting`, and passes each to `take`. The remaining
+/// requests come first in the next batch.
 pub(super) fn take_fair_shares(
     waiting: &mut VecDeque<(Request, usize)>,
     bytes_max: usize,

@@ -58,7 +58,7 @@ fn both(caller: &Identity, callee: &Identity) -> Result<(Authenticated, Authenti
     }
 }
 
-/// The same hello with a change.
+/// Returns a copy of the encoded `hello` with `change` applied.
 fn changed(hello: &Bytes, change: impl FnOnce(&mut Hello)) -> Bytes {
     let mut hello = Hello::decode(hello.clone()).expect("a hello");
     change(&mut hello);

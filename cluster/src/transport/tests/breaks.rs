@@ -85,7 +85,7 @@ fn a_broken_link_reports_losses_and_preserves_order() {
             since[reset..].contains(&Seen::Writable(2))
         });
     }
-    // An envelope that is accepted after the last reset arrives.
+    // An envelope that `send` accepts after the last link reset must be delivered.
     let last = Envelope {
         port: Port::QUEUE,
         to,

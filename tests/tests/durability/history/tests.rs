@@ -105,7 +105,7 @@ fn order_violations_are_seen() {
     good("1 2 3 4", "0 2 | 1 3");
     // A requeued message arrives late, marked as redelivered.
     good("1 2 3", "0 2 1r");
-    // An earlier channel's publishes may be taken after the next channel's.
+    // The queue may receive an earlier channel's publishes after those of the next channel.
     good("1 2? 3? /2 3", "0 3 1 4 2");
     // But each channel keeps its own order.
     bad("1 2? 3? /2 3", "0 2 1 3 4", &[late(0, 1, 2)]);

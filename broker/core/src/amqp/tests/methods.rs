@@ -10,7 +10,7 @@ use super::generate::Generate;
 use crate::amqp::method::{ALL, Error, Method, peek_id, put_method, strategies};
 use crate::amqp::{Table, Value, frame};
 
-/// Any method, each as likely as any other.
+/// A strategy that picks any AMQP method, each with the same probability.
 pub(super) fn any_method() -> impl Strategy<Value = Method> {
     Union::new(strategies().into_iter().map(|(_, strategy)| strategy))
 }

@@ -17,7 +17,7 @@ pub fn is_without_effect(key: &str) -> bool {
     key.starts_with("ha-") || key.starts_with("federation-") || others.contains(&key)
 }
 
-/// Whether operators' policies may hold the key.
+/// Whether the key is allowed in operator policies.
 pub fn is_operator_key(key: &str) -> bool {
     operator_merge(key).is_some()
 }

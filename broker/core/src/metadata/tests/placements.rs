@@ -1,4 +1,4 @@
-//! Where queues' replicas are.
+//! Placement of queues' replicas on nodes.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The version of entries that a cluster agrees on.
+//! Agreement on the cluster's entry version.
 
 use super::*;
 

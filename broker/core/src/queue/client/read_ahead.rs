@@ -77,7 +77,7 @@ struct Measurement {
 pub(super) struct ReadAhead {
     /// The consumer's prefetch limit.
     limit: u32,
-    /// How many messages the client has and has not settled.
+    /// The number of messages that were sent to the client and are not settled yet.
     unsettled: u32,
     /// The number of the last delivery that the client was sent.
     last_sent: u64,
@@ -93,14 +93,14 @@ pub(super) struct ReadAhead {
     may_exceed: bool,
     /// Whether the queue was asked to take held messages back and has not answered.
     is_taking_back: bool,
-    /// The consumer ends, and the queue takes back everything that the client was not sent.
+    /// Whether the consumer is ending. The queue then takes back all deliveries that were not sent to the client.
     is_ending: bool,
     /// The channel-wide prefetch limit applies to the consumer, so it must not read ahead.
     is_forbidden: bool,
     /// How many messages the client has settled.
     settled: u64,
     measurement: Option<Measurement>,
-    /// How many messages the client has settled during the last commits.
+    /// The recent measurements: how many messages the client settled during each commit.
     per_commit: VecDeque<u64>,
     /// When the client last settled a message, or the first held message arrived.
     active_ms: u64,
@@ -170,7 +170,7 @@ impl ReadAhead {
         self.last_sent = delivery_id;
     }
 
-    /// Returns the next held message that the client may have. It then counts as sent.
+    /// Returns the next held message, if the client's prefetch limit allows another one. It then counts as sent.
     pub(super) fn next_held(&mut self) -> Option<Delivery> {
         if self.is_taking_back || self.unsettled >= self.limit {
             return None;
@@ -200,7 +200,7 @@ impl ReadAhead {
         self.measurement.is_none_or(|measurement| measurement.seq <= applied)
     }
 
-    /// Ends the measurement. Returns what the queue has to be told, if anything.
+    /// Ends the measurement. Returns the update to send to the queue, if one is needed.
     pub(super) fn finish_measurement(&mut self, now_ms: u64) -> Option<Change> {
         let measurement = self.measurement.take()?;
         self.per_commit.push_back(self.settled - measurement.settled);
@@ -304,7 +304,7 @@ impl QueueClient {
         self.consumers.get_mut(&consumer)?.read_ahead.as_mut()
     }
 
-    /// Returns a held message that its client may have now. The caller passes it on to the consumer.
+    /// Returns a held message whose consumer is now below its prefetch limit. The caller passes it on to the consumer.
     pub fn next_held(&mut self) -> Option<Delivery> {
         let mut at = 0;
         while let Some(&consumer) = self.holders.get(at) {
@@ -327,7 +327,7 @@ impl QueueClient {
         None
     }
 
-    /// Whether messages may be held.
+    /// Whether any consumer might have held messages. Can be true even if none are left.
     #[inline]
     pub fn is_holding(&self) -> bool {
         !self.holders.is_empty()
@@ -371,7 +371,7 @@ impl QueueClient {
         }
     }
 
-    /// Returns the held messages of clients that have paused to the queue.
+    /// Asks the queue to take back the held messages of consumers whose clients have stopped settling.
     pub(super) fn return_held(&mut self, now_ms: u64) {
         for consumer in self.holders.clone() {
             if self
@@ -452,8 +452,8 @@ impl QueueClient {
         Some(read_ahead.last_sent())
     }
 
-    /// Must be called when the session ends. When the queue is told of the end, messages that the client was not sent do
-    /// not count as delivered.
+    /// Must be called when the session ends. Tells the queue each consumer's last delivery that was sent to the client,
+    /// so that the later ones do not count as delivered when the queue removes the session.
     pub fn end_session(&mut self, now_ms: u64) {
         let mut consumers: Vec<u32> = self.consumers.keys().copied().collect();
         consumers.sort_unstable();

@@ -9,7 +9,7 @@ use warren_proto::record::{Delivery, Events};
 
 use super::{PendingResync, QueueClient, REPEAT_MS, Reply, Share};
 
-/// The size of the deliveries that one request asks for.
+/// The maximum total size of the deliveries that one resync request asks for.
 const RESYNC_BYTES_MAX: u64 = 4 << 20;
 
 impl QueueClient {
@@ -22,7 +22,7 @@ impl QueueClient {
         can_skip
     }
 
-    /// Whether deliveries wait for a call of [`QueueClient::fetch_skipped`].
+    /// Whether there are skipped deliveries that [`QueueClient::fetch_skipped`] has yet to request.
     #[inline]
     pub fn is_behind(&self) -> bool {
         self.is_behind
@@ -119,7 +119,7 @@ impl QueueClient {
     }
 }
 
-/// Requests the deliveries to a consumer from number `next` on.
+/// Builds the part of a resync request that asks for a consumer's deliveries from number `next` on.
 pub(super) fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
     queue::ResyncConsumer {
         consumer,

@@ -104,7 +104,7 @@ impl StreamReader {
         follows
     }
 
-    /// Records that there are no more messages before this offset.
+    /// Advances the position to `offset`, because no earlier message is left for this reader.
     fn passed(&mut self, offset: u64) {
         self.position = self.position.max(offset);
     }

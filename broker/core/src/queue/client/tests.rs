@@ -466,7 +466,7 @@ fn batches_of_many_small_commands_are_split() {
     assert_eq!(numbers(&sent(&mut client)), [(1, 256), (257, 44)]);
 }
 
-/// Up to which sequence number the batch acknowledges replies.
+/// The sequence number up to which the batch acknowledges the queue's replies, if it does.
 fn acknowledged(batch: &Bytes) -> Option<u64> {
     let batch = batches(batch).next().expect("one batch").expect("well formed");
     let commands = batch.commands().map(|command| command.expect("well formed"));

@@ -93,7 +93,7 @@ impl AttributeIndex {
         }
     }
 
-    /// Removes the attributes of all messages except these, none of which is ready.
+    /// Keeps only the attributes of the `unacked` messages. None of these may be ready.
     pub(super) fn keep_only(&mut self, unacked: impl Iterator<Item = u64>) {
         if self.all.is_empty() {
             return;

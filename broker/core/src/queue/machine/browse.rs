@@ -14,7 +14,7 @@ pub enum BrowseFrom {
     End(u64),
 }
 
-/// What a message waits for.
+/// The state of a browsed message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageState {
     /// Waits for a consumer.
@@ -41,11 +41,11 @@ pub struct BrowsedMessage {
     pub truncated_bytes: usize,
 }
 
-/// A part of the queue's messages.
+/// One page of the queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrowsedPart {
     pub messages: Vec<BrowsedMessage>,
-    /// Where the next part begins; `None` if this is the last one.
+    /// The message number at which the next page begins; `None` if this is the last page.
     pub next: Option<u64>,
 }
 

@@ -107,7 +107,7 @@ impl QueueMachine {
         (attach.read_ahead, attach.taken_back, attach.taken_back_through) = (0, 0, 0);
         (attach.overtaken_through, attach.was_last, attach.sent_through) = (0, false, None);
         attach.purged_through = 0;
-        // The start of a stream's consumer is resolved to an offset here, once, so that a repeated request gets the
+        // A stream consumer's start position is resolved to an offset here, once, so that a repeated request gets the
         // same offset.
         attach.from = self
             .stream
@@ -384,8 +384,8 @@ impl QueueMachine {
                 let kind = if self.ended {
                     ReplyKind::Deleted(queue::Deleted { count: 0 })
                 } else {
-                    // The queue still exists, so the deletion was refused. The refusal stands even if its reason no
-                    // longer exists; then the reply names a reason from the request's conditions.
+                    // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
+                    // become empty or unused since; the reason is then taken from `if_empty` and `if_unused`.
                     let not_empty = delete.if_empty && (self.message_count() > 0 || !delete.if_unused);
                     let in_use = delete.if_unused && (self.consumers.len() > 0 || !not_empty);
                     ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })

@@ -36,8 +36,7 @@ pub(super) struct Consumer {
     pub(super) order: u64,
     /// The number of the consumer's last delivery, counted from 1.
     pub(super) last_id: u64,
-    /// How many deliveries the session has written to the client's socket, as far as it has said; at most
-    /// [`Consumer::delivered`].
+    /// How many deliveries the session has reported as written to the client's socket; at most [`Consumer::delivered`].
     pub(super) written: u64,
     /// The number of deliveries that are not settled.
     pub(super) unsettled: u64,
@@ -81,7 +80,7 @@ impl Consumer {
     }
 
     fn has_prefetch_credit(&self) -> bool {
-        // A settled delivery was written to the socket, even if the session has not said so yet.
+        // A settled delivery was written to the socket, even if the session has not reported that yet.
         let unwritten = (self.delivered() - self.written).min(self.unsettled);
         if unwritten * u64::from(self.attach.largest) >= UNWRITTEN_BYTES_MAX {
             false
@@ -377,8 +376,8 @@ impl Consumers {
         !self.unnotified.is_empty()
     }
 
-    /// Calls `each` for every consumer that could get a ready message if its allowance were larger. Does so once for
-    /// each allowance. Call this only while messages are ready.
+    /// Calls `each` for every consumer that could get a ready message if its allowance were larger. A consumer is
+    /// reported only once until its allowance is set again. Call this only while messages are ready.
     pub(super) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
         let all = &mut self.all;
         self.unnotified

@@ -304,8 +304,8 @@ impl QueueMachine {
         }
     }
 
-    /// Makes requeued messages ready whose delay has passed, at their original positions. Returns whether there were
-    /// any.
+    /// Makes delayed messages ready again, at their original positions, once their delay has passed. Returns whether
+    /// there were any.
     #[inline]
     fn requeue_delayed(&mut self) -> bool {
         let mut any_requeued = false;

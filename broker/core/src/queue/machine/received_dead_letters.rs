@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_proto::record::Origin;
 
-/// The number of source queues to remember. Beyond it, the one from which nothing has arrived for the longest time is
-/// forgotten.
+/// The number of source queues to remember. If there are more, the least recently active one is forgotten.
 pub(super) const SOURCES_MAX: usize = 1_024;
 /// The number of dead letters to remember for each source queue. A queue never has more in flight.
 pub(super) const NUMBERS_MAX: usize = 4_096;

@@ -42,7 +42,7 @@ const NUMBER_MAX: u64 = u64::MAX / 2;
 /// Why bytes cannot be restored as a queue's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The format is unknown: a newer build has written the snapshot, or it is not one.
+    /// The format is unknown: a newer build has written the snapshot, or the bytes are not a snapshot.
     #[error("queue snapshot has unknown format {0}")]
     Format(u16),
     /// A newer build has written the snapshot, with an entry version that this build does not know.

@@ -74,14 +74,14 @@ pub struct LocalTotals {
     pub delivered_no_ack: u64,
     /// Deliveries that were taken back, because the client was not sent them.
     pub taken_back: u64,
-    /// Later deliveries that are offset against `taken_back`. Reports leave these out instead of subtracting
+    /// Deliveries that make up for those in `taken_back`, one for each. Reports leave these out instead of subtracting
     /// `taken_back`, so that the reported number of deliveries never decreases.
     pub delivered_again: u64,
     /// Messages that basic.get without acknowledgement has returned.
     pub got_no_ack: u64,
     /// basic.get commands that found no ready message.
     pub got_empty: u64,
-    /// Messages counted in [`Totals::acked`] although no client has acknowledged them.
+    /// Messages counted in [`Totals::acked`] that were delivered in no-ack mode, so no client acknowledged them.
     pub acked_no_ack: u64,
 }
 
@@ -101,7 +101,7 @@ pub struct ConsumerRow<'a> {
 }
 
 impl QueueMachine {
-    /// The number of messages that consumers have settled for good since the queue was created.
+    /// The number of messages that consumers have acknowledged or discarded since the queue was created.
     #[inline]
     pub fn settled_total(&self) -> u64 {
         self.totals.acked + self.totals.discarded
@@ -151,7 +151,7 @@ impl QueueMachine {
             })
     }
 
-    /// The totals at the time when this replica started, and what it has counted itself since then.
+    /// The queue's totals at the time when this replica started, and the replica's local counts since then.
     #[inline]
     pub fn local_totals(&self) -> (&Totals, &LocalTotals) {
         (&self.initial_totals, &self.local_totals)

@@ -1,8 +1,8 @@
 //! The messages of a stream. Each has an offset. Reading does not remove them; retention drops the oldest.
 //!
-//! The machine does not remember single messages, only which log entries hold messages, and the offset of the first
-//! message in each chunk. A reader starts there and counts on. So even a long stream takes little memory, and the more
-//! messages an entry holds, the less it takes.
+//! The machine does not track individual messages, only which log entries hold messages, and the offset of the first
+//! message in each chunk. A reader finds an offset by counting messages from the start of its chunk. So even a long
+//! stream takes little memory, and the more messages an entry holds, the less it takes.
 //!
 //! ```text
 //!   offsets  first ............................................ segment ............... next
@@ -336,8 +336,8 @@ impl Stream {
     }
 
     /// Where to start searching for the message at `offset`: the index of a log entry that is at or before it, and the
-    /// offset of that entry's first message. [`Stream::entry_after`] leads on from there. `None` if the message does
-    /// not exist.
+    /// offset of that entry's first message. The caller finds the following entries with [`Stream::entry_after`].
+    /// `None` if the message does not exist.
     pub fn entry_before(&self, offset: u64) -> Option<(u64, u64)> {
         if offset < self.first() || offset >= self.next {
             return None;

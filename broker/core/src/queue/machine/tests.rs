@@ -40,7 +40,7 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
     assert_eq!(error, Some(RestoreError::Version(version::NEXT)));
 }
 
-/// Compares the statistics for operators with a simple computation.
+/// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
 fn check_details(machine: &QueueMachine, cached_from: u64) {
     let details = machine.details(cached_from);
     if machine.stream.is_some() {
@@ -342,7 +342,7 @@ fn messages_that_expire_together_are_removed_in_steps() {
     apply(&mut machine, 1, 1, &batch.finish());
     assert_eq!(machine.next_deadline(), Some(1_001));
 
-    // A consumer waits until all expired messages are gone.
+    // Expired messages are removed over several entries, and a consumer gets no delivery until all of them are gone.
     let mut attach = BatchWriter::new(session, COUNT as u64 + 2);
     attach.push(&Command::Attach(queue::Attach {
         consumer: 1,
@@ -362,7 +362,7 @@ fn messages_that_expire_together_are_removed_in_steps() {
     assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
     assert_eq!((machine.dead_letters.len(), machine.next_deadline()), (COUNT, None));
 
-    // A basic.get does not wait.
+    // A basic.get removes all expired messages at once, and gets its message in the same entry.
     let mut get = BatchWriter::new(session, COUNT as u64 + 2);
     get.push(&Command::Get(queue::Get::default()));
     assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
@@ -507,7 +507,7 @@ fn check_credit(consumer: &Consumer) {
     if consumer.attach.no_ack || consumer.attach.prefetch == 0 {
         assert!((consumer.delivered() - consumer.written).min(consumer.unsettled) <= UNWRITTEN_MAX);
     } else {
-        // A lower read-ahead does not take back what was delivered.
+        // Allow for the highest read-ahead, because lowering a consumer's read-ahead does not take back deliveries.
         assert!(
             consumer.unsettled <= u64::from(consumer.attach.prefetch + READ_AHEAD_MAX),
             "over its prefetch limit"

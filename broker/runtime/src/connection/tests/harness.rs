@@ -192,7 +192,8 @@ pub(super) struct Broker {
     pub(super) counts: Arc<ConnectionCounts>,
     /// The connection and channel counts that the other nodes report.
     pub(super) other_nodes: LimitUsage,
-    /// A client and a queue to which it has published a message that the broker has not read yet.
+    /// Simulates a publish that is still unread in a socket, by client and queue. The broker handles it at the next
+    /// `Effect::CatchUp`.
     pub(super) unread: Option<(usize, String)>,
     /// Questions to other nodes whether a requester still exists.
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
@@ -584,8 +585,8 @@ impl Broker {
         self.run();
     }
 
-    /// Delivers everything in transit to the queues, and those resulting events to sessions for which `keeps` returns
-    /// true. Returns whether any event was delivered.
+    /// Delivers everything in transit to the queues. Each resulting event reaches its session only if `keeps` returns
+    /// true for it. Returns whether any event was delivered.
     pub(super) fn deliver(&mut self, mut keeps: impl FnMut(&Events) -> bool) -> bool {
         let mut moved = false;
         for (group, batch) in std::mem::take(&mut self.wire.batches) {

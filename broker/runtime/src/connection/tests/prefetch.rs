@@ -114,7 +114,7 @@ fn messages_above_the_limit_stay_in_the_queue() {
     let idle = broker.channel();
     broker.publish(idle, 1, "", "second", b"m");
     assert_eq!((broker.stats("second").ready, broker.stats("second").unacked), (1, 0));
-    // The other consumer gets the share of a cancelled one once its message is settled.
+    // A cancelled consumer's allowance goes to the other consumer once the cancelled consumer's message is settled.
     broker.send(
         busy,
         1,

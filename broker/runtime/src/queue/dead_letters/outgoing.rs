@@ -60,9 +60,9 @@ impl<'a> OutgoingMessage<'a> {
         })
     }
 
-    /// Builds the message for a delayed one whose delay has passed. It is the same as published, except that the
-    /// `x-delay` header becomes negative, so that it is not delayed again. Returns `None` if the payload is not a valid
-    /// message.
+    /// Builds the outgoing copy of a delayed message whose delay has passed. It equals the published message, except
+    /// that the `x-delay` header becomes negative, so that it is not delayed again. Returns `None` if the payload is
+    /// not a valid message.
     pub(super) fn from_delayed(payload: &'a Bytes) -> Option<Self> {
         let stored = Stored::decode(payload).ok()?;
         let old = payload.slice_ref(stored.properties);
@@ -127,7 +127,8 @@ impl Keys {
         let others: Vec<String> = short_strings(stored.bcc).map(text).collect();
         let key = vec![text(stored.routing_key)];
         if stored.origin.is_some() {
-            // A dead letter stores its other keys in `bcc`. Its CC header may belong to an earlier publish.
+            // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left over from an
+            // earlier publish.
             let visible = others.iter().filter(|key| cc.contains(key)).cloned();
             Self {
                 visible: key.iter().cloned().chain(visible).collect(),

@@ -70,7 +70,7 @@ fn messages_for_a_full_link_stay_in_order() {
         let events = Events::decode(&envelope.payload.slice(8..)).expect("it was encoded");
         events.applied
     });
-    // The deferred `Applied` up to 2 is merged into the message for the one up to 3.
+    // The deferred `Applied` for sequence number 2 is merged into the `Applied` for 3.
     assert_eq!(applied.collect::<Vec<_>>(), [1, 3]);
 }
 

@@ -130,7 +130,7 @@ struct World {
     events: VecDeque<Events>,
     /// Requests that the session has sent and the leader has not received yet.
     requests: VecDeque<Resync>,
-    /// Retention may have dropped messages before this offset before they were read.
+    /// Messages below this offset may be missing: retention may have dropped them before the reader got to them.
     lost_below: u64,
 }
 
@@ -362,7 +362,7 @@ proptest! {
             },
             ..Config::default()
         };
-        // 9 stands for messages without a filter value. They are only delivered if there is another value in the
+        // In a filter, 9 stands for messages without a filter value. A filter with nothing but 9 is treated as no
         // filter.
         let filter = if filter.iter().all(|value| *value == 9) { Vec::new() } else { filter };
         let mut world = World::new(config, from, &filter, prefetch, before);

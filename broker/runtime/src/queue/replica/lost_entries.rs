@@ -17,10 +17,12 @@ pub(super) struct LostEntries {
 }
 
 impl QueueReplica {
-    /// Searches for lost entries if that is due. Returns whether it has added a command that must be proposed.
+    /// Searches for lost entries after a failed delivery, at most once per term. Returns whether it has added a command
+    /// that removes their messages; the caller must propose that command.
     pub(super) fn remove_lost_messages(&mut self) -> Result<bool, Error> {
         let is_due = self.lost_entries.is_suspected && !self.lost_entries.was_searched;
-        // Without a forced recovery, a missing entry is a fault of this replica, and the others must keep the message.
+        // Without a forced recovery, only this replica's log can lack the entry, so the other replicas must keep the
+        // message.
         if !is_due || self.role != Role::Leader || self.shell.core().recovery_epoch() == 0 {
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! Moves a queue's replicas and its leader to the nodes that the metadata have decided on.
+//! Moves a queue's replicas and its leader to the nodes that its placement in the metadata specifies.
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Reconfiguration, Role, TargetMembers};
@@ -26,7 +26,7 @@ impl QueueReplica {
         catalog.node(node).is_some_and(|known| known.draining)
     }
 
-    /// Changes the group's members step by step, until they are the decided ones.
+    /// Changes the group's membership step by step, until it matches the queue's placement.
     pub(super) fn reconfigure(&mut self, now_ms: u64) {
         if self.role != Role::Leader || !self.placement.needs_reconfiguration() || !self.directory.is_up_to_date() {
             return;

@@ -41,7 +41,7 @@ impl TransientActor {
         });
     }
 
-    /// Calls `act` with the current time. If it panics, this queue ends, and nothing else.
+    /// Calls `act` with the current time. A panic in `act` stops only this queue.
     fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
         if let Err(panic) = contain(|| act(self, ctx, now_ms())) {
             self.core.crashed(&panic);

@@ -66,7 +66,7 @@ pub(super) struct Paged {
     file: Arc<File>,
     start: u64,
     len: usize,
-    /// The entry itself until it is written.
+    /// The entry's in-memory copy, kept until the entry is written to the file.
     unwritten: Arc<Mutex<Option<Unwritten>>>,
 }
 

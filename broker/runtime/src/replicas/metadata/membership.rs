@@ -29,13 +29,13 @@ const UNLISTED_TICKS: u32 = 100;
 /// Maximum number of nodes whose introductions are kept.
 const INTRODUCTIONS_MAX: usize = 256;
 
-/// Why this node cannot be a member of the cluster that exists. Only an operator can solve it. Each variant has the
-/// name of the node that reported the cluster.
+/// Why this node cannot be a member of the existing cluster. Only an operator can resolve the conflict. Each variant
+/// holds the name of the peer that reported the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// This node has no data, and the cluster does not list it.
     NotAMember(String),
-    /// The cluster lists this node, which has bootstrapped a second cluster. Nobody has used that one.
+    /// This node is a member of the existing cluster, but has bootstrapped a second cluster, which is still unused.
     SecondCluster(String),
     /// There was a forced recovery of the cluster, and this node did not take part in it.
     MissedRecovery(String),
@@ -206,8 +206,8 @@ impl MetadataReplica {
         core.may_have_lost_log() && core.status().last_index == 0
     }
 
-    /// Called on every tick. Stops a node without data that joined a cluster, and was removed from it before it got the
-    /// data.
+    /// Called on every tick. Stops this node if it has joined a cluster, but was removed again before it received the
+    /// cluster's data.
     pub(super) fn detect_removal(&mut self) {
         let unlisted_by = self.introductions.values().find(|other| other.lists_us == Some(false));
         // Nodes that are down do not count: they may have missed the removal.
@@ -232,7 +232,7 @@ impl MetadataReplica {
         self.has_no_data() && !self.setup.members.is_empty()
     }
 
-    /// Connects to a member of this node's cluster that the metadata here do not list yet.
+    /// Connects to a member of this node's cluster that is not in the local metadata yet.
     fn learn_peer(&mut self, other: &Introduction) {
         let peer = Peer {
             node: other.node,
@@ -260,7 +260,7 @@ pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
     other.lists_us == Some(true) && catalog.is_gone(other.node) && !catalog.is_forgotten(other.node, other.data_dir_id)
 }
 
-/// Whether the cluster has nothing but what it was bootstrapped with.
+/// Whether the cluster contains only the defaults that it was bootstrapped with.
 fn is_unused(catalog: &Catalog) -> bool {
     let mut vhosts = catalog.vhosts();
     let is_added = |exchange: &str| predeclared(exchange).is_none() && !exchange.is_empty();

@@ -1,5 +1,5 @@
-//! What this replica does about the cluster's nodes: it tells the transport who they are and where, gives each of them
-//! a replica of the metadata, and raises the entry version once all of them support the next one.
+//! The metadata replica's handling of the cluster's nodes: it passes their ids and addresses to the transport, adds
+//! each node to the metadata group, and raises the entry version once all nodes support the next one.
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Role, TargetMembers};
@@ -42,7 +42,7 @@ impl MetadataReplica {
         catalog.is_forgotten(self.setup.directory.node(), self.setup.io.data_dir_id)
     }
 
-    /// The forced recovery that an operator ordered, as long as the metadata do not show it.
+    /// The forced recovery that an operator ordered, if it has not been applied to the metadata yet.
     pub(super) fn pending_recovery(&self, catalog: &Catalog) -> Option<&Recovery> {
         let recovery = self.setup.recovery.as_ref();
         recovery.filter(|recovery| recovery.cluster_id != catalog.cluster_id())

@@ -20,7 +20,7 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
 }
 
 /// The changes to a new cluster's default user and vhost. The user and its permissions are deleted unless the document
-/// lists them. The vhost is deleted if it has no queues and only others are listed.
+/// lists them. The vhost is deleted if it has no queues and the document lists only other vhosts.
 pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
     let Some(first) = target.first else { return Vec::new() };
     let is_untouched = |user: &warren_core::metadata::User| user.password.is_none() && user.tags.is_empty();
@@ -35,7 +35,7 @@ pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, ta
     };
     let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
     // Several nodes import at once, so a listed user is updated in place: deleting it could fail another node's import.
-    // Nested permissions count only for a new user.
+    // A user whose entry has nested permissions is still deleted first, because those are only imported for a new user.
     let keeps_user = |entry: &Value| entry["name"] == user && entry["permissions"].is_null();
     let keeps_permission = |entry: &Value| entry["user"] == user && entry["vhost"] == vhost;
     let keeps_vhost = |entry: &Value| entry.get("name").unwrap_or(entry).as_str() == Some(vhost);

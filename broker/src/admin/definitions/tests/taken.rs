@@ -1,8 +1,9 @@
-//! Imports of files as people bring them from RabbitMQ.
+//! Tests imports of definitions files like those that users migrate from RabbitMQ.
 
 use super::*;
 
-/// `tests/compatibility/run.py` checks the facts of the same rows on a live Warren or RabbitMQ.
+/// The test cases. `tests/compatibility/run.py` imports the same files into a live Warren or RabbitMQ and checks their
+/// `facts`.
 const TABLE: &str = include_str!("../../../../../tests/compatibility/definitions.toml");
 
 #[test]

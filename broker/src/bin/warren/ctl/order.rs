@@ -1,6 +1,6 @@
 //! Commands for which the node's process restarts: `stop_app`, `start_app`, `reset`, `join_cluster`.
 //!
-//! Nobody answers during the restart, so the request is repeated until the node confirms that it is done.
+//! The node does not answer while it restarts, so the tool repeats the request until the node confirms completion.
 
 use tokio::time::{Instant, sleep, timeout_at};
 use warren_broker::admin::protocol::{NodeCall, ProcessRow, Request, status};
@@ -8,7 +8,7 @@ use warren_broker::ctl::{Exit, Failure, Invocation, Next};
 
 use super::{PAUSE, call, show_banner};
 
-/// A node's process that has answered.
+/// A node process that has answered the tool.
 pub(super) struct Reached {
     address: String,
     process: ProcessRow,
@@ -96,7 +96,7 @@ async fn perform(invocation: &Invocation, reached: &Reached, deadline: Instant) 
     let Request::Node(NodeCall::Join { .. }) = request else {
         return done;
     };
-    // As in RabbitMQ, a running node can join too. It is stopped for that.
+    // As in RabbitMQ, a running node can join too: the tool stops it, lets it join, and starts it again.
     match done {
         Err(Failure::Refused { status, .. }) if status == status::USAGE => {}
         done => return done,

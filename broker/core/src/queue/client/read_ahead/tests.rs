@@ -1,4 +1,4 @@
-//! Sessions with one consumer each at a queue that takes some time to commit. Batches and events can be lost.
+//! Read-ahead tests: sessions with one consumer each, and a queue with commit latency. Batches and events can be lost.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ struct World {
     /// The uncommitted entries, each with the time at which it will commit.
     log: VecDeque<(u64, Vec<u8>)>,
     settled: BTreeSet<u64>,
-    /// Each message has a publisher of its own.
+    /// The number of publisher sessions so far. Each message is published by a new session.
     publishers: u64,
 }
 
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// Lets a millisecond pass: entries are committed, events arrive, and clients are sent what they may have.
+    /// Advances by 1 ms: entries commit, events arrive, and clients receive messages up to their prefetch limits.
     fn step(&mut self) {
         self.now_ms += 1;
         while let Some((due_ms, _)) = self.log.front()

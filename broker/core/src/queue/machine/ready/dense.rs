@@ -52,7 +52,7 @@ impl DenseQueue {
         self.span
     }
 
-    /// Whether there are too many tombstones, so that the first messages should be stored elsewhere.
+    /// Whether there are so many tombstones that the first messages should move to the level's sparse part.
     pub(super) const fn is_mostly_tombstones(&self) -> bool {
         self.span > 2 * self.len + TOMBSTONES_MAX
     }
@@ -94,7 +94,7 @@ impl DenseQueue {
         Some(log_ref)
     }
 
-    /// Removes the first position.
+    /// Removes the first element, whether it is a message or a tombstone.
     #[inline]
     fn drop_first(&mut self) {
         let last_chunk = self.chunks.len() == 1;

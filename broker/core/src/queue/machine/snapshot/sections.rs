@@ -95,8 +95,7 @@ impl QueueMachine {
                 write_level(level, out);
             }
         }
-        // The attributes of delayed messages are in the section of these messages; deduplication keys have their own
-        // section.
+        // The attributes of delayed messages are written in the `delayed` section, and deduplication keys in `keys`.
         let attributes = || {
             let attributes = self
                 .attribute_index

@@ -5,8 +5,8 @@ use warren_proto::record::Origin;
 
 use super::*;
 
-/// Something that a session does or that happens to it. Numbers select from what exists, for example from the unacked
-/// messages.
+/// One step of a test: a session's action, or an event that affects the session or the queue. Numeric fields select
+/// among existing items, such as the unacked messages.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Publish {
@@ -68,7 +68,7 @@ pub(super) enum Step {
         from: u8,
         len: u8,
     },
-    /// Sends the commands that were not sent yet, without the first of them, which stays unsent.
+    /// Causes a sequence gap: sends all unsent commands except the first, which stays unsent.
     SendGap,
     SessionDown,
     NodeUnreachable {
@@ -93,7 +93,7 @@ pub(super) enum Step {
         skip: u64,
         len: u32,
     },
-    /// New settings, whose version is the last one plus `later`. With 0, the last version again.
+    /// Applies new settings. Their version is the previous version plus `later`, so 0 repeats the previous version.
     Configure {
         later: u64,
         config: Box<Config>,

@@ -33,7 +33,8 @@ impl Message {
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     session: SessionId,
-    /// The consumer's number and the delivery's number, or 0 and the sequence number of the basic.get.
+    /// `consumer` and `delivery` are the consumer's number and the delivery's number. For a basic.get, they are 0 and
+    /// the command's sequence number.
     consumer: u32,
     delivery: u64,
     delivered_ms: u64,
@@ -48,7 +49,8 @@ struct ModelConsumer {
     last_id: u64,
     written: u64,
     cancelled: bool,
-    /// When the consumer joined the end of its rotation, as a counter; `None` while it has no credit.
+    /// The logical time at which the consumer last moved to the back of the round-robin order; `None` while it has no
+    /// credit.
     joined_rotation: Option<u64>,
 }
 
@@ -71,7 +73,8 @@ pub(super) struct Model {
     ended_sessions: Vec<SessionId>,
     consumers: Vec<ModelConsumer>,
     now: u64,
-    /// Counts deliveries to all consumers. The next field has this count as of each consumer's latest delivery.
+    /// The number of deliveries to all consumers. `last_deliveries` records its value at each consumer's latest
+    /// delivery.
     deliveries: u64,
     last_deliveries: BTreeMap<(SessionId, u32), u64>,
     effects: Vec<Effect>,
@@ -155,7 +158,7 @@ impl Model {
             .unwrap_or(self.dead_letter_count)
     }
 
-    /// When the queue next has something to do on its own.
+    /// The earliest deadline: a message's expiry, the end of a retry delay, a consumer timeout or the queue's expiry.
     pub(super) fn next_due(&self) -> Option<u64> {
         if self.ended {
             return None;
@@ -186,7 +189,7 @@ impl Model {
         (timeout_ms > 0).then_some(holder.delivered_ms + timeout_ms)
     }
 
-    /// Does what is due at the time of a new entry.
+    /// Advances the clock to a new entry's time, and handles the deadlines that have passed.
     pub(super) fn advance_time(&mut self, time_ms: u64) {
         self.time_ms = time_ms;
         for message in self.messages.values_mut() {
@@ -586,7 +589,8 @@ impl Model {
         self.enforce_limits();
     }
 
-    /// Tells each consumer whose allowance is the only reason why it gets no more messages, once for each allowance.
+    /// Notifies the session of each consumer that would get more messages if it had not used up its allowance. This
+    /// happens once per allowance.
     fn notify_more_waits(&mut self) {
         if self.ready() == 0 {
             return;
@@ -638,7 +642,7 @@ impl Model {
         }
     }
 
-    /// Returns deliveries that the consumer's client was not sent.
+    /// Takes back the consumer's deliveries numbered above `after`, which were never sent to its client.
     fn take_back(&mut self, session: SessionId, consumer: u32, after: u64) {
         // Number 0 stands for basic.get.
         if consumer == 0 {

@@ -77,7 +77,7 @@ impl World {
                 (0..*messages).for_each(|_| self.queue(session, Sent::Publish(*body, *options)));
             }
             Step::Settle { outcome, picks, stale } => {
-                // If this session has no unacked messages, another one that has settles instead.
+                // If this session has no unacked messages, settle for the next session that has some.
                 let holds = |session: &SessionId| !self.model.unacked_by(*session).is_empty();
                 let mut others = self.current.iter().copied().cycle().skip(who).take(self.current.len());
                 let session = others.find(holds).unwrap_or(session);
@@ -318,7 +318,7 @@ impl World {
         }
     }
 
-    /// The number of the last delivery that stays, if the consumer's last `take_back` ones are taken back.
+    /// The number of the consumer's last remaining delivery after its latest `take_back` deliveries are taken back.
     fn take_back_after(&self, session: SessionId, number: u32, take_back: Option<u64>) -> Option<u64> {
         let consumers = self.model.consumers_of(session).into_iter();
         let last = consumers
@@ -441,8 +441,8 @@ impl World {
         self.check_order(&effects);
     }
 
-    /// Checks that the machine asks for an entry by the time when something is due, but not again and again for
-    /// nothing.
+    /// Checks that the machine's deadline is no later than the model's. It must not have passed either (0 means at
+    /// once), or the leader would keep proposing useless ticks.
     fn check_deadline(&self) {
         let (deadline, due) = (self.machine.next_deadline(), self.model.next_due());
         assert_eq!(deadline, self.restored.next_deadline());
@@ -474,8 +474,8 @@ impl World {
         self.live = live;
     }
 
-    /// Checks that first deliveries are in the order of message numbers. A delivery that was taken back does not count for
-    /// its message, so the next one looks like a first one.
+    /// Checks that messages of one priority are first delivered in the order of their numbers. A message that was taken
+    /// back is delivered again without the `redelivered` flag, so only its first delivery is checked.
     fn check_order(&mut self, effects: &[Effect]) {
         for effect in effects {
             if let Effect::Deliver {
@@ -577,7 +577,7 @@ proptest! {
             damaged[at] ^= with;
         }
         if let Ok(mut machine) = QueueMachine::restore(config, &[Bytes::from(damaged)]) {
-            // The damaged bytes can describe another valid state. Then the machine has to work with it.
+            // The damaged bytes may decode to another valid state. The machine must then apply entries without a panic.
             let mut effects = Vec::new();
             for session in world.current.clone() {
                 machine.apply(&meta(world.index + 1), &system(&Command::SessionDown(session)), &mut effects);
@@ -642,7 +642,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
         incarnation: 1,
         id: 1,
     };
-    // One in 97 messages stays. The others, the first message among them, expire at three different times.
+    // Every 97th message has no TTL. The others, including the first message, expire at three different times.
     let stays = |number: u64| number.is_multiple_of(97);
     let mut expected = Vec::new();
     let mut batch = BatchWriter::new(session, 1);

@@ -281,7 +281,7 @@ impl World {
         effects
     }
 
-    /// Checks where a reader starts that was attached when the stream had `next` messages.
+    /// Checks the start offset of a reader that attached when the stream's next offset was `next`.
     fn check_start(&self, effects: &[Effect], reader: SessionId, next: u64, from: At) {
         let offset = effects.iter().find_map(|effect| match effect {
             Effect::Reply { session, reply, .. } if *session == reader => match reply.kind {
@@ -496,7 +496,7 @@ proptest! {
             damaged[at] ^= with;
         }
         if let Ok(mut machine) = QueueMachine::restore(declared, &[Bytes::from(damaged)]) {
-            // The damaged bytes can describe another valid state. Then the machine has to work with it.
+            // The damaged bytes may decode to another valid state. The machine must then apply entries without a panic.
             for size in [1_u16, 5, 900] {
                 let mut batch = BatchWriter::new(session(77), 1 + u64::from(size == 5) + 2 * u64::from(size > 5));
                 let body = [Bytes::from(vec![1; usize::from(size)])];

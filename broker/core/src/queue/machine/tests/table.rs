@@ -476,7 +476,8 @@ fn describe(effect: &Effect) -> String {
         }
         Effect::Reply { session, seq, reply } => {
             let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
-            // The Debug text is `Variant(Message { .. })`, and both have the same name.
+            // The Debug text is `Variant(Message { .. })`. The variant and the message have the same name, so print
+            // only the message.
             let kind = kind.replace("Attached { offset: None }", "Attached");
             let kind = kind.replace("Cancelled { queue_ended: false }", "Cancelled");
             let kind = kind

@@ -159,7 +159,7 @@ public class Listener {
         Message answer = template.sendAndReceive(NAME, "requests", message("question"));
         check(answer != null && "question".equals(new String(answer.getBody(), StandardCharsets.UTF_8)), "an answer");
 
-        // The queue is deleted under its consumers: they are told, declare it again and go on.
+        // Delete the queue while it has consumers. The broker cancels them, and they redeclare the queue and resume.
         admin.deleteQueue(work.getName());
         await(() -> admin.getQueueInfo(work.getName()) != null && admin.getQueueInfo(work.getName()).getConsumerCount() == 3,
             "the consumers are back");
@@ -168,7 +168,7 @@ public class Listener {
 
         if (arguments.length > 0 && arguments[0].equals("recover")) {
             System.out.println("ready");
-            // The node that this client is connected to, and that leads these queues, is killed meanwhile.
+            // The test runner now kills the node that this client is connected to, which also leads these queues.
             BlockingQueue<Boolean> killed = new LinkedBlockingQueue<>();
             factory.addConnectionListener(new org.springframework.amqp.rabbit.connection.ConnectionListener() {
                 @Override

@@ -47,8 +47,8 @@ impl Model {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed() + self.ahead();
                 let (in_use, not_empty) = (delete.if_unused && consumers > 0, delete.if_empty && ready > 0);
-                // A repeated refusal must name a reason. If none holds any more, it names the first condition of the
-                // request.
+                // The refusal of a duplicate delete must still give a reason. If neither reason applies any more, it
+                // reports `in_use` if the request set `if_unused`, and `not_empty` otherwise.
                 let neither = !in_use && !not_empty;
                 let in_use = in_use || neither && delete.if_unused && !(delete.if_empty && ready > 0);
                 let not_empty = not_empty || neither && !delete.if_unused;

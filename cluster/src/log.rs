@@ -191,6 +191,11 @@ pub trait LogStore: Send + Sync + 'static {
     /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier writes durable.
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
 
+    /// Whether background work lags so far behind that further large writes would stall all writes. Ends by itself.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
     /// The store's size on disk in bytes, including removed data whose space is not reclaimed yet.
     fn disk_usage(&self) -> Result<u64, Error>;
 }

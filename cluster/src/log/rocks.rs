@@ -39,7 +39,9 @@ const ENTRIES_BUFFER: usize = 16 * MIB;
 /// to the write-ahead log. With large messages, about 30 MiB are written between an entry's insertion and its removal.
 const ENTRIES_BUFFERS_FLUSHED: i32 = 3;
 /// The highest number of memtables. Beyond it, writes wait for a flush.
-const ENTRIES_BUFFERS: i32 = 7;
+const ENTRIES_BUFFERS: i32 = 8;
+/// With this many memtables waiting for a flush, the store is congested. With one more, RocksDB slows down all writes.
+const ENTRIES_BUFFERS_CONGESTED: u64 = ENTRIES_BUFFERS as u64 - 2;
 const REPLICAS_BUFFER: usize = 4 * MIB;
 /// The number of memtables for the replicas' column family. There is only one flush thread, so they may have to wait
 /// for a flush of entries; with too few of them, writes would stall.
@@ -471,6 +473,10 @@ impl LogStore for RocksStore {
         })
     }
 
+    fn is_congested(&self) -> bool {
+        number(&self.db, self.entries(), "rocksdb.num-immutable-mem-table") >= ENTRIES_BUFFERS_CONGESTED
+    }
+
     fn disk_usage(&self) -> Result<u64, Error> {
         use std::os::unix::fs::MetadataExt;
 
@@ -494,6 +500,11 @@ fn entries(db: &DB) -> &ColumnFamily {
 fn replicas(db: &DB) -> &ColumnFamily {
     db.cf_handle(keys::REPLICAS)
         .expect("the store is opened with this family")
+}
+
+/// Reads an integer property; 0 if it is not available.
+fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
+    db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
 }
 
 fn decode(group: GroupId, index: u64, key: &[u8], value: &[u8]) -> Result<LogEntry, Error> {

@@ -8,6 +8,9 @@
 //! share for every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the
 //! order of submission, but not those of different groups.
 //!
+//! While the store is congested, the writer holds back the groups that have much waiting and writes for the others. The
+//! store's own write stall would delay all groups alike.
+//!
 //! A failed write is fatal: the writer reports it once, does not retry, and refuses all further requests.
 
 use std::collections::VecDeque;
@@ -18,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::gathering::Gathering;
-use self::sharing::take_fair_shares;
+use self::sharing::{take_fair_shares, take_light_groups};
 use super::{Error, LogStore, Write};
 use crate::GroupId;
 
@@ -27,6 +30,11 @@ mod sharing;
 
 /// A write that takes longer than this is logged.
 const SLOW: Duration = Duration::from_secs(1);
+/// How often the writer checks whether a congested store has recovered.
+const CONGESTION_POLL: Duration = Duration::from_millis(2);
+/// The longest time that requests are held back. A store that has failed in the background stays congested, and only
+/// reports its error to a write.
+const HOLD_BACK_MAX: Duration = Duration::from_secs(1);
 
 /// Writes of one group that are persisted atomically.
 pub struct Request {
@@ -226,7 +234,12 @@ fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + 
 fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     let mut batch = Batch::default();
     let mut gathering = Gathering::default();
-    while next_batch(shared, &mut gathering, &mut batch) {
+    let mut admitted_all = Instant::now();
+    loop {
+        let holds_back = store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
+        if !next_batch(shared, &mut gathering, holds_back, &mut batch) {
+            return Ok(());
+        }
         if batch.sync || !batch.writes.is_empty() {
             let started = Instant::now();
             store.write(&batch.writes, batch.sync)?;
@@ -238,7 +251,7 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
                     "the disk is slow: a write to the log took long"
                 );
             }
-            if batch.sync {
+            if batch.sync && !holds_back {
                 gathering.synced(batch.bytes, took);
             }
         }
@@ -247,13 +260,18 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
         }
         shared.pending_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
         batch.writes.clear();
+        if !holds_back {
+            admitted_all = Instant::now();
+        }
     }
-    Ok(())
 }
 
 /// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
 /// empty.
-fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> bool {
+///
+/// With `holds_back`, only takes the requests of groups that have little waiting. If there are none, waits briefly and
+/// leaves the batch empty.
+fn next_batch(shared: &Shared, gathering: &mut Gathering, holds_back: bool, batch: &mut Batch) -> bool {
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {
         if queue.stopped {
@@ -262,7 +280,9 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> 
         (queue.asleep, queue.enough_bytes) = (true, 0);
         queue = shared.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
     }
-    queue = gather(shared, gathering, queue);
+    if !holds_back {
+        queue = gather(shared, gathering, queue);
+    }
     queue.asleep = false;
     (batch.requests, batch.bytes, batch.sync) = (0, 0, false);
     let mut take = |request: Request, bytes| {
@@ -273,13 +293,20 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, batch: &mut Batch) -> 
         batch.sync |= request.sync;
     };
     let bytes_max = gathering.batch_bytes_max();
-    if queue.waiting_bytes <= bytes_max {
+    if holds_back {
+        take_light_groups(&mut queue.waiting, take);
+    } else if queue.waiting_bytes <= bytes_max {
         queue
             .waiting
             .drain(..)
             .for_each(|(request, bytes)| take(request, bytes));
     } else {
         take_fair_shares(&mut queue.waiting, bytes_max, take);
+    }
+    if batch.requests == 0 {
+        (queue.asleep, queue.enough_bytes) = (true, 0);
+        drop(shared.wake.wait_timeout(queue, CONGESTION_POLL));
+        return true;
     }
     queue.waiting_bytes -= batch.bytes;
     queue.stats.requests += batch.requests;

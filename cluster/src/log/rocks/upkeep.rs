@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB};
 
-use super::{Error, entries, replicas};
+use super::{Error, entries, number, replicas};
 
 const PERIOD_MS: u64 = 10_000;
 /// After a round of upkeep, the thread pauses for at least this many times the round's duration.
@@ -222,11 +222,6 @@ impl Shared {
     fn number(&self, family: &ColumnFamily, property: &str) -> u64 {
         number(&self.db, family, property)
     }
-}
-
-/// Reads an integer property; 0 if it is not available.
-fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
-    db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
 }
 
 /// A key range that covers all entries.

@@ -10,6 +10,9 @@ use rustc_hash::FxHashMap;
 use super::Request;
 use crate::GroupId;
 
+/// A group with no more than this many bytes waiting is not held back while the store is congested.
+const LIGHT_BYTES_MAX: usize = 32 << 10;
+
 /// How many bytes a group has queued, and how many of them the batch has taken.
 #[derive(Clone, Copy, Default)]
 struct Group {
@@ -24,10 +27,7 @@ pub(super) fn take_fair_shares(
     bytes_max: usize,
     mut take: impl FnMut(Request, usize),
 ) {
-    let mut groups: FxHashMap<Option<GroupId>, Group> = FxHashMap::default();
-    for (request, bytes) in &*waiting {
-        groups.entry(request.group()).or_default().waiting += bytes;
-    }
+    let mut groups = by_group(waiting);
     let wanted = || groups.values().map(|group| group.waiting);
     let share = fair_share(wanted().collect(), bytes_max);
     // A single request can be larger than its group's share. So the groups that exceed their share also have a combined
@@ -49,6 +49,26 @@ pub(super) fn take_fair_shares(
         take(request, bytes);
     }
     *waiting = left;
+}
+
+/// Moves the requests of groups that have at most [`LIGHT_BYTES_MAX`] waiting from `waiting` to `take`.
+pub(super) fn take_light_groups(waiting: &mut VecDeque<(Request, usize)>, mut take: impl FnMut(Request, usize)) {
+    let groups = by_group(waiting);
+    for (request, bytes) in std::mem::take(waiting) {
+        if groups[&request.group()].waiting <= LIGHT_BYTES_MAX {
+            take(request, bytes);
+        } else {
+            waiting.push_back((request, bytes));
+        }
+    }
+}
+
+fn by_group(waiting: &VecDeque<(Request, usize)>) -> FxHashMap<Option<GroupId>, Group> {
+    let mut groups: FxHashMap<Option<GroupId>, Group> = FxHashMap::default();
+    for (request, bytes) in waiting {
+        groups.entry(request.group()).or_default().waiting += bytes;
+    }
+    groups
 }
 
 /// The max-min fair share of `available`: groups that want less than an equal part leave the rest to the others.

@@ -163,8 +163,11 @@ class Connection:
     def confirm(self):
         self.call(method(1, 85, 10, b"\0"), 85, 11)
 
+    def prefetch(self, count):
+        self.call(method(1, 60, 10, struct.pack(">IHB", 0, count, 0)), 60, 11)
+
     def consume(self, queue, prefetch, no_ack=False):
-        self.call(method(1, 60, 10, struct.pack(">IHB", 0, prefetch, 0)), 60, 11)
+        self.prefetch(prefetch)
         self.call(consume(1, queue, no_ack=no_ack), 60, 21)
 
     def close(self):

@@ -275,6 +275,19 @@ def consumers_have_large_arguments(end, me):
     request_without_end(end, lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}), (60, 21))
 
 
+@with_messages(20_000, 0)
+def cancelled_consumers_have_large_arguments(end, me):
+    connection = Connection(port())
+    connection.prefetch(1)
+
+    def cycle():
+        tag = connection.call(amqp.consume(1, BACKLOG, {"a": bytes(120_000)}), 60, 21)
+        connection.expect(60, 60)
+        connection.call(method(1, 60, 30, tag + b"\0"), 60, 31)
+
+    repeat(end, cycle)
+
+
 @case
 def every_connection_opens_all_channels(end, me):
     connections = []

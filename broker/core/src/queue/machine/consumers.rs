@@ -5,7 +5,8 @@
 //! otherwise it leaves the rotation.
 //!
 //! A cancelled consumer that still has unsettled deliveries remains here, so that its session can ask for deliveries
-//! that it has missed. It is removed when its last delivery is settled.
+//! that it has missed. It is removed when its last delivery is settled. Its arguments are dropped at once, because its
+//! session no longer counts their memory.
 //!
 //! A consumer can read ahead of its prefetch limit while no other one competes with it for messages. With several
 //! consumers, the messages that one of them has read ahead could not go to the others.
@@ -16,6 +17,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use warren_proto::queue::Attach;
 
 use super::slab::Slab;
@@ -405,6 +407,7 @@ impl Consumers {
         for &slot in slots {
             let consumer = &mut self.all[slot];
             if !std::mem::replace(&mut consumer.cancelled, true) {
+                consumer.attach.arguments = Bytes::new();
                 self.attached -= 1;
                 self.exclusive = false;
                 self.in_rotation -= usize::from(std::mem::take(&mut consumer.in_rotation));

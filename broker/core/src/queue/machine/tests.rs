@@ -305,6 +305,44 @@ fn large_messages_wait_until_earlier_ones_are_written() {
 }
 
 #[test]
+fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
+    let mut machine = QueueMachine::new(Config::default());
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    let mut batch = BatchWriter::new(session, 1);
+    batch.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        prefetch: 1,
+        arguments: vec![1; 1_000].into(),
+        ..Default::default()
+    }));
+    batch.publish(&Publish {
+        persistent: true,
+        priority: None,
+        ttl_ms: None,
+        origin: None,
+        bcc: b"",
+        exchange: b"",
+        routing_key: b"q",
+        properties: &[0, 0],
+        body: &[],
+    });
+    machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
+    let mut batch = BatchWriter::new(session, 3);
+    batch.push(&Command::Cancel(queue::Cancel {
+        consumer: 1,
+        ..Default::default()
+    }));
+    machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
+    let (_, consumer) = machine.consumers.in_order()[0];
+    assert!(consumer.cancelled && consumer.unsettled == 1);
+    assert!(consumer.attach.arguments.is_empty());
+}
+
+#[test]
 fn messages_that_expire_together_are_removed_in_steps() {
     const COUNT: usize = 2 * EXPIRED_MAX + 5;
     let session = SessionId {

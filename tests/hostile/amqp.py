@@ -140,6 +140,11 @@ class Connection:
                 raise Closed("the connection was lost")
             self.buffer += data
 
+    def discard(self):
+        """Reads what has arrived, without decoding it. Frames cannot be read after that."""
+        if not self.socket.recv(1 << 20):
+            raise Closed("the connection was lost")
+
     def expect(self, class_id, method_id):
         """Skips everything up to this method, and returns its arguments."""
         while True:

@@ -23,11 +23,11 @@ def case(attack):
     return attack
 
 
-def with_messages(count, size):
+def with_messages(count, size, arguments=None):
     """An attack on a queue that holds these messages."""
 
     def register(attack):
-        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size), attack)
+        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size, arguments), attack)
         return attack
 
     return register
@@ -89,9 +89,9 @@ def port():
 # Clients that do not read.
 
 
-def fill(queue, count, size):
+def fill(queue, count, size, arguments):
     connection = Connection(port())
-    connection.queue(queue)
+    connection.queue(queue, arguments=arguments)
     connection.confirm()
     for _ in range(count):
         connection.send(publish(1, queue, bytes(size)))
@@ -286,6 +286,14 @@ def cancelled_consumers_have_large_arguments(end, me):
         connection.call(method(1, 60, 30, tag + b"\0"), 60, 31)
 
     repeat(end, cycle)
+
+
+@with_messages(65_535, 0, {"x-queue-type": "stream"})
+def a_stream_is_read_many_times_and_never_acknowledged(end, me):
+    connection = Connection(port())
+    connection.prefetch(65_535)
+    connection.send(amqp.consume(1, BACKLOG, {"x-stream-offset": "first"}) * 250)
+    repeat(end, connection.discard)
 
 
 @case

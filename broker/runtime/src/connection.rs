@@ -145,14 +145,14 @@ pub struct Connection {
     /// The memory of this connection's buffers, counted towards the node-wide limit [`Limits::buffers`].
     buffers: HeldMemory,
     back_pressure: back_pressure::BackPressure,
-    /// The memory of this connection's channels, consumers, client properties, queue clients and cached routes, counted
-    /// towards the node-wide limit [`Limits::declared`].
+    /// The memory of this connection's channels, consumers, unsettled deliveries, client properties, queue clients and
+    /// cached routes, counted towards the node-wide limit [`Limits::declared`].
     declared: HeldMemory,
     /// The output that the client has not read, counted towards the node-wide limit [`Limits::unread`].
     unread: HeldMemory,
     /// When the output was last empty.
     unread_since_ms: u64,
-    /// The memory of the connection's channels and consumers after the last turn.
+    /// The memory of the connection's channels, consumers and unsettled deliveries after the last turn.
     opened_bytes: usize,
     requests: requests::Requests,
     /// The channel of the last frame.

@@ -216,6 +216,9 @@ pub struct Session {
     pub vhost: VhostName,
     pub queues: Queues,
     pub consumers: Consumers,
+    /// The memory in which the ledgers of all channels track unsettled deliveries, including those whose settlement is
+    /// not committed. A protocol that drops its ledgers without [`Ledger::close`] resets it.
+    pub unsettled_bytes: usize,
     pub effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     pub submitted: u32,
@@ -266,6 +269,7 @@ impl Session {
             vhost: VhostName::default(),
             queues: Queues::new(id),
             consumers: Consumers::default(),
+            unsettled_bytes: 0,
             declarations: 0,
             effects: Vec::new(),
             submitted: 0,

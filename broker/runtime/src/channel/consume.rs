@@ -201,9 +201,9 @@ impl Channel {
             (true, _) => Tags::Through(tag),
         };
         match &mut self.transaction {
-            Some(transaction) => self
-                .ledger
-                .take(tags, |tag, message| transaction.settle(outcome, tag, message))?,
+            Some(transaction) => self.ledger.take(&mut client.session, tags, |tag, message| {
+                transaction.settle(outcome, tag, message)
+            })?,
             None => self.ledger.settle(&mut client.session, tags, outcome, |consumer| {
                 if self.window.is_on() {
                     self.window.settled(consumer);

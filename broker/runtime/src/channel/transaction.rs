@@ -187,8 +187,9 @@ impl Channel {
     pub(super) fn roll_back(&mut self, client: &mut Client) -> Result<(), Fault> {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         transaction.take_messages(client);
-        let settlements = transaction.settlements.drain(..);
-        self.ledger.restore(settlements.map(|(_, tag, message)| (tag, message)));
+        let settlements = std::mem::take(&mut transaction.settlements).into_iter();
+        self.ledger
+            .restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
         client.reply(self.id.number, &Method::TxRollbackOk {});
         Ok(())
     }
@@ -217,7 +218,8 @@ impl Channel {
         if let Some(mut transaction) = self.transaction.take() {
             transaction.take_messages(client);
             let settlements = transaction.settlements.into_iter();
-            self.ledger.restore(settlements.map(|(_, tag, message)| (tag, message)));
+            self.ledger
+                .restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
         }
     }
 }

@@ -31,6 +31,7 @@ impl Connection {
         // that the session has ended.
         self.channels.clear();
         self.client.session.consumers.clear();
+        self.client.session.unsettled_bytes = 0;
         self.client.unfinished_bytes = 0;
         self.client.transaction_bytes = 0;
         self.counted = None;

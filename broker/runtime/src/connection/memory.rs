@@ -45,7 +45,7 @@ impl Connection {
 
     pub(super) fn count_declared(&mut self) -> Result<(), String> {
         let session = &mut self.client.session;
-        let opened = self.channels.len() * CHANNEL_BYTES + session.consumers.bytes();
+        let opened = self.channels.len() * CHANNEL_BYTES + session.consumers.bytes() + session.unsettled_bytes;
         let has_opened_more = opened > std::mem::replace(&mut self.opened_bytes, opened);
         let bytes = opened + self.client_properties.encoded_len() + session.queues.own_bytes();
         let share = self.declared.share().unwrap_or(usize::MAX);
@@ -58,8 +58,8 @@ impl Connection {
         };
         if has_opened_more && opened > share {
             return Err(format!(
-                "channels and consumers hold {opened} bytes, more than this connection's share of \
-                 limits.client_memory_max ({share} bytes)"
+                "channels, consumers and unacknowledged deliveries hold {opened} bytes, more than this connection's \
+                 share of limits.client_memory_max ({share} bytes)"
             ));
         }
         Ok(())

@@ -16,6 +16,9 @@ use super::unacked::{Unacked, UnackedMessage};
 use super::{Answer, Consumer, Operation, Progress, Reason, Refusal, Session};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
 
+/// The memory in which the caller of [`Ledger::take`] keeps a delivery with its tag and outcome.
+const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
+
 /// One channel's unconfirmed publishes and unsettled deliveries.
 #[derive(Debug)]
 pub struct Ledger {
@@ -25,6 +28,10 @@ pub struct Ledger {
     /// The delivery tag of the last delivery.
     last_tag: u64,
     unacked: Unacked,
+    /// Number of deliveries that [`Ledger::take`] has removed, and that are neither settled nor restored yet.
+    taken: usize,
+    /// This channel's part of [`Session::unsettled_bytes`].
+    counted_bytes: usize,
     tally: ChannelTally,
 }
 
@@ -80,6 +87,8 @@ impl Ledger {
             confirms: None,
             last_tag: 0,
             unacked: Unacked::default(),
+            taken: 0,
+            counted_bytes: 0,
             tally: ChannelTally::default(),
         }
     }
@@ -230,9 +239,20 @@ impl Ledger {
                 kind,
             };
             self.unacked.push(self.last_tag, message);
+            self.count_memory(session);
         }
         if session.is_traced {
             session.trace_delivery(self.channel.number, group, &delivery.payload, delivery.redelivered);
+        }
+    }
+
+    /// Updates [`Session::unsettled_bytes`]. Must follow each change of `unacked` or `taken`.
+    #[inline]
+    fn count_memory(&mut self, session: &mut Session) {
+        let bytes = self.unacked.bytes() + self.taken * TAKEN_BYTES;
+        if bytes != self.counted_bytes {
+            session.unsettled_bytes = session.unsettled_bytes + bytes - self.counted_bytes;
+            self.counted_bytes = bytes;
         }
     }
 
@@ -248,22 +268,38 @@ impl Ledger {
         take(&mut self.unacked, tags, |_, message| {
             settle(&mut self.tally, session, outcome, message);
             each(message.consumer);
-        })
+        })?;
+        self.count_memory(session);
+        Ok(())
     }
 
     /// Removes deliveries without telling their queues. [`Ledger::settle_taken`] or [`Ledger::restore`] must follow.
-    pub(crate) fn take(&mut self, tags: Tags, each: impl FnMut(u64, UnackedMessage)) -> Result<(), Refusal> {
-        take(&mut self.unacked, tags, each)
+    pub(crate) fn take(
+        &mut self,
+        session: &mut Session,
+        tags: Tags,
+        mut each: impl FnMut(u64, UnackedMessage),
+    ) -> Result<(), Refusal> {
+        take(&mut self.unacked, tags, |tag, message| {
+            self.taken += 1;
+            each(tag, message);
+        })?;
+        self.count_memory(session);
+        Ok(())
     }
 
     /// Settles a delivery that [`Ledger::take`] has removed. Returns whether its queue will be told.
     pub(crate) fn settle_taken(&mut self, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
+        self.taken -= 1;
+        self.count_memory(session);
         settle(&mut self.tally, session, outcome, message)
     }
 
-    /// Puts back deliveries that [`Ledger::take`] has removed.
-    pub(crate) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
+    /// Puts back all deliveries that [`Ledger::take`] has removed and that were not settled.
+    pub(crate) fn restore(&mut self, session: &mut Session, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         self.unacked.restore(taken);
+        self.taken = 0;
+        self.count_memory(session);
     }
 
     /// Ends the channel's consumers, settles its unsettled deliveries with `outcome`, and forgets its publishes.
@@ -282,6 +318,8 @@ impl Ledger {
                 session.settle(outcome, message.group, message.seq, message.consumer);
             });
         }
+        self.unacked = Unacked::default();
+        self.count_memory(session);
         // Messages that the client was not sent return to their queues with an unchanged delivery count.
         for (consumer, group) in consumers {
             session.ask_to_cancel(self.channel, group, consumer, true);

@@ -47,8 +47,8 @@ pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 pub const CHANNEL_BYTES: usize = 3 << 10;
 /// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
 pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
-/// A connection may use this much memory for channels and consumers, even if that exceeds its share of the node-wide
-/// limit [`Limits::declared`], as long as the node is within that limit.
+/// A connection may use this much memory for channels, consumers and unsettled deliveries, even if that exceeds its
+/// share of the node-wide limit [`Limits::declared`], as long as the node is within that limit.
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its share and reads
 /// nothing for this long is disconnected.
@@ -115,7 +115,8 @@ pub struct Limits {
     pub in_flight: NodeMemory,
     /// The node's memory usage and limit for output that clients have not read.
     pub unread: NodeMemory,
-    /// The node's memory usage and limit for channels, consumers, client properties and cached routes.
+    /// The node's memory usage and limit for channels, consumers, unsettled deliveries, client properties and cached
+    /// routes.
     pub declared: NodeMemory,
     /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
     pub topology_bytes_max: usize,

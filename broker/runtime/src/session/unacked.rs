@@ -10,6 +10,8 @@ use warren_core::metadata::Kind;
 
 /// The gaps that out-of-order settlements leave are only compacted if there are more than this.
 const HOLES_MIN: usize = 64;
+/// The deque does not shrink below this many entries, so that a consumer with a usual prefetch limit never reallocates.
+const CAPACITY_KEPT: usize = 4_096;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,11 @@ impl Unacked {
     /// Number of unsettled messages.
     pub(super) fn len(&self) -> usize {
         self.entries.len() - self.holes
+    }
+
+    /// The allocated memory, including holes and unused capacity.
+    pub(super) fn bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<(u64, Option<UnackedMessage>)>()
     }
 
     /// The consumer id of each unsettled message, without those from a get.
@@ -90,6 +97,7 @@ impl Unacked {
             }
         }
         self.holes = 0;
+        self.trim();
     }
 
     /// Puts removed messages back, in any order.
@@ -108,6 +116,9 @@ impl Unacked {
         if self.holes > HOLES_MIN && self.holes > self.entries.len() / 2 {
             self.entries.retain(|(_, message)| message.is_some());
             self.holes = 0;
+        }
+        if self.entries.capacity() > CAPACITY_KEPT.max(4 * self.entries.len()) {
+            self.entries.shrink_to(CAPACITY_KEPT.max(2 * self.entries.len()));
         }
     }
 }

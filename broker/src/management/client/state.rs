@@ -55,7 +55,7 @@ pub(super) struct State {
     unread: HeldMemory,
     /// The size of the commands that queues have not applied.
     buffers: HeldMemory,
-    /// The memory that this HTTP client holds for its channel, its consumer and its cached routes.
+    /// The memory that this HTTP client holds for its channel, its consumer, unsettled deliveries and cached routes.
     declared: HeldMemory,
 }
 
@@ -215,6 +215,7 @@ impl State {
         let ledger = std::mem::replace(&mut self.ledger, Ledger::new(CHANNEL));
         self.session.tally.end_channel(ledger.tally());
         self.session.consumers.clear();
+        self.session.unsettled_bytes = 0;
         self.session.queues.end_session(now_ms);
     }
 
@@ -424,7 +425,7 @@ impl State {
         self.back_pressure
             .update(unapplied, self.announced.unwrap_or(0), session.now_ms);
         self.buffers.set(unapplied);
-        let opened = CHANNEL_BYTES + session.consumers.bytes() + session.queues.own_bytes();
+        let opened = CHANNEL_BYTES + session.consumers.bytes() + session.unsettled_bytes + session.queues.own_bytes();
         let share = self.declared.share().unwrap_or(usize::MAX);
         self.declared
             .set(opened + session.trim_route_cache(share.saturating_sub(opened)));

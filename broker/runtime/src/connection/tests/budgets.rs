@@ -3,7 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use warren_core::amqp::{Method, Properties, Value, frame, put_method};
 
-use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
+use super::harness::{
+    Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,
+};
 use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
 use crate::session::memory::NodeMemory;
 
@@ -45,6 +47,31 @@ fn read(broker: &mut Broker, at: usize) -> Vec<(Method, Bytes)> {
         _ => None,
     };
     broker.clients[at].received.drain(..).filter_map(content).collect()
+}
+
+/// A client that has received `thousands` times 1,000 messages from the queue `q`, and has acknowledged none.
+fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
+    let (at, publisher) = (broker.channel(), broker.channel());
+    broker.call(at, 1, &declare("q"));
+    broker.call(at, 1, &consume("q", "", false));
+    broker.clients[at].discards = true;
+    let messages = publishes(1_000, "q", 1);
+    for _ in 0..thousands {
+        broker.feed(publisher, &messages);
+    }
+    broker.clients[at].discards = false;
+    at
+}
+
+fn ack_all() -> Method {
+    Method::BasicAck {
+        delivery_tag: 0,
+        multiple: true,
+    }
+}
+
+fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
+    broker.clients[at].core.client.session.unsettled_bytes
 }
 
 fn close_text(methods: &[Method]) -> Option<String> {
@@ -151,6 +178,44 @@ fn the_connection_with_too_many_consumers_is_closed() {
     let text = (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
     assert!(text.expect("it is closed").contains("limits.client_memory_max"));
     assert_eq!(close_text(&broker.call(modest, 1, &consume("q", "", false))), None);
+}
+
+#[test]
+fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
+    let mut broker = Broker::new();
+    broker.limits.declared = NodeMemory::new(256 << 10);
+    let at = with_unacked(&mut broker, 10);
+    assert_eq!(broker.clients[at].core.describe().connection.state, "closing");
+    assert_eq!(unsettled_bytes(&broker, at), 0);
+}
+
+#[test]
+fn a_small_node_has_room_for_a_million_unsettled_deliveries() {
+    let mut broker = Broker::new();
+    // The default on a machine with 512 MiB.
+    broker.limits.declared = NodeMemory::new(77 << 20);
+    let at = with_unacked(&mut broker, 1_000);
+    assert_eq!(broker.stats("q").unacked, 1_000_000);
+    assert!(unsettled_bytes(&broker, at) >= 32_000_000);
+    assert_eq!(broker.call(at, 1, &ack_all()), []);
+    assert!(unsettled_bytes(&broker, at) < 1 << 20);
+}
+
+#[test]
+fn uncommitted_settlements_are_counted() {
+    let mut broker = Broker::new();
+    let at = with_unacked(&mut broker, 1);
+    broker.call(at, 1, &Method::TxSelect {});
+    let before = unsettled_bytes(&broker, at);
+    for end in [Method::TxRollback {}, Method::TxCommit {}] {
+        broker.call(at, 1, &ack_all());
+        assert!(unsettled_bytes(&broker, at) >= before + 32_000);
+        broker.call(at, 1, &end);
+        assert_eq!(unsettled_bytes(&broker, at), before);
+    }
+    // An unknown delivery tag closes the channel.
+    assert!(close_text(&broker.call(at, 1, &ack(1))).is_some());
+    assert_eq!(unsettled_bytes(&broker, at), 0);
 }
 
 #[test]

@@ -722,7 +722,6 @@ pub(super) fn put_publish(
 }
 
 /// The frames of `count` persistent messages for a queue, on channel 1.
-#[allow(dead_code, reason = "only the benchmarks and the allocation test use it")]
 pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
     let properties = Properties {
         delivery_mode: Some(2),

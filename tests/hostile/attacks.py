@@ -363,6 +363,13 @@ def transactions_are_not_committed(end, me):
 
 
 @case
+def small_messages_in_a_transaction_keep_read_buffers(end, me):
+    connection = with_channels(2)
+    connection.call(method(1, 90, 10), 90, 11)
+    flood(end, connection, publish(1, "none", b"", headers={"CC": ["none"]}) + publish(2, "none", bytes(100_000)))
+
+
+@case
 def nobody_consumes_what_is_published(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")

@@ -52,6 +52,14 @@ impl Facts {
             copies,
         })
     }
+
+    /// Copies what is a slice of the message's properties, so that the facts do not keep their buffer in memory.
+    pub fn detach(mut self) -> Self {
+        if let Some(copies) = &mut self.copies {
+            copies.properties = Bytes::copy_from_slice(&copies.properties);
+        }
+        self
+    }
 }
 
 /// Parses the expiration property, a decimal number of milliseconds.
@@ -111,6 +119,12 @@ impl Copies {
         // The message's own key must be first, because some exchanges use no other.
         let others = further.into_iter().filter(|key| *key != own);
         std::iter::once(own).chain(others).collect()
+    }
+
+    /// The memory of the keys and the properties.
+    pub fn bytes(&self) -> usize {
+        let keys: usize = self.routing_keys.iter().map(String::len).sum();
+        keys + self.routing_keys.capacity() * size_of::<String>() + self.bcc.capacity() + self.properties.len()
     }
 }
 

@@ -32,7 +32,7 @@ impl Channel {
         if let Some(transaction) = &mut self.transaction {
             let routed = Routed {
                 message: message.detach(),
-                facts,
+                facts: facts.detach(),
                 targets,
             };
             return transaction.publish(client, routed);

@@ -13,6 +13,7 @@
 
 use bytes::Bytes;
 use warren_core::amqp::{Fault, Method, ReplyCode};
+use warren_core::message::Copies;
 use warren_proto::record::{NumberRange, Outcome as Settlement};
 
 use super::Channel;
@@ -55,8 +56,9 @@ impl Transaction {
     pub(super) fn publish(&mut self, client: &mut Client, routed: Routed) -> Result<(), Fault> {
         let message = &routed.message;
         let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
+        let copies = routed.facts.copies.as_ref().map_or(0, Copies::bytes);
         // A direct reply counts once per requester, because the commit copies it for all of them at once.
-        let cost = len * routed.targets.requesters.len().max(1) + size_of_val(&*routed.targets.groups);
+        let cost = len * routed.targets.requesters.len().max(1) + copies + size_of_val(&*routed.targets.groups);
         let (size, max) = (
             client.transaction_bytes.saturating_add(cost),
             client.session.limits.transaction_bytes_max,

@@ -1,5 +1,5 @@
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties};
+use warren_core::amqp::{Method, Properties, Table, Value};
 
 use super::harness::{Broker, ack, bind_to_fanout, declare, get, put_publish};
 
@@ -164,6 +164,43 @@ fn the_size_of_open_transactions_is_limited() {
     broker.clients[at].received.clear();
     assert_eq!(broker.call(at, 1, &Method::TxCommit {}), [Method::TxCommitOk {}]);
     assert_eq!(broker.stats("q").ready, 30);
+}
+
+/// The frames of a message with this many empty routing keys in its CC header.
+fn with_cc(keys: usize) -> BytesMut {
+    let mut headers = Table::new();
+    headers.insert("CC", Value::Array(vec![Value::LongStr(Bytes::new()); keys]));
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::default()
+    };
+    let mut bytes = BytesMut::new();
+    put_publish(&mut bytes, 1, "", "q", false, &properties, b"1");
+    bytes
+}
+
+#[test]
+fn a_message_with_cc_does_not_keep_the_read_buffer() {
+    let mut broker = Broker::new();
+    let at = with_transaction(&mut broker);
+    let mut input = with_cc(1);
+    let len = input.len();
+    input.extend_from_slice(b"rest");
+    let rest = input.split_off(len).freeze();
+    let core = &mut broker.clients[at].core;
+    core.begin(1);
+    core.on_input(&mut input, len);
+    drop(input);
+    assert!(core.client.transaction_bytes > 0);
+    assert!(rest.is_unique());
+}
+
+#[test]
+fn the_keys_of_cc_count_towards_the_size_of_a_transaction() {
+    let mut broker = Broker::new();
+    let at = with_transaction(&mut broker);
+    broker.bytes(at, &with_cc(1_000));
+    assert!(broker.clients[at].core.client.transaction_bytes > 1_000 * size_of::<String>());
 }
 
 #[test]

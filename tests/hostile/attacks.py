@@ -449,6 +449,30 @@ def messages_are_requeued_at_full_speed(end, me):
     repeat(end, requeue)
 
 
+def flood_with_unacknowledged(end, data):
+    """Takes 30,000 messages in a transactional channel, and floods it with `data`."""
+    connection = Connection(port())
+    connection.call(method(1, 90, 10), 90, 11)
+    connection.consume(BACKLOG, 30_000)
+    for _ in range(30_000):
+        tag = connection.expect(60, 60)
+    # Without its consumer, the channel gets no further messages.
+    connection.call(method(1, 60, 30, tag[: 1 + tag[0]] + b"\0"), 60, 31)
+    flood(end, connection, data * 1000)
+
+
+@with_messages(60_000, 0)
+def transactions_are_rolled_back_at_full_speed(end, me):
+    """One attacker rolls back nothing, the other the acknowledgement of all its messages."""
+    ack_all = method(1, 60, 80, struct.pack(">QB", 0, 1))
+    flood_with_unacknowledged(end, ack_all * me + method(1, 90, 30))
+
+
+@with_messages(60_000, 0)
+def the_prefetch_limit_of_a_channel_is_set_at_full_speed(end, me):
+    flood_with_unacknowledged(end, method(1, 60, 10, struct.pack(">IHB", 0, 1, 1)))
+
+
 @case
 def many_messages_expire_at_once(end, me):
     connection = Connection(port())

@@ -226,8 +226,9 @@ pub struct Session {
     pub(crate) replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     pub(crate) owns_exclusive: bool,
-    /// Cost of routing in this turn: the steps of [`Work`](warren_core::exchange::Work), plus one for each queue that a
-    /// message went to. The connection pauses reading when it grows too large.
+    /// Cost of this turn: the routing steps of [`Work`](warren_core::exchange::Work), plus one for each queue that a
+    /// message went to, and for each delivery or consumer that a request visited. The connection pauses reading when it
+    /// grows too large.
     pub(crate) work: u32,
     /// The client's address and this node's, unless the session belongs to no socket.
     pub addresses: Option<(SocketAddr, SocketAddr)>,
@@ -309,6 +310,11 @@ impl Session {
         self.catalog = None;
         self.work = 0;
         self.replies_in_transit.update(&self.effects, self.now_ms);
+    }
+
+    /// Adds to the cost of this turn.
+    pub(crate) fn add_work(&mut self, steps: usize) {
+        self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
     }
 
     /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.

@@ -16,6 +16,10 @@ impl Channel {
             // Without `global`, the prefetch limit applies to each consumer that starts later.
             self.prefetch = count;
         } else {
+            // Setting the limit may visit every consumer and every unsettled delivery.
+            client
+                .session
+                .add_work(self.consumers.len() + self.ledger.unsettled() as usize);
             for consumer in self.set_limit(&client.session, count) {
                 self.allow(client, consumer, None);
             }
@@ -63,7 +67,12 @@ impl Channel {
 
     /// Schedules [`Channel::end_turn`] if dividing the limit again may change something.
     pub(super) fn schedule_rebalance(&mut self, client: &mut Client) {
-        if !self.is_rebalancing && self.window.may_rebalance() {
+        if self.is_rebalancing || !self.window.is_on() {
+            return;
+        }
+        // The check may visit every consumer, and a client can cause it with a method that settles nothing.
+        client.session.add_work(self.consumers.len());
+        if self.window.may_rebalance() {
             self.is_rebalancing = true;
             client.channels_to_rebalance.push(self.id.number);
         }

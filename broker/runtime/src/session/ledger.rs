@@ -298,7 +298,7 @@ impl Ledger {
     /// Puts back all deliveries that [`Ledger::take`] has removed and that were not settled.
     pub(crate) fn restore(&mut self, session: &mut Session, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         self.unacked.restore(taken);
-        self.taken = 0;
+        session.add_work(std::mem::take(&mut self.taken));
         self.count_memory(session);
     }
 

@@ -100,12 +100,25 @@ impl Unacked {
         self.trim();
     }
 
-    /// Puts removed messages back, in any order.
+    /// Puts removed messages back, in any order. The other messages are only visited if holes were compacted meanwhile.
     pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
-        self.entries.retain(|(_, message)| message.is_some());
-        self.holes = 0;
-        self.entries.extend(taken.map(|(tag, message)| (tag, Some(message))));
-        self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+        let mut taken: Vec<_> = taken.collect();
+        taken.sort_unstable_by_key(|(tag, _)| *tag);
+        let mut compacted = Vec::new();
+        for (tag, message) in taken.into_iter().rev() {
+            if self.entries.front().is_none_or(|(first, _)| tag < *first) {
+                self.entries.push_front((tag, Some(message)));
+            } else if let Ok(at) = self.entries.binary_search_by_key(&tag, |(tag, _)| *tag) {
+                self.entries[at].1 = Some(message);
+                self.holes -= 1;
+            } else {
+                compacted.push((tag, Some(message)));
+            }
+        }
+        if !compacted.is_empty() {
+            self.entries.extend(compacted);
+            self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+        }
     }
 
     fn trim(&mut self) {

@@ -74,6 +74,16 @@ fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
     broker.clients[at].core.client.session.unsettled_bytes
 }
 
+/// Passes input to a client's connection, and returns the work that it counts for its turn.
+fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
+    let (core, len) = (&mut broker.clients[at].core, input.len());
+    core.begin(broker.now_ms);
+    core.on_input(&mut input, len);
+    let work = core.client.session.work;
+    broker.run();
+    work
+}
+
 fn close_text(methods: &[Method]) -> Option<String> {
     methods.iter().find_map(|method| match method {
         Method::ChannelClose { reply_text, .. } | Method::ConnectionClose { reply_text, .. } => {
@@ -216,6 +226,28 @@ fn uncommitted_settlements_are_counted() {
     // An unknown delivery tag closes the channel.
     assert!(close_text(&broker.call(at, 1, &ack(1))).is_some());
     assert_eq!(unsettled_bytes(&broker, at), 0);
+}
+
+#[test]
+fn methods_that_visit_deliveries_or_consumers_count_as_work() {
+    let mut broker = Broker::new();
+    let at = with_unacked(&mut broker, 1);
+    broker.call(at, 1, &Method::TxSelect {});
+    let mut work = |method: Method| {
+        let mut input = BytesMut::new();
+        put_method(&mut input, 1, &method);
+        work_of(&mut broker, at, input)
+    };
+    assert_eq!(work(Method::TxRollback {}), 0);
+    work(ack_all());
+    assert_eq!(work(Method::TxRollback {}), 1_000);
+    let qos = Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count: 2_000,
+        global: true,
+    };
+    assert!(work(qos) > 1_000);
+    assert_eq!(work(ack_all()), 1);
 }
 
 #[test]

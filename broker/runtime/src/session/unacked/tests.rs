@@ -24,6 +24,33 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..600)
 }
 
+#[test]
+fn restoring_only_compacts_or_sorts_if_the_holes_are_gone() {
+    let message = UnackedMessage {
+        group: 1,
+        seq: 1,
+        consumer: 1,
+        kind: Kind::Classic,
+    };
+    let mut unacked = Unacked::default();
+    for tag in 1..=200 {
+        unacked.push(tag, message);
+    }
+    for tag in [1, 3, 200] {
+        unacked.take(tag);
+    }
+    unacked.restore([(1, message), (3, message)].into_iter());
+    assert_eq!((unacked.len(), unacked.holes), (199, 1));
+    for tag in 2..190 {
+        unacked.take(tag);
+    }
+    assert!(unacked.entries.len() < 200, "holes were compacted");
+    unacked.restore((2..190).map(|tag| (tag, message)));
+    let mut tags = Vec::new();
+    unacked.take_all(|tag, _| tags.push(tag));
+    assert!(tags.into_iter().eq(1..200));
+}
+
 proptest! {
     #[test]
     fn agrees_with_a_map(steps in steps()) {

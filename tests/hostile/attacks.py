@@ -23,14 +23,19 @@ def case(attack):
     return attack
 
 
-def with_messages(count, size, arguments=None):
-    """An attack on a queue that holds these messages."""
+def with_setup(setup):
+    """An attack that starts after `setup` has run."""
 
     def register(attack):
-        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size, arguments), attack)
+        CASES[attack.__name__] = (setup, attack)
         return attack
 
     return register
+
+
+def with_messages(count, size, arguments=None):
+    """An attack on a queue that holds these messages."""
+    return with_setup(lambda: fill(BACKLOG, count, size, arguments))
 
 
 def until(end):
@@ -434,6 +439,29 @@ def headers_are_compared_by_the_thousand(end, me):
             break
     message = publish(1, "x", b"", f"hostile.{me}", {f"other.{name}": name for name in range(4000)})
     repeat(end, lambda: connection.send(message))
+
+
+def declare_headers_exchanges():
+    connection = with_channels(100)
+    for batch in range(50):
+        connection.send(b"".join(amqp.exchange(channel, f"{batch}.{channel}", "headers") for channel in range(1, 101)))
+        for _ in range(100):
+            connection.expect(40, 11)
+    connection.close()
+
+
+@with_setup(declare_headers_exchanges)
+def routes_change_among_thousands_of_headers_exchanges(end, me):
+    connection, publishers = Connection(port()), crowd(10)
+
+    def cycle():
+        name = f"hostile.{me}"
+        connection.queue(name)
+        for publisher in publishers:
+            publisher.send(publish(1, "none", b"", "amq.direct"))
+        connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
+
+    repeat(end, cycle)
 
 
 @with_messages(2000, 10)

@@ -594,6 +594,20 @@ impl Catalog {
             .flat_map(move |space| space.outgoing(&source))
     }
 
+    /// The bindings from this exchange to other exchanges. Its bindings to queues, which sort first, are not visited.
+    pub fn exchange_bindings_from(&self, vhost: &str, source: &str) -> impl Iterator<Item = &Arc<Binding>> {
+        let first = BindingKey {
+            destination: Some(Destination::Exchange(ExchangeName::default())),
+            ..BindingKey::first(ExchangeName::from(source))
+        };
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(move |space| space.bindings.range(first.clone()..))
+            .map(|(_, binding)| binding)
+            .take_while(move |binding| binding.source.as_str() == source)
+    }
+
     /// The bindings whose destination is this queue or exchange.
     pub fn bindings_to(&self, vhost: &str, destination: &Destination) -> impl Iterator<Item = &Arc<Binding>> {
         self.vhosts

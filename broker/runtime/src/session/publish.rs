@@ -120,7 +120,9 @@ impl Session {
             });
         }
         let catalog = self.catalog();
-        let is_cacheable = !self.routes.depends_on_more_than_key(&catalog, &self.vhost, exchange);
+        let is_cacheable = !self
+            .routes
+            .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
         let headers = if is_cacheable { None } else { headers };
         let targets = self.route_by(message, &[routing_key], headers)?;
         if is_cacheable {

@@ -6,13 +6,16 @@
 use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
-use warren_core::metadata::{Catalog, Destination};
+use warren_core::metadata::Catalog;
 use warren_core::name::ExchangeName;
 
 use super::limits::ROUTE_CACHE_BYTES_MAX;
 
 /// The memory of an entry in addition to its key and its group ids.
 const ENTRY_BYTES: usize = 96;
+/// An exchange's routes are not cached if more exchange-to-exchange bindings and alternate exchanges than this can be
+/// reached from it.
+const SEARCH_STEPS_MAX: u32 = 10_000;
 
 /// A connection's cache from exchange and routing key to target queues.
 #[derive(Debug, Default)]
@@ -21,12 +24,12 @@ pub(crate) struct Routes {
     version: u64,
     /// Group ids by encoded exchange and routing key.
     entries: FxHashMap<Box<[u8]>, Arc<[u64]>>,
-    /// The memory of `entries`.
+    /// The memory of `entries` and `uncacheable`.
     bytes: usize,
     /// Buffer for the encoded key, to save allocations.
     key: Vec<u8>,
-    /// Exchanges whose routes cannot be cached; `None`: not computed yet.
-    uncacheable: Option<FxHashSet<ExchangeName>>,
+    /// The results of [`Routes::depends_on_more_than_key`] so far.
+    uncacheable: FxHashMap<ExchangeName, bool>,
 }
 
 impl Routes {
@@ -35,7 +38,6 @@ impl Routes {
         if self.version != version {
             self.version = version;
             self.trim(0);
-            self.uncacheable = None;
         }
     }
 
@@ -49,6 +51,7 @@ impl Routes {
     pub(crate) fn trim(&mut self, bytes_max: usize) -> usize {
         if self.bytes > bytes_max {
             (self.entries, self.bytes) = (FxHashMap::default(), 0);
+            self.uncacheable = FxHashMap::default();
         }
         self.bytes
     }
@@ -62,14 +65,27 @@ impl Routes {
     }
 
     /// Whether the route of a message published to `exchange` may depend on more than its routing key. That is the case
-    /// if the exchange, or one that it routes to, routes by headers, by properties, at random or with a delay.
-    pub(crate) fn depends_on_more_than_key(&mut self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
+    /// if the exchange, or one that it routes to, routes by headers, by properties, at random or with a delay. Adds the
+    /// steps of its search to `work`.
+    pub(crate) fn depends_on_more_than_key(
+        &mut self,
+        catalog: &Catalog,
+        vhost: &str,
+        exchange: &str,
+        work: &mut u32,
+    ) -> bool {
         if exchange.is_empty() {
             return false;
         }
-        self.uncacheable
-            .get_or_insert_with(|| uncacheable_exchanges(catalog, vhost))
-            .contains(exchange)
+        if let Some(known) = self.uncacheable.get(exchange) {
+            return *known;
+        }
+        let (is_uncacheable, steps) = search_uncacheable(catalog, vhost, exchange);
+        *work += steps;
+        self.trim(ROUTE_CACHE_BYTES_MAX);
+        self.bytes += ENTRY_BYTES + exchange.len();
+        self.uncacheable.insert(ExchangeName::from(exchange), is_uncacheable);
+        is_uncacheable
     }
 
     fn set_key(&mut self, exchange: &str, routing_key: &str) {
@@ -81,29 +97,31 @@ impl Routes {
     }
 }
 
-/// The exchanges that route by more than the routing key, and all exchanges that lead to one of them through bindings
-/// or as alternate exchange.
-fn uncacheable_exchanges(catalog: &Catalog, vhost: &str) -> FxHashSet<ExchangeName> {
-    let mut uncacheable = FxHashSet::default();
-    let mut found: Vec<ExchangeName> = catalog
-        .exchanges(vhost)
-        .filter(|exchange| exchange.uses_more_than_the_key())
-        .map(|exchange| exchange.name.clone())
-        .collect();
-    while let Some(name) = found.pop() {
-        let destination = Destination::Exchange(name.clone());
-        let sources = catalog.bindings_to(vhost, &destination).map(|binding| &binding.source);
-        found.extend(sources.filter(|source| !uncacheable.contains(*source)).cloned());
-        let diverting = catalog
-            .exchanges(vhost)
-            .filter(|exchange| exchange.alternate.as_ref() == Some(&name));
-        found.extend(
-            diverting
-                .map(|exchange| &exchange.name)
-                .filter(|source| !uncacheable.contains(*source))
-                .cloned(),
-        );
-        uncacheable.insert(name);
+/// Follows bindings and alternate exchanges from the exchange `first`. Returns whether one of the exchanges routes by
+/// more than the routing key or the search was given up, and the number of steps.
+fn search_uncacheable(catalog: &Catalog, vhost: &str, first: &str) -> (bool, u32) {
+    let mut seen = FxHashSet::default();
+    seen.insert(first);
+    let mut pending = vec![first];
+    let mut steps = 0;
+    while let Some(name) = pending.pop() {
+        let Some(exchange) = catalog.exchange(vhost, name) else {
+            continue;
+        };
+        if exchange.uses_more_than_the_key() {
+            return (true, steps);
+        }
+        let bindings = catalog.exchange_bindings_from(vhost, name);
+        let destinations = bindings.map(|binding| binding.destination.name());
+        for next in destinations.chain(exchange.alternate.as_deref()) {
+            steps += 1;
+            if steps > SEARCH_STEPS_MAX {
+                return (true, steps);
+            }
+            if seen.insert(next) {
+                pending.push(next);
+            }
+        }
     }
-    uncacheable
+    (false, steps)
 }

@@ -1,7 +1,7 @@
 //! Limits on the memory that a client can make a node use.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Value, frame, put_method};
+use warren_core::amqp::{Method, Properties, Table, Value, frame, put_method};
 
 use super::harness::{
     Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,
@@ -248,6 +248,48 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
     };
     assert!(work(qos) > 1_000);
     assert_eq!(work(ack_all()), 1);
+}
+
+#[test]
+fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    // amq.fanout leads to a queue and to `inner`, which leads back, and has amq.headers as its alternate exchange.
+    broker.call(at, 1, &declare("q"));
+    broker.call(at, 1, &bind_to_fanout("q"));
+    let mut arguments = Table::new();
+    arguments.insert("alternate-exchange", Value::LongStr(Bytes::from_static(b"amq.headers")));
+    let inner = Method::ExchangeDeclare {
+        exchange: short("inner"),
+        kind: short("direct"),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        no_wait: false,
+        arguments,
+    };
+    assert_eq!(broker.call(at, 1, &inner), [Method::ExchangeDeclareOk {}]);
+    for (source, destination) in [("amq.fanout", "inner"), ("inner", "amq.fanout")] {
+        let bind = Method::ExchangeBind {
+            destination: short(destination),
+            source: short(source),
+            routing_key: short("other"),
+            no_wait: false,
+            arguments: Table::new(),
+        };
+        assert_eq!(broker.call(at, 1, &bind), [Method::ExchangeBindOk {}]);
+    }
+    let mut work = |exchange: &str| {
+        let mut input = BytesMut::new();
+        put_publish(&mut input, 1, exchange, "key", false, &Properties::default(), b"1");
+        work_of(&mut broker, at, input)
+    };
+    let (first, second) = (work("amq.fanout"), work("amq.fanout"));
+    assert_eq!(first - second, 3, "two bindings and an alternate exchange");
+    assert!(second > 1, "the message is routed again");
+    work("amq.direct");
+    assert_eq!(work("amq.direct"), 0, "the route is cached");
 }
 
 #[test]

@@ -176,6 +176,8 @@ impl Consumer {
 #[derive(Debug, Default)]
 pub struct Consumers {
     by_id: FxHashMap<u32, Consumer>,
+    /// The number of consumers by channel number. Channels without consumers have no entry.
+    counts: FxHashMap<u16, usize>,
     bytes: usize,
 }
 
@@ -193,13 +195,25 @@ impl Consumers {
         self.bytes
     }
 
+    /// The number of consumers on this channel.
+    fn count_on(&self, channel: ChannelId) -> usize {
+        self.counts.get(&channel.number).copied().unwrap_or(0)
+    }
+
     fn insert(&mut self, id: u32, consumer: Consumer) {
+        *self.counts.entry(consumer.channel.number).or_default() += 1;
         self.bytes += consumer.bytes;
         self.by_id.insert(id, consumer);
     }
 
     pub fn remove(&mut self, id: &u32) -> Option<Consumer> {
-        self.by_id.remove(id).inspect(|consumer| self.bytes -= consumer.bytes)
+        let consumer = self.by_id.remove(id)?;
+        self.bytes -= consumer.bytes;
+        match self.count_on(consumer.channel) {
+            0 | 1 => self.counts.remove(&consumer.channel.number),
+            count => self.counts.insert(consumer.channel.number, count - 1),
+        };
+        Some(consumer)
     }
 
     pub fn clear(&mut self) {

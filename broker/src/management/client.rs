@@ -142,7 +142,7 @@ impl Client {
             arguments: Table::new(),
         };
         let attach = self.ask(|session, channel| {
-            let consumer = session.check_consumer(queue, consume)?;
+            let consumer = session.check_consumer(channel, queue, consume)?;
             Ok(Progress::Pending(session.attach(channel, tag, consumer, 0, None)))
         });
         attach.await.map(drop)

@@ -25,11 +25,6 @@ impl Channel {
             return self.consume_replies(client, &consume);
         }
         self.check_tag(&consume.consumer_tag)?;
-        let max = client.session.limits.consumers_max;
-        if max > 0 && self.consumers.len() >= max {
-            let text = format!("reached maximum ({max}) of consumers per channel");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
-        }
         let queue = self.queue_name(&consume.queue)?;
         let tag = consumer_tag(client, &consume.consumer_tag);
         let wanted = consume::Consume {
@@ -38,7 +33,7 @@ impl Channel {
             prefetch: self.prefetch,
             arguments: consume.arguments,
         };
-        let consumer = client.session.check_consumer(&queue, wanted)?;
+        let consumer = client.session.check_consumer(self.id, &queue, wanted)?;
         let id = consumer.id;
         let allowance = match consumer.is_limited() {
             true => self.first_allowance(client, id, consumer.queue.group),

@@ -43,8 +43,18 @@ impl NewConsumer {
 }
 
 impl Session {
-    /// Checks the user's permission and the consumer's arguments, and assigns its id.
-    pub fn check_consumer(&mut self, queue: &str, consume: Consume) -> Result<NewConsumer, Refusal> {
+    /// Checks the channel's number of consumers, the user's permission and the consumer's arguments, and assigns its id.
+    pub fn check_consumer(
+        &mut self,
+        channel: ChannelId,
+        queue: &str,
+        consume: Consume,
+    ) -> Result<NewConsumer, Refusal> {
+        let max = self.limits.consumers_max;
+        if max > 0 && self.consumers.count_on(channel) >= max {
+            let text = format!("reached maximum ({max}) of consumers per channel");
+            return Err(Refusal::new(Reason::NotAllowed, text));
+        }
         self.allow(Access::Read, "queue", queue)?;
         let queue = self.readable(queue)?;
         check_arguments(&consume.arguments)?;

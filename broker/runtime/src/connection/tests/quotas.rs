@@ -1,13 +1,14 @@
-//! Limits on connections and channels, which include the counts of other nodes.
+//! Limits on connections and channels, which include the counts of other nodes, and on consumers.
 
 use bytes::BytesMut;
 use warren_core::amqp::frame::PROTOCOL_HEADER;
-use warren_core::amqp::{Method, put_method};
+use warren_core::amqp::{Method, Table, put_method};
 use warren_core::metadata::{Change, Limits};
 
-use super::harness::{Broker, start_ok};
+use super::harness::{Broker, consume, declare, short, start_ok};
 use super::lifecycle::close_text;
 use crate::connection::counts::LimitUsage;
+use crate::session::consume::Consume;
 
 fn limits(name: &str, max: i64) -> Limits {
     [(name.to_owned(), max)].into_iter().collect()
@@ -114,4 +115,37 @@ fn the_channel_limit_includes_all_nodes() {
     let received = broker.call(at, 3, &Method::ChannelOpen {});
     assert_eq!(close_text(&received), (530, text.to_owned()));
     assert_eq!(broker.counts.count("/", "guest"), LimitUsage::default());
+}
+
+#[test]
+fn the_session_limits_the_consumers_of_each_channel() {
+    let mut broker = Broker::new();
+    broker.limits.consumers_max = 2;
+    let at = broker.channel();
+    broker.call(at, 2, &Method::ChannelOpen {});
+    broker.call(at, 1, &declare("q"));
+    for (channel, tag) in [(1, "a"), (1, "b"), (2, "c")] {
+        broker.call(at, channel, &consume("q", tag, false));
+    }
+    let refusal = |broker: &mut Broker, number: u16| {
+        let wanted = Consume {
+            no_ack: false,
+            exclusive: false,
+            prefetch: 0,
+            arguments: Table::new(),
+        };
+        let core = &mut broker.clients[at].core;
+        let channel = core.channels[&number].id();
+        let checked = core.client.session.check_consumer(channel, "q", wanted);
+        checked.err().map(|refusal| refusal.text)
+    };
+    let text = "reached maximum (2) of consumers per channel";
+    assert_eq!(refusal(&mut broker, 1).as_deref(), Some(text));
+    assert_eq!(refusal(&mut broker, 2), None);
+    let cancel = Method::BasicCancel {
+        consumer_tag: short("a"),
+        no_wait: false,
+    };
+    broker.call(at, 1, &cancel);
+    assert_eq!(refusal(&mut broker, 1), None);
 }

@@ -140,6 +140,11 @@ class Connection:
                 raise Closed("the connection was lost")
             self.buffer += data
 
+    def discard(self):
+        """Reads what has arrived, without decoding it. Frames cannot be read after that."""
+        if not self.socket.recv(1 << 20):
+            raise Closed("the connection was lost")
+
     def expect(self, class_id, method_id):
         """Skips everything up to this method, and returns its arguments."""
         while True:
@@ -163,8 +168,11 @@ class Connection:
     def confirm(self):
         self.call(method(1, 85, 10, b"\0"), 85, 11)
 
+    def prefetch(self, count):
+        self.call(method(1, 60, 10, struct.pack(">IHB", 0, count, 0)), 60, 11)
+
     def consume(self, queue, prefetch, no_ack=False):
-        self.call(method(1, 60, 10, struct.pack(">IHB", 0, prefetch, 0)), 60, 11)
+        self.prefetch(prefetch)
         self.call(consume(1, queue, no_ack=no_ack), 60, 21)
 
     def close(self):

@@ -23,14 +23,19 @@ def case(attack):
     return attack
 
 
-def with_messages(count, size):
-    """An attack on a queue that holds these messages."""
+def with_setup(setup):
+    """An attack that starts after `setup` has run."""
 
     def register(attack):
-        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size), attack)
+        CASES[attack.__name__] = (setup, attack)
         return attack
 
     return register
+
+
+def with_messages(count, size, arguments=None):
+    """An attack on a queue that holds these messages."""
+    return with_setup(lambda: fill(BACKLOG, count, size, arguments))
 
 
 def until(end):
@@ -89,9 +94,9 @@ def port():
 # Clients that do not read.
 
 
-def fill(queue, count, size):
+def fill(queue, count, size, arguments):
     connection = Connection(port())
-    connection.queue(queue)
+    connection.queue(queue, arguments=arguments)
     connection.confirm()
     for _ in range(count):
         connection.send(publish(1, queue, bytes(size)))
@@ -275,6 +280,27 @@ def consumers_have_large_arguments(end, me):
     request_without_end(end, lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}), (60, 21))
 
 
+@with_messages(20_000, 0)
+def cancelled_consumers_have_large_arguments(end, me):
+    connection = Connection(port())
+    connection.prefetch(1)
+
+    def cycle():
+        tag = connection.call(amqp.consume(1, BACKLOG, {"a": bytes(120_000)}), 60, 21)
+        connection.expect(60, 60)
+        connection.call(method(1, 60, 30, tag + b"\0"), 60, 31)
+
+    repeat(end, cycle)
+
+
+@with_messages(65_535, 0, {"x-queue-type": "stream"})
+def a_stream_is_read_many_times_and_never_acknowledged(end, me):
+    connection = Connection(port())
+    connection.prefetch(65_535)
+    connection.send(amqp.consume(1, BACKLOG, {"x-stream-offset": "first"}) * 250)
+    repeat(end, connection.discard)
+
+
 @case
 def every_connection_opens_all_channels(end, me):
     connections = []
@@ -339,6 +365,13 @@ def transactions_are_not_committed(end, me):
     connection.queue(f"hostile.{me}")
     connection.call(method(1, 90, 10), 90, 11)
     flood(end, connection, publish(1, f"hostile.{me}", bytes(100_000)))
+
+
+@case
+def small_messages_in_a_transaction_keep_read_buffers(end, me):
+    connection = with_channels(2)
+    connection.call(method(1, 90, 10), 90, 11)
+    flood(end, connection, publish(1, "none", b"", headers={"CC": ["none"]}) + publish(2, "none", bytes(100_000)))
 
 
 @case
@@ -408,6 +441,29 @@ def headers_are_compared_by_the_thousand(end, me):
     repeat(end, lambda: connection.send(message))
 
 
+def declare_headers_exchanges():
+    connection = with_channels(100)
+    for batch in range(50):
+        connection.send(b"".join(amqp.exchange(channel, f"{batch}.{channel}", "headers") for channel in range(1, 101)))
+        for _ in range(100):
+            connection.expect(40, 11)
+    connection.close()
+
+
+@with_setup(declare_headers_exchanges)
+def routes_change_among_thousands_of_headers_exchanges(end, me):
+    connection, publishers = Connection(port()), crowd(10)
+
+    def cycle():
+        name = f"hostile.{me}"
+        connection.queue(name)
+        for publisher in publishers:
+            publisher.send(publish(1, "none", b"", "amq.direct"))
+        connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
+
+    repeat(end, cycle)
+
+
 @with_messages(2000, 10)
 def messages_are_requeued_at_full_speed(end, me):
     queue = BACKLOG
@@ -419,6 +475,30 @@ def messages_are_requeued_at_full_speed(end, me):
         connection.send(method(1, 60, 120, struct.pack(">Q", 0) + b"\3"))
 
     repeat(end, requeue)
+
+
+def flood_with_unacknowledged(end, data):
+    """Takes 30,000 messages in a transactional channel, and floods it with `data`."""
+    connection = Connection(port())
+    connection.call(method(1, 90, 10), 90, 11)
+    connection.consume(BACKLOG, 30_000)
+    for _ in range(30_000):
+        tag = connection.expect(60, 60)
+    # Without its consumer, the channel gets no further messages.
+    connection.call(method(1, 60, 30, tag[: 1 + tag[0]] + b"\0"), 60, 31)
+    flood(end, connection, data * 1000)
+
+
+@with_messages(60_000, 0)
+def transactions_are_rolled_back_at_full_speed(end, me):
+    """One attacker rolls back nothing, the other the acknowledgement of all its messages."""
+    ack_all = method(1, 60, 80, struct.pack(">QB", 0, 1))
+    flood_with_unacknowledged(end, ack_all * me + method(1, 90, 30))
+
+
+@with_messages(60_000, 0)
+def the_prefetch_limit_of_a_channel_is_set_at_full_speed(end, me):
+    flood_with_unacknowledged(end, method(1, 60, 10, struct.pack(">IHB", 0, 1, 1)))
 
 
 @case

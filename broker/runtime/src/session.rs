@@ -176,6 +176,8 @@ impl Consumer {
 #[derive(Debug, Default)]
 pub struct Consumers {
     by_id: FxHashMap<u32, Consumer>,
+    /// The number of consumers by channel number. Channels without consumers have no entry.
+    counts: FxHashMap<u16, usize>,
     bytes: usize,
 }
 
@@ -193,13 +195,25 @@ impl Consumers {
         self.bytes
     }
 
+    /// The number of consumers on this channel.
+    fn count_on(&self, channel: ChannelId) -> usize {
+        self.counts.get(&channel.number).copied().unwrap_or(0)
+    }
+
     fn insert(&mut self, id: u32, consumer: Consumer) {
+        *self.counts.entry(consumer.channel.number).or_default() += 1;
         self.bytes += consumer.bytes;
         self.by_id.insert(id, consumer);
     }
 
     pub fn remove(&mut self, id: &u32) -> Option<Consumer> {
-        self.by_id.remove(id).inspect(|consumer| self.bytes -= consumer.bytes)
+        let consumer = self.by_id.remove(id)?;
+        self.bytes -= consumer.bytes;
+        match self.count_on(consumer.channel) {
+            0 | 1 => self.counts.remove(&consumer.channel.number),
+            count => self.counts.insert(consumer.channel.number, count - 1),
+        };
+        Some(consumer)
     }
 
     pub fn clear(&mut self) {
@@ -216,6 +230,9 @@ pub struct Session {
     pub vhost: VhostName,
     pub queues: Queues,
     pub consumers: Consumers,
+    /// The memory in which the ledgers of all channels track unsettled deliveries, including those whose settlement is
+    /// not committed. A protocol that drops its ledgers without [`Ledger::close`] resets it.
+    pub unsettled_bytes: usize,
     pub effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     pub submitted: u32,
@@ -223,8 +240,9 @@ pub struct Session {
     pub(crate) replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     pub(crate) owns_exclusive: bool,
-    /// Cost of routing in this turn: the steps of [`Work`](warren_core::exchange::Work), plus one for each queue that a
-    /// message went to. The connection pauses reading when it grows too large.
+    /// Cost of this turn: the routing steps of [`Work`](warren_core::exchange::Work), plus one for each queue that a
+    /// message went to, and for each delivery or consumer that a request visited. The connection pauses reading when it
+    /// grows too large.
     pub(crate) work: u32,
     /// The client's address and this node's, unless the session belongs to no socket.
     pub addresses: Option<(SocketAddr, SocketAddr)>,
@@ -266,6 +284,7 @@ impl Session {
             vhost: VhostName::default(),
             queues: Queues::new(id),
             consumers: Consumers::default(),
+            unsettled_bytes: 0,
             declarations: 0,
             effects: Vec::new(),
             submitted: 0,
@@ -305,6 +324,11 @@ impl Session {
         self.catalog = None;
         self.work = 0;
         self.replies_in_transit.update(&self.effects, self.now_ms);
+    }
+
+    /// Adds to the cost of this turn.
+    pub(crate) fn add_work(&mut self, steps: usize) {
+        self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
     }
 
     /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.

@@ -25,11 +25,6 @@ impl Channel {
             return self.consume_replies(client, &consume);
         }
         self.check_tag(&consume.consumer_tag)?;
-        let max = client.session.limits.consumers_max;
-        if max > 0 && self.consumers.len() >= max {
-            let text = format!("reached maximum ({max}) of consumers per channel");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
-        }
         let queue = self.queue_name(&consume.queue)?;
         let tag = consumer_tag(client, &consume.consumer_tag);
         let wanted = consume::Consume {
@@ -38,7 +33,7 @@ impl Channel {
             prefetch: self.prefetch,
             arguments: consume.arguments,
         };
-        let consumer = client.session.check_consumer(&queue, wanted)?;
+        let consumer = client.session.check_consumer(self.id, &queue, wanted)?;
         let id = consumer.id;
         let allowance = match consumer.is_limited() {
             true => self.first_allowance(client, id, consumer.queue.group),
@@ -201,9 +196,9 @@ impl Channel {
             (true, _) => Tags::Through(tag),
         };
         match &mut self.transaction {
-            Some(transaction) => self
-                .ledger
-                .take(tags, |tag, message| transaction.settle(outcome, tag, message))?,
+            Some(transaction) => self.ledger.take(&mut client.session, tags, |tag, message| {
+                transaction.settle(outcome, tag, message)
+            })?,
             None => self.ledger.settle(&mut client.session, tags, outcome, |consumer| {
                 if self.window.is_on() {
                     self.window.settled(consumer);

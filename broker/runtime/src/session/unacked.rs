@@ -10,6 +10,8 @@ use warren_core::metadata::Kind;
 
 /// The gaps that out-of-order settlements leave are only compacted if there are more than this.
 const HOLES_MIN: usize = 64;
+/// The deque does not shrink below this many entries, so that a consumer with a usual prefetch limit never reallocates.
+const CAPACITY_KEPT: usize = 4_096;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,11 @@ impl Unacked {
     /// Number of unsettled messages.
     pub(super) fn len(&self) -> usize {
         self.entries.len() - self.holes
+    }
+
+    /// The allocated memory, including holes and unused capacity.
+    pub(super) fn bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<(u64, Option<UnackedMessage>)>()
     }
 
     /// The consumer id of each unsettled message, without those from a get.
@@ -90,14 +97,28 @@ impl Unacked {
             }
         }
         self.holes = 0;
+        self.trim();
     }
 
-    /// Puts removed messages back, in any order.
+    /// Puts removed messages back, in any order. The other messages are only visited if holes were compacted meanwhile.
     pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
-        self.entries.retain(|(_, message)| message.is_some());
-        self.holes = 0;
-        self.entries.extend(taken.map(|(tag, message)| (tag, Some(message))));
-        self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+        let mut taken: Vec<_> = taken.collect();
+        taken.sort_unstable_by_key(|(tag, _)| *tag);
+        let mut compacted = Vec::new();
+        for (tag, message) in taken.into_iter().rev() {
+            if self.entries.front().is_none_or(|(first, _)| tag < *first) {
+                self.entries.push_front((tag, Some(message)));
+            } else if let Ok(at) = self.entries.binary_search_by_key(&tag, |(tag, _)| *tag) {
+                self.entries[at].1 = Some(message);
+                self.holes -= 1;
+            } else {
+                compacted.push((tag, Some(message)));
+            }
+        }
+        if !compacted.is_empty() {
+            self.entries.extend(compacted);
+            self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+        }
     }
 
     fn trim(&mut self) {
@@ -108,6 +129,9 @@ impl Unacked {
         if self.holes > HOLES_MIN && self.holes > self.entries.len() / 2 {
             self.entries.retain(|(_, message)| message.is_some());
             self.holes = 0;
+        }
+        if self.entries.capacity() > CAPACITY_KEPT.max(4 * self.entries.len()) {
+            self.entries.shrink_to(CAPACITY_KEPT.max(2 * self.entries.len()));
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Limits on the memory that a client can make a node use.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Value, frame, put_method};
+use warren_core::amqp::{Method, Properties, Table, Value, frame, put_method};
 
-use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
+use super::harness::{
+    Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,
+};
 use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
 use crate::session::memory::NodeMemory;
 
@@ -45,6 +47,41 @@ fn read(broker: &mut Broker, at: usize) -> Vec<(Method, Bytes)> {
         _ => None,
     };
     broker.clients[at].received.drain(..).filter_map(content).collect()
+}
+
+/// A client that has received `thousands` times 1,000 messages from the queue `q`, and has acknowledged none.
+fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
+    let (at, publisher) = (broker.channel(), broker.channel());
+    broker.call(at, 1, &declare("q"));
+    broker.call(at, 1, &consume("q", "", false));
+    broker.clients[at].discards = true;
+    let messages = publishes(1_000, "q", 1);
+    for _ in 0..thousands {
+        broker.feed(publisher, &messages);
+    }
+    broker.clients[at].discards = false;
+    at
+}
+
+fn ack_all() -> Method {
+    Method::BasicAck {
+        delivery_tag: 0,
+        multiple: true,
+    }
+}
+
+fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
+    broker.clients[at].core.client.session.unsettled_bytes
+}
+
+/// Passes input to a client's connection, and returns the work that it counts for its turn.
+fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
+    let (core, len) = (&mut broker.clients[at].core, input.len());
+    core.begin(broker.now_ms);
+    core.on_input(&mut input, len);
+    let work = core.client.session.work;
+    broker.run();
+    work
 }
 
 fn close_text(methods: &[Method]) -> Option<String> {
@@ -151,6 +188,108 @@ fn the_connection_with_too_many_consumers_is_closed() {
     let text = (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
     assert!(text.expect("it is closed").contains("limits.client_memory_max"));
     assert_eq!(close_text(&broker.call(modest, 1, &consume("q", "", false))), None);
+}
+
+#[test]
+fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
+    let mut broker = Broker::new();
+    broker.limits.declared = NodeMemory::new(256 << 10);
+    let at = with_unacked(&mut broker, 10);
+    assert_eq!(broker.clients[at].core.describe().connection.state, "closing");
+    assert_eq!(unsettled_bytes(&broker, at), 0);
+}
+
+#[test]
+fn a_small_node_has_room_for_a_million_unsettled_deliveries() {
+    let mut broker = Broker::new();
+    // The default on a machine with 512 MiB.
+    broker.limits.declared = NodeMemory::new(77 << 20);
+    let at = with_unacked(&mut broker, 1_000);
+    assert_eq!(broker.stats("q").unacked, 1_000_000);
+    assert!(unsettled_bytes(&broker, at) >= 32_000_000);
+    assert_eq!(broker.call(at, 1, &ack_all()), []);
+    assert!(unsettled_bytes(&broker, at) < 1 << 20);
+}
+
+#[test]
+fn uncommitted_settlements_are_counted() {
+    let mut broker = Broker::new();
+    let at = with_unacked(&mut broker, 1);
+    broker.call(at, 1, &Method::TxSelect {});
+    let before = unsettled_bytes(&broker, at);
+    for end in [Method::TxRollback {}, Method::TxCommit {}] {
+        broker.call(at, 1, &ack_all());
+        assert!(unsettled_bytes(&broker, at) >= before + 32_000);
+        broker.call(at, 1, &end);
+        assert_eq!(unsettled_bytes(&broker, at), before);
+    }
+    // An unknown delivery tag closes the channel.
+    assert!(close_text(&broker.call(at, 1, &ack(1))).is_some());
+    assert_eq!(unsettled_bytes(&broker, at), 0);
+}
+
+#[test]
+fn methods_that_visit_deliveries_or_consumers_count_as_work() {
+    let mut broker = Broker::new();
+    let at = with_unacked(&mut broker, 1);
+    broker.call(at, 1, &Method::TxSelect {});
+    let mut work = |method: Method| {
+        let mut input = BytesMut::new();
+        put_method(&mut input, 1, &method);
+        work_of(&mut broker, at, input)
+    };
+    assert_eq!(work(Method::TxRollback {}), 0);
+    work(ack_all());
+    assert_eq!(work(Method::TxRollback {}), 1_000);
+    let qos = Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count: 2_000,
+        global: true,
+    };
+    assert!(work(qos) > 1_000);
+    assert_eq!(work(ack_all()), 1);
+}
+
+#[test]
+fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    // amq.fanout leads to a queue and to `inner`, which leads back, and has amq.headers as its alternate exchange.
+    broker.call(at, 1, &declare("q"));
+    broker.call(at, 1, &bind_to_fanout("q"));
+    let mut arguments = Table::new();
+    arguments.insert("alternate-exchange", Value::LongStr(Bytes::from_static(b"amq.headers")));
+    let inner = Method::ExchangeDeclare {
+        exchange: short("inner"),
+        kind: short("direct"),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        no_wait: false,
+        arguments,
+    };
+    assert_eq!(broker.call(at, 1, &inner), [Method::ExchangeDeclareOk {}]);
+    for (source, destination) in [("amq.fanout", "inner"), ("inner", "amq.fanout")] {
+        let bind = Method::ExchangeBind {
+            destination: short(destination),
+            source: short(source),
+            routing_key: short("other"),
+            no_wait: false,
+            arguments: Table::new(),
+        };
+        assert_eq!(broker.call(at, 1, &bind), [Method::ExchangeBindOk {}]);
+    }
+    let mut work = |exchange: &str| {
+        let mut input = BytesMut::new();
+        put_publish(&mut input, 1, exchange, "key", false, &Properties::default(), b"1");
+        work_of(&mut broker, at, input)
+    };
+    let (first, second) = (work("amq.fanout"), work("amq.fanout"));
+    assert_eq!(first - second, 3, "two bindings and an alternate exchange");
+    assert!(second > 1, "the message is routed again");
+    work("amq.direct");
+    assert_eq!(work("amq.direct"), 0, "the route is cached");
 }
 
 #[test]

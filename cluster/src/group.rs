@@ -154,9 +154,11 @@ pub struct GroupCore<M: Machine> {
     applying: Option<u64>,
     /// A fatal error, which the next [`GroupCore::poll`] returns.
     failed: Option<Error>,
-    /// The entries that stopped being live with the last applied `Ready`. The next [`GroupCore::compact`] removes those
-    /// that are compacted.
+    /// The entries that stopped being live in the last poll that applied entries. The next such poll removes those that
+    /// are compacted.
     freed: Vec<u64>,
+    /// Whether `freed` is from an earlier poll, so that no pending effect reads those entries.
+    may_remove_freed: bool,
     /// The state for recovering from the loss of this replica's log or a peer's: see [`log_loss`].
     log_loss: log_loss::LogLoss,
     /// A forced recovery has changed the members or the recovery epoch, and the next poll must persist that.
@@ -301,6 +303,7 @@ impl<M: Machine> GroupCore<M> {
             applying: None,
             failed: None,
             freed,
+            may_remove_freed: false,
             log_loss: log_loss::LogLoss::default(),
             members_replaced: false,
         };

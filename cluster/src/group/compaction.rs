@@ -53,17 +53,36 @@ impl<M: Machine> GroupCore<M> {
         let due = grown >= enough
             && self.applied > self.raw.store().state.snapshot_index
             && (grown >= enough.saturating_mul(HOLD_SHARE) || !self.is_snapshot_needed());
-        let group = self.group;
-        let state = &self.raw.store().state;
-        let (generation, compacted) = (state.generation, state.compacted_index);
-        // Remove only the entries freed by the previous `Ready`: the effects of the current one may still read the
-        // entries that it freed.
-        let mut freed = std::mem::take(&mut self.freed);
-        self.raw.mut_store().state.freed.clear();
-        freed.retain(|index| *index <= compacted);
-        freed.sort_unstable();
         let mut writes = Vec::new();
-        let mut ranges = to_ranges(&freed);
+        // One poll can apply several `Ready`s, and the shell submits all their writes before the machine's effects are
+        // performed. Those effects may read the entries that this poll frees, so only the first `Ready` removes any.
+        if std::mem::take(&mut self.may_remove_freed) {
+            self.remove_freed(&mut writes, out);
+        }
+        self.machine.take_freed(&mut self.freed);
+        if due {
+            self.store_snapshot(&mut writes);
+        }
+        if !writes.is_empty() {
+            out.push(Effect::Write {
+                writes,
+                sync: false,
+                number: None,
+            });
+        }
+    }
+
+    /// Removes the compacted entries among the freed ones; a later snapshot removes the others. The last removal goes
+    /// into `writes`, and any before it into `out` as requests of their own.
+    fn remove_freed(&mut self, writes: &mut Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
+        let group = self.group;
+        let state = &mut self.raw.mut_store().state;
+        let (generation, compacted) = (state.generation, state.compacted_index);
+        state.freed.clear();
+        self.freed.retain(|index| *index <= compacted);
+        self.freed.sort_unstable();
+        let mut ranges = to_ranges(&self.freed);
+        self.freed.clear();
         while ranges.len() > REMOVED_RANGES_MAX {
             let part = Write::Remove {
                 group,
@@ -81,19 +100,6 @@ impl<M: Machine> GroupCore<M> {
                 group,
                 generation,
                 ranges,
-            });
-        }
-        freed.clear();
-        self.machine.take_freed(&mut freed);
-        self.freed = freed;
-        if due {
-            self.store_snapshot(&mut writes);
-        }
-        if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
             });
         }
     }
@@ -133,7 +139,7 @@ impl<M: Machine> GroupCore<M> {
         // Entries since the previous snapshot stay, so that a replica that was away briefly needs only the log.
         state.compacted_index = old.snapshot_index;
         state.compacted_term = old.snapshot_term;
-        // Persist the list of freed entries, because the process may restart before the next `compact` removes them.
+        // Persist the list of freed entries, because the process may restart before a later poll removes them.
         state.freed.clone_from(&self.freed);
         state.freed.retain(|index| *index <= old.snapshot_index);
         let state = state.clone();

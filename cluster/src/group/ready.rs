@@ -9,7 +9,8 @@ use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
 impl<M: Machine> GroupCore<M> {
-    /// Moves all pending effects into `out`.
+    /// Moves all pending effects into `out`. The entries that the machine's effects refer to stay readable until the
+    /// next poll.
     pub fn poll(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         if let Some(error) = self.failed.take() {
             return Err(error);
@@ -17,6 +18,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().check()?;
         self.poll_forced_recovery(out);
         self.poll_log_loss(out);
+        self.may_remove_freed = true;
         while self.raw.has_ready() {
             self.ready(out)?;
         }

@@ -1,4 +1,4 @@
-//! Tests that freed entries are still removed after a restart.
+//! Tests that freed entries are removed, even after a restart, but not before their effects can read them.
 
 use super::single::Single;
 use super::*;
@@ -61,10 +61,38 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
                 }
             }
         }
-        // Entries freed by one `Ready` are removed with the next.
+        // Entries freed by one poll are removed with the next.
         alone.propose(1);
         alone.propose(1);
         assert_eq!(useless(&alone), [], "with a gap of {gap}");
     }
     assert!(left > 0, "{left} entries were left in {ends} ends");
+}
+
+#[test]
+fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
+    let store = Arc::new(MemoryStore::new());
+    let mut alone = Single::open(&store, &Versions::default());
+    alone.lead();
+    alone.propose(2);
+    let old = alone.core.status().last_index;
+    for _ in 0..100 {
+        alone.propose(1);
+    }
+    let state = store.state(GROUP).expect("a healthy store").expect("it is there");
+    assert!(old <= state.compacted_index);
+
+    // The first entry frees the old one. The second, of 8 MiB, is too large to be applied in the same `Ready`.
+    for payload in [3u64.to_le_bytes().to_vec(), 1u64.to_le_bytes().repeat(1 << 20)] {
+        alone.core.propose(&[Bytes::from(payload)], 5).expect("it leads");
+    }
+    let last = alone.core.status().last_index;
+    while alone.core.status().applied < last {
+        assert!(alone.round().expect("a healthy store"));
+    }
+    assert!(!alone.core.machine().is_live(old));
+    assert!(stored(&alone).contains(&old), "the poll's effects cannot read it");
+
+    alone.propose(1);
+    assert!(!stored(&alone).contains(&old), "the next poll has not removed it");
 }

@@ -12,6 +12,9 @@
 //!   they are fenced off: every message carries the recovery epoch, and a replica ignores older epochs. Unless it is
 //!   empty, it also ignores newer epochs, until its owner tells it of the recovery.
 
+use std::collections::VecDeque;
+use std::ops::Range;
+
 use raft::eraftpb::{ConfState, EntryType};
 
 use super::compaction::restore;
@@ -20,6 +23,9 @@ use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::{Machine, Meta};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
+
+/// In the search for missing entries, each entry counts as at least this many bytes, for the cost of its lookup.
+const SEARCHED_BYTES_MIN: usize = 4 << 10;
 
 impl<M: Machine> GroupCore<M> {
     /// The epoch of the latest forced recovery; 0 if there was none.
@@ -84,17 +90,32 @@ impl<M: Machine> GroupCore<M> {
         self.members_replaced = true;
     }
 
-    /// The indexes of the live entries that the log does not hold, ascending. Reads every live entry.
+    /// Takes indexes from the front of `unsearched` and reads their entries, until it has read `bytes_max` bytes. Returns
+    /// the indexes of those that are live but not in the log. A search starts with the ranges of [`Machine::live`].
     ///
     /// A snapshot is sent without the entries that were freed after it was taken, because the log that follows frees
     /// them on the receiver too. If a forced recovery loses that log, the entries stay live, and the machine must be
     /// told that they are missing.
-    pub fn missing_live_entries(&mut self) -> Result<Vec<u64>, Error> {
+    pub fn missing_live_entries(
+        &mut self,
+        unsearched: &mut VecDeque<Range<u64>>,
+        bytes_max: usize,
+    ) -> Result<Vec<u64>, Error> {
         let mut missing = Vec::new();
-        for index in self.machine.live().into_iter().flatten() {
-            if self.payload(index)?.is_none() {
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(range) = unsearched.front_mut()
+        {
+            let Some(index) = range.next() else {
+                unsearched.pop_front();
+                continue;
+            };
+            let payload = self.payload(index)?;
+            // The entry may have been freed and removed since the search began.
+            if payload.is_none() && self.machine.is_live(index) {
                 missing.push(index);
             }
+            bytes += payload.map_or(0, |payload| payload.len()).max(SEARCHED_BYTES_MIN);
         }
         Ok(missing)
     }

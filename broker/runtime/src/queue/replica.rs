@@ -312,7 +312,8 @@ impl QueueReplica {
         }
         let publishes = self.next_proposal_ms.map(|at_ms| at_ms.max(now_ms));
         let dead_letters = self.dead_letters.next_tick_ms(now_ms);
-        let reads = (self.readers.continues() || self.outbox.is_pausing()).then_some(now_ms);
+        let has_reads = self.readers.continues() || self.outbox.is_pausing() || self.lost_entries.is_searching();
+        let reads = has_reads.then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
         let check_ms =
             publishes

@@ -379,5 +379,12 @@ fn a_survivor_with_only_a_snapshot_finds_the_live_entries_that_it_lacks() {
     let core = world.replicas.get_mut(&3).and_then(|replica| replica.core.as_mut());
     let core = core.expect("it is open");
     assert_eq!((core.role(), core.machine().live()), (Role::Leader, vec![2..3, 3..4]));
-    assert_eq!(core.missing_live_entries().expect("a healthy store"), [2]);
+    // With the smallest budget, each call reads one entry.
+    let mut unsearched = VecDeque::from(core.machine().live());
+    let mut search = |bytes_max| {
+        let missing = core.missing_live_entries(&mut unsearched, bytes_max);
+        (missing.expect("a healthy store"), unsearched.is_empty())
+    };
+    assert_eq!(search(1), (vec![2], false));
+    assert_eq!(search(usize::MAX), (Vec::new(), true));
 }

@@ -31,7 +31,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("data_dir", "clock"),
     (
         "directory",
-        "amqp direct_reply mailbox metadata name queue/client queue/machine statistics",
+        "direct_reply mailbox metadata name queue/client queue/machine statistics",
     ),
     ("exchange", "model name pattern"),
     ("contain", ""),
@@ -47,7 +47,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("recovery", "admin config data_dir metadata name replicas"),
     (
         "replicas",
-        "amqp clock contain directory exchange fatal mailbox metadata queue",
+        "clock contain directory exchange fatal mailbox metadata queue",
     ),
     ("reset", "data_dir stage"),
     ("statistics", "alarms clock metadata name"),

@@ -17,7 +17,6 @@ use prost::Message as _;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::transport::{Envelope, Port, Transport};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::amqp::ReplyCode;
 use warren_core::metadata::{NodeIncarnation, View};
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::ChannelId;
@@ -75,12 +74,10 @@ pub enum SessionEvent {
         /// Whether the requester still consumes replies.
         exists: bool,
     },
-    /// The connection must be closed.
+    /// The broker or an operator closes the connection, through no fault of the client.
     Close {
-        /// The reply code.
-        code: ReplyCode,
-        /// The reply text, without the reply code's name as a prefix.
-        text: String,
+        /// The reason, as text for the client.
+        reason: String,
     },
 }
 
@@ -649,17 +646,14 @@ impl Directory {
     }
 
     /// Ends the sessions of this node that use the queue.
-    pub fn end_users(&self, group: GroupId, text: &str) {
+    pub fn end_users(&self, group: GroupId, reason: &str) {
         let groups = self.groups();
         let Some(entry) = groups.get(&group) else { return };
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
                 // The mailbox bound can be ignored: this message ends the session.
-                mailbox.always(SessionEvent::Close {
-                    code: ReplyCode::ConnectionForced,
-                    text: text.into(),
-                });
+                mailbox.always(SessionEvent::Close { reason: reason.into() });
             }
         }
     }

@@ -209,7 +209,7 @@ impl Listener {
             tracing::error!(%error, "a listener ended abnormally");
         }
         let text = "broker forced connection closure with reason 'shutdown'";
-        self.shared.registry.close_all(ReplyCode::ConnectionForced, text);
+        self.shared.registry.close_all(text);
         let until = Instant::now() + within;
         while !self.shared.registry.is_empty() && Instant::now() < until {
             sleep(STOP_POLL).await;

@@ -1,7 +1,6 @@
 //! Closes connections on any node at an operator's request.
 
 use serde::{Deserialize, Serialize};
-use warren_core::amqp::ReplyCode;
 
 use super::local::Question;
 use super::protocol::{ClosedRow, status};
@@ -74,8 +73,7 @@ impl Inner {
                     && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
                 // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
                 let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
-                if is_meant && !is_enough && registry.close(connection.session.id, ReplyCode::ConnectionForced, reason)
-                {
+                if is_meant && !is_enough && registry.close(connection.session.id, reason) {
                     closed.push(pid);
                 }
             }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use actix::prelude::*;
 use futures_util::future::join_all;
 use rustc_hash::FxHashMap;
-use warren_core::amqp::ReplyCode;
 use warren_proto::record::SessionId;
 
 use super::actor::{AlarmsChanged, ConnectionActor, Describe};
@@ -89,17 +88,11 @@ impl Registry {
     }
 
     /// Closes a connection. Returns false if it does not exist.
-    pub fn close(&self, session: u64, code: ReplyCode, text: &str) -> bool {
+    pub fn close(&self, session: u64, reason: &str) -> bool {
         let Some(connection) = self.connections().get(&session).cloned() else {
             return false;
         };
-        mailbox::always_to(
-            &connection,
-            SessionEvent::Close {
-                code,
-                text: text.to_owned(),
-            },
-        );
+        mailbox::always_to(&connection, SessionEvent::Close { reason: reason.into() });
         true
     }
 
@@ -113,17 +106,11 @@ impl Registry {
     }
 
     /// Closes all connections.
-    pub fn close_all(&self, code: ReplyCode, text: &str) {
+    pub fn close_all(&self, reason: &str) {
         let connections: Vec<_> = self.connections().values().cloned().collect();
         for connection in connections {
             // The mailbox bound can be ignored: each connection gets this message once.
-            mailbox::always_to(
-                &connection,
-                SessionEvent::Close {
-                    code,
-                    text: text.to_owned(),
-                },
-            );
+            mailbox::always_to(&connection, SessionEvent::Close { reason: reason.into() });
         }
     }
 }

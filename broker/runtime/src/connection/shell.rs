@@ -2,6 +2,7 @@
 //! end a turn. It uses no actor, no socket and no clock.
 
 use warren_cluster::GroupId;
+use warren_core::amqp::ReplyCode;
 
 use super::Connection;
 use crate::directory::SessionEvent;
@@ -38,7 +39,7 @@ pub trait Shell {
             SessionEvent::Deleted(deleted) => core.on_deleted(&deleted),
             SessionEvent::Reply(accepted) => core.on_reply(*accepted),
             SessionEvent::ReplyQueueIs { channel, queue, exists } => core.on_reply_queue(channel, &queue, exists),
-            SessionEvent::Close { code, text } => core.on_close(code, &text),
+            SessionEvent::Close { reason } => core.on_close(ReplyCode::ConnectionForced, &reason),
         }
     }
 

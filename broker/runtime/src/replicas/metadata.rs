@@ -22,7 +22,6 @@ use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{self, Error, Event, GroupCore, Options, Role};
 use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::amqp::ReplyCode;
 use warren_core::metadata::{
     Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
@@ -494,11 +493,8 @@ impl MetadataReplica {
         self.sessions_from = next;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
-            let text = "the node was cut off from its cluster".into();
-            session.always(SessionEvent::Close {
-                code: ReplyCode::ConnectionForced,
-                text,
-            });
+            let reason = "the node was cut off from its cluster".into();
+            session.always(SessionEvent::Close { reason });
         }
         self.announce();
     }

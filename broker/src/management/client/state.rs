@@ -251,7 +251,7 @@ impl State {
                     self.fail(unavailable(text));
                 }
             }
-            SessionEvent::Close { text, .. } => self.fail(unavailable(text)),
+            SessionEvent::Close { reason } => self.fail(unavailable(reason)),
             // The HTTP API neither consumes direct replies nor checks whether a reply-to name is still in use.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
         }

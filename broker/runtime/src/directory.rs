@@ -3,8 +3,9 @@
 //! Sessions consult it when they first use a queue and when a leader changes, not for each message: they cache the
 //! [`Leader`] and are notified of every change. Only direct replies, which have no queue, are looked up one by one.
 //!
-//! It only records and notifies; [`replicas`](crate::replicas) decides which replicas are on this node. Every update
-//! may arrive twice.
+//! This file records where things are, notifies sessions of changes, and forwards messages. Every update may arrive
+//! twice. [`replicas`](crate::replicas) decides which replicas are on this node. Two protocols between nodes build on
+//! it: `directory/session_ends.rs` ends sessions, and `directory/replies.rs` forwards direct replies.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -20,11 +21,9 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{NodeIncarnation, View};
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::ChannelId;
-use warren_proto::node::{
-    LeaderIs, LeaderQuery, NodeMessage, ReplicaCrashed, SessionEnded, SessionGone, node_message::Kind,
-};
+use warren_proto::node::{LeaderIs, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind};
 use warren_proto::queue;
-use warren_proto::record::{Command, Events, SessionId, system};
+use warren_proto::record::{Events, SessionId};
 
 use crate::direct_reply::{AcceptedReply, Registry};
 use crate::mailbox::{Mailbox, Post, Refused};
@@ -33,10 +32,12 @@ use crate::statistics::Statistics;
 mod description;
 mod inbound;
 mod replies;
+mod session_ends;
 
 pub use description::{ConsumerDescription, Crash, Description, Details};
 use inbound::Bounded;
 pub use inbound::{Inbound, Room};
+use session_ends::PendingEnds;
 
 /// Events for a connection's actor that do not come from its socket.
 #[derive(Message, Debug)]
@@ -90,9 +91,6 @@ pub enum Deleted {
     Vhost(VhostName),
 }
 
-/// The maximum number of pending "session ended" notices. Each is resent until its queue acknowledges it.
-const ENDING_MAX: usize = 65_536;
-
 /// Where a queue's commands go.
 #[derive(Clone, Debug, Default)]
 pub enum Leader {
@@ -128,7 +126,7 @@ pub struct Directory {
     up_to_date: AtomicBool,
     sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
     /// The "session ended" notices for this node's sessions that queues have not acknowledged yet.
-    ending: Mutex<BTreeSet<(GroupId, SessionId)>>,
+    pending_ends: PendingEnds,
     /// Incarnations of other nodes that have ended.
     ended: RwLock<FxHashMap<NodeId, Ended>>,
     /// The nodes whose clocks are far from the majority's.
@@ -174,7 +172,7 @@ impl Directory {
             groups: Mutex::default(),
             up_to_date: AtomicBool::new(false),
             sessions: Mutex::default(),
-            ending: Mutex::default(),
+            pending_ends: PendingEnds::default(),
             ended: RwLock::default(),
             skewed: RwLock::default(),
             replies: Arc::default(),
@@ -199,10 +197,6 @@ impl Directory {
 
     fn groups(&self) -> MutexGuard<'_, FxHashMap<GroupId, Group>> {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn ending(&self) -> MutexGuard<'_, BTreeSet<(GroupId, SessionId)>> {
-        self.ending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn sessions(&self) -> MutexGuard<'_, FxHashMap<u64, Post<SessionEvent>>> {
@@ -322,11 +316,7 @@ impl Directory {
 
     /// Cancels a [`Directory::watch`].
     pub fn unwatch(&self, group: GroupId, session: SessionId) {
-        let ends = {
-            let ending = self.ending();
-            let first = ending.range((group, SessionId::SYSTEM)..).next();
-            first.is_some_and(|(other, _)| *other == group)
-        };
+        let ends = self.pending_ends.has_any(group);
         if let Some(entry) = self.groups().get_mut(&group) {
             entry.watchers.remove(&session);
         }
@@ -389,85 +379,6 @@ impl Directory {
             // If the request is lost, the session's retry timer repeats it.
             Leader::Local(mailbox) => drop(mailbox.offer(Inbound::Resync(request))),
             Leader::Remote(node) => drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into())),
-        }
-    }
-
-    /// Tells a queue that a session of this node has ended, and unsubscribes the session from its leader changes.
-    ///
-    /// The notice is resent until the queue acknowledges it. If too many notices are pending already, the queue's
-    /// leader finds the ended session when it next compares its sessions with this node.
-    pub fn end_session_in(&self, group: GroupId, session: SessionId) {
-        {
-            let mut ending = self.ending();
-            if ending.len() < ENDING_MAX {
-                ending.insert((group, session));
-            }
-        }
-        self.tell_end(group, &[session]);
-        self.unwatch(group, session);
-    }
-
-    fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
-        let leader = {
-            let mut groups = self.groups();
-            // Recreate the group's entry if it was removed with its last watching session.
-            let entry = groups.entry(group).or_default();
-            if entry.leader.is_none() {
-                entry.leader = self.home(group);
-            }
-            self.place(entry)
-        };
-        for session in sessions {
-            let sent = self.send(group, &leader, system(&Command::SessionDown(*session)));
-            if let Err(error) = sent {
-                tracing::debug!(group, ?session, %error, "the end of a session was not sent");
-                return;
-            }
-        }
-    }
-
-    /// Tells queues again which sessions of this node have ended. To be called about once a second.
-    pub fn repeat_ends(&self) {
-        let ending: Vec<(GroupId, SessionId)> = self.ending().iter().copied().collect();
-        for ends in ending.chunk_by(|one, other| one.0 == other.0) {
-            let group = ends[0].0;
-            let sessions: Vec<SessionId> = ends.iter().map(|(_, session)| *session).collect();
-            if self.view.queue_by_group(group).is_some() {
-                self.tell_end(group, &sessions);
-            } else {
-                self.ending().retain(|(other, _)| *other != group);
-                self.forget(group);
-            }
-        }
-    }
-
-    /// Acknowledges the end of a session to the session's node, once a queue led from this node has applied it.
-    pub fn end_applied(&self, group: GroupId, session: SessionId) {
-        if session.node == self.node {
-            self.end_acknowledged(group, session);
-        } else {
-            let ended = SessionEnded {
-                group,
-                incarnation: session.incarnation,
-                id: session.id,
-            };
-            self.tell(session.node, Kind::SessionEnded(ended));
-        }
-    }
-
-    /// Stops resending the end of a local session to a queue, which has acknowledged it.
-    pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
-        let known = {
-            let mut ending = self.ending();
-            let known = ending.remove(&(group, session));
-            known
-                && ending
-                    .range((group, SessionId::SYSTEM)..)
-                    .next()
-                    .is_none_or(|(other, _)| *other != group)
-        };
-        if known {
-            self.forget(group);
         }
     }
 
@@ -630,32 +541,6 @@ impl Directory {
         };
         self.forget(group);
         mailbox
-    }
-
-    /// Ends a failed local session, which can no longer list its queues, in all queues that it watches.
-    pub fn end_failed_session(&self, session: SessionId) {
-        self.close_session(session);
-        let used: Vec<GroupId> = {
-            let groups = self.groups();
-            let used = groups.iter().filter(|(_, entry)| entry.watchers.contains(&session));
-            used.map(|(group, _)| *group).collect()
-        };
-        for group in used {
-            self.end_session_in(group, session);
-        }
-    }
-
-    /// Ends the sessions of this node that use the queue.
-    pub fn end_users(&self, group: GroupId, reason: &str) {
-        let groups = self.groups();
-        let Some(entry) = groups.get(&group) else { return };
-        let sessions = self.sessions();
-        for watcher in &entry.watchers {
-            if let Some(mailbox) = sessions.get(&watcher.id) {
-                // The mailbox bound can be ignored: this message ends the session.
-                mailbox.always(SessionEvent::Close { reason: reason.into() });
-            }
-        }
     }
 
     /// Handles a node's report that it has no replica of the group. If that node was recorded as the leader, asks the

@@ -384,8 +384,8 @@ impl MetadataReplica {
         for group in std::mem::take(&mut self.recovered_queues) {
             // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
             // them.
-            let text = "a queue has gone on without the majority of its replicas";
-            self.setup.directory.end_users(group, text);
+            let reason = "a queue has gone on without the majority of its replicas";
+            self.setup.directory.close_sessions_of_queue(group, reason);
         }
         self.answers = Some((index, answers));
         std::mem::take(&mut self.decisions)
@@ -674,7 +674,7 @@ impl MetadataReplica {
         self.ticks += 1;
         if self.ticks >= ENDS_TICKS {
             self.ticks = 0;
-            self.setup.directory.repeat_ends();
+            self.setup.directory.retry_session_ends();
             self.transfer_leadership();
             self.rounds += 1;
             if self.rounds.is_multiple_of(RAISE_ROUNDS) {

@@ -256,11 +256,7 @@ impl NodeRun {
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
             down_after_ticks: options.down_after_ticks,
-            options: GroupOptions {
-                eager_commit: true,
-                effects_everywhere: true,
-                ..group.clone()
-            },
+            options: group.clone(),
         };
         let metadata = MetadataReplica::open(setup)?;
         // Resource shortages are not simulated.

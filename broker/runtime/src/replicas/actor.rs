@@ -147,11 +147,7 @@ impl ReplicasActor {
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
                 down_after_ticks: SILENT_TICKS,
-                options: Options {
-                    eager_commit: true,
-                    effects_everywhere: true,
-                    ..Options::default()
-                },
+                options: Options::default(),
             };
             let metadata = match MetadataReplica::open(setup) {
                 Ok(replica) => replica,

@@ -232,6 +232,10 @@ impl MetadataReplica {
     pub fn open(setup: Setup) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
+            // A change is answered only when every reachable node has applied it, so followers must not lag.
+            eager_commit: true,
+            // Each node updates its own exchanges, queues and view.
+            effects_everywhere: true,
             // Assume log loss: only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
             bootstrap_after_ticks: match setup.members == [setup.io.node] {

@@ -2,7 +2,7 @@
 //!
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
 //! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
-//! are held.
+//! are held. [`Session::flush`] sends the copies.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
 use super::Session;
-use super::queues::{BatchSender, Unwritten};
 
 /// The TTL of a message in each hidden queue among its targets. A delayed exchange's queue keeps the message until it
 /// is due; an exchange's history queue keeps it without a time limit.
@@ -81,7 +80,7 @@ impl OwnedPublish {
         }
     }
 
-    fn as_publish(&self) -> Publish<'_> {
+    pub(super) fn as_publish(&self) -> Publish<'_> {
         Publish {
             persistent: self.persistent,
             priority: self.priority,
@@ -109,38 +108,5 @@ impl Session {
     /// Whether every message was sent to all its queues.
     pub(crate) fn has_fanned_out(&self) -> bool {
         self.fanouts.is_empty()
-    }
-
-    /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
-    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
-    pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
-        let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
-        self.queues.flush(unwritten, now_ms, sender);
-        self.copied_bytes = 0;
-        let mut done = Vec::new();
-        while let Some(fanout) = self.fanouts.front_mut()
-            && self.queues.unapplied_bytes() < max
-        {
-            let mut publish = fanout.message.as_publish();
-            // Send at least one copy, or a message above the limit would never be sent.
-            let room = max - self.queues.unapplied_bytes();
-            let count = (room / publish.payload_len()).max(1);
-            let end = fanout.groups.len().min(fanout.done + count);
-            let confirm = fanout.confirm.map(|number| (fanout.channel, number));
-            for group in &fanout.groups[fanout.done..end] {
-                publish.ttl_ms = fanout.hidden_ttls.ttl_ms(*group, fanout.message.ttl_ms);
-                self.queues.client(*group).publish(&publish, confirm, now_ms);
-            }
-            fanout.done = end;
-            if end == fanout.groups.len()
-                && let Some(Fanout { channel, .. }) = self.fanouts.pop_front()
-                && !self.is_fanning_out(channel)
-            {
-                done.push(channel);
-            }
-            // Flush now, so that `unapplied_bytes` includes the copies that were just added.
-            self.queues.flush(unwritten, now_ms, sender);
-        }
-        done
     }
 }

@@ -11,7 +11,7 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
 use super::fanout::{Fanout, HiddenQueueTtls, OwnedPublish};
-use super::{Reason, Refusal, Session};
+use super::{BatchSender, Reason, Refusal, Session, Unwritten};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.
@@ -238,6 +238,39 @@ impl Session {
             self.queues.client(*group).publish(&publish, confirm, now_ms);
         }
         sent
+    }
+
+    /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
+    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
+    pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
+        let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
+        self.queues.flush(unwritten, now_ms, sender);
+        self.copied_bytes = 0;
+        let mut done = Vec::new();
+        while let Some(fanout) = self.fanouts.front_mut()
+            && self.queues.unapplied_bytes() < max
+        {
+            let mut publish = fanout.message.as_publish();
+            // Send at least one copy, or a message above the limit would never be sent.
+            let room = max - self.queues.unapplied_bytes();
+            let count = (room / publish.payload_len()).max(1);
+            let end = fanout.groups.len().min(fanout.done + count);
+            let confirm = fanout.confirm.map(|number| (fanout.channel, number));
+            for group in &fanout.groups[fanout.done..end] {
+                publish.ttl_ms = fanout.hidden_ttls.ttl_ms(*group, fanout.message.ttl_ms);
+                self.queues.client(*group).publish(&publish, confirm, now_ms);
+            }
+            fanout.done = end;
+            if end == fanout.groups.len()
+                && let Some(Fanout { channel, .. }) = self.fanouts.pop_front()
+                && !self.is_fanning_out(channel)
+            {
+                done.push(channel);
+            }
+            // Flush now, so that `unapplied_bytes` includes the copies that were just added.
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        done
     }
 
     #[cold]

@@ -1,8 +1,8 @@
 //! Checks the source text for what the compiler does not check: which module may use which, the invariants of the
 //! README, whether the cores are pure, whether every file is compiled, and whether the paths in the README exist.
 //!
-//! A module is a file or folder directly below one of [`ROOTS`]. `metadata` and `queue` have a core and a shell in
-//! different crates, which count as one module. Tests may use everything.
+//! A module is a file or folder directly below one of [`ROOTS`] or [`CLUSTER`]. `metadata` and `queue` have a core
+//! and a shell in different crates, which count as one module. Tests may use everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,6 +11,9 @@ mod invariants;
 
 /// The sources of a node's crates. Paths here are relative to `broker`.
 const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
+
+/// The sources of `warren_cluster`.
+const CLUSTER: &str = "../cluster/src";
 
 /// For each of these crates, the only dependencies that it may have outside its tests.
 const MAY_DEPEND_ON: [(&str, &str); 2] = [
@@ -80,7 +83,7 @@ fn sources(root: &str) -> BTreeMap<String, String> {
             let path = entry.expect("the sources are there").path();
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             let is_top = folder == root;
-            if name.ends_with("tests") || (is_top && ["lib", "tidy"].contains(&name.as_str())) {
+            if name.ends_with("tests") || (is_top && name == "tidy") {
                 continue;
             }
             if path.is_dir() {
@@ -94,10 +97,10 @@ fn sources(root: &str) -> BTreeMap<String, String> {
     sources
 }
 
-/// The source text of each module, without comments and tests.
-fn modules() -> BTreeMap<String, String> {
+/// The source text of each module below `roots`, without comments and tests.
+fn modules(roots: &[&str]) -> BTreeMap<String, String> {
     let mut modules: BTreeMap<String, String> = BTreeMap::new();
-    for (file, text) in ROOTS.into_iter().flat_map(sources) {
+    for (file, text) in roots.iter().copied().flat_map(sources) {
         modules.entry(module_of(&file).to_owned()).or_default().push_str(&text);
     }
     modules
@@ -180,9 +183,9 @@ fn top_level(group: &str) -> Vec<&str> {
     items
 }
 
-/// Which module uses which others.
-fn uses() -> BTreeMap<String, BTreeSet<String>> {
-    let modules = modules();
+/// Which module below `roots` uses which others.
+fn uses(roots: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
+    let modules = modules(roots);
     let names: BTreeSet<String> = modules.keys().cloned().collect();
     let others = |(name, text): (&String, &String)| {
         let used = used(text).into_iter();
@@ -217,18 +220,31 @@ fn circle<'a>(
 
 #[test]
 fn modules_do_not_use_each_other_in_circles() {
-    let uses = uses();
-    let mut done = BTreeSet::new();
-    for name in uses.keys() {
-        if let Some(found) = circle(&uses, name, &mut Vec::new(), &mut done) {
-            panic!("modules use each other in a circle: {found}. Move what both need into a module below them.");
+    for uses in [uses(&ROOTS), uses(&[CLUSTER])] {
+        let mut done = BTreeSet::new();
+        for name in uses.keys() {
+            if let Some(found) = circle(&uses, name, &mut Vec::new(), &mut done) {
+                panic!("modules use each other in a circle: {found}. Move what both need into a module below them.");
+            }
+        }
+    }
+}
+
+/// A re-export in `lib.rs` would let modules use each other without naming each other, which hides a cycle.
+#[test]
+fn crate_roots_use_none_of_their_modules() {
+    for root in ROOTS.into_iter().chain([CLUSTER]) {
+        let modules = modules(&[root]);
+        for name in modules.keys() {
+            let is_used = modules["lib"].contains(&format!("{name}::"));
+            assert!(!is_used, "{root}/lib.rs uses its module {name}");
         }
     }
 }
 
 #[test]
 fn modules_use_only_what_they_may() {
-    let uses = uses();
+    let uses = uses(&ROOTS);
     let mut wrong = Vec::new();
     for (name, allowed) in MAY_USE {
         let allowed: BTreeSet<&str> = allowed.split_whitespace().collect();

@@ -1,6 +1,6 @@
 //! Checks the README's invariants: identifiers that could break one may appear only in the modules listed here.
 
-use super::{ROOTS, broker, is_within, sources};
+use super::{CLUSTER, ROOTS, broker, is_within, sources};
 
 /// Names that only certain modules may contain.
 struct Rule {
@@ -13,7 +13,6 @@ struct Rule {
     only_in: &'static [&'static str],
 }
 
-const CLUSTER: &str = "../cluster/src";
 const NODE: [&str; 4] = [ROOTS[0], ROOTS[1], ROOTS[2], CLUSTER];
 
 const RULES: &[Rule] = &[

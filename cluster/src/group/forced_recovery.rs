@@ -90,7 +90,7 @@ impl<M: Machine> GroupCore<M> {
         self.members_replaced = true;
     }
 
-    /// Takes indexes from the front of `unsearched` and reads their entries, until it has read `bytes_max` bytes. Returns
+    /// Takes indexes from the front of `unsearched` and reads their entries, until `bytes_max` is reached. Returns
     /// the indexes of those that are live but not in the log. A search starts with the ranges of [`Machine::live`].
     ///
     /// A snapshot is sent without the entries that were freed after it was taken, because the log that follows frees

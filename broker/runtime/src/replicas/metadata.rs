@@ -22,7 +22,6 @@ use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{self, Error, Event, GroupCore, Options, Role};
 use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::amqp::ReplyCode;
 use warren_core::metadata::{
     Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
@@ -233,6 +232,10 @@ impl MetadataReplica {
     pub fn open(setup: Setup) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
+            // A change is answered only when every reachable node has applied it, so followers must not lag.
+            eager_commit: true,
+            // Each node updates its own exchanges, queues and view.
+            effects_everywhere: true,
             // Assume log loss: only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
             bootstrap_after_ticks: match setup.members == [setup.io.node] {
@@ -385,8 +388,8 @@ impl MetadataReplica {
         for group in std::mem::take(&mut self.recovered_queues) {
             // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
             // them.
-            let text = "a queue has gone on without the majority of its replicas";
-            self.setup.directory.end_users(group, text);
+            let reason = "a queue has gone on without the majority of its replicas";
+            self.setup.directory.close_sessions_of_queue(group, reason);
         }
         self.answers = Some((index, answers));
         std::mem::take(&mut self.decisions)
@@ -494,11 +497,8 @@ impl MetadataReplica {
         self.sessions_from = next;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
-            let text = "the node was cut off from its cluster".into();
-            session.always(SessionEvent::Close {
-                code: ReplyCode::ConnectionForced,
-                text,
-            });
+            let reason = "the node was cut off from its cluster".into();
+            session.always(SessionEvent::Close { reason });
         }
         self.announce();
     }
@@ -678,7 +678,7 @@ impl MetadataReplica {
         self.ticks += 1;
         if self.ticks >= ENDS_TICKS {
             self.ticks = 0;
-            self.setup.directory.repeat_ends();
+            self.setup.directory.retry_session_ends();
             self.transfer_leadership();
             self.rounds += 1;
             if self.rounds.is_multiple_of(RAISE_ROUNDS) {

@@ -529,6 +529,11 @@ def strangers_send_endless_http_headers(end, me):
 
 
 @case
+def strangers_ask_for_a_path_of_slashes(end, me):
+    strangers(end, HTTP, b"GET /api%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"/" * 60_000))
+
+
+@case
 def strangers_send_http_bodies(end, me):
     strangers(end, HTTP, b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999))
 

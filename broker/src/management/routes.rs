@@ -250,6 +250,10 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
 };
 
+/// A path with more segments matches no route, even if each of its names is a decoded `%2F`. This bounds the recursion
+/// of [`find`], which runs before authentication.
+const SEGMENTS_MAX: usize = 16;
+
 /// Path parameters: the name and value of each `{name}` placeholder.
 type Names = Vec<(&'static str, String)>;
 
@@ -283,6 +287,9 @@ fn fit(path: &'static str, segments: &[String]) -> Option<(Vec<bool>, Names)> {
 /// Finds the route for a request. If several match, the one with the earliest literal segment wins: `/queues/detailed`
 /// shadows a virtual host called `detailed`.
 pub(super) fn find(method: &Method, segments: &[String]) -> Found {
+    if segments.len() > SEGMENTS_MAX {
+        return Found::Nothing;
+    }
     let fitting = ROUTES
         .iter()
         .filter_map(|route| Some((route, fit(route.path, segments)?)));
@@ -363,6 +370,14 @@ mod tests {
         }
         assert_eq!(found(&Method::POST, "/vhosts"), "GET, HEAD, OPTIONS");
         assert_eq!(found(&Method::PATCH, "/queues/v/q"), "GET, PUT, DELETE, HEAD, OPTIONS");
+    }
+
+    #[test]
+    fn a_path_of_many_slashes_finds_nothing() {
+        assert_eq!(found(&Method::GET, &"/".repeat(60_000)), "nothing");
+        for route in ROUTES {
+            assert!(2 * route.path.matches('/').count() <= SEGMENTS_MAX, "{}", route.path);
+        }
     }
 
     #[test]

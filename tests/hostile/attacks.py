@@ -544,6 +544,11 @@ def strangers_ask_for_metrics_and_read_nothing(end, me):
 
 
 @case
+def strangers_filter_metrics_with_a_huge_expression(end, me):
+    strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000))
+
+
+@case
 def strangers_stay_after_a_refused_login(end, me):
     properties = {"capabilities": {"authentication_failure_close": True}}
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "wrong", properties))

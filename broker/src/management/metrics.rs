@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use regex::Regex;
+use regex::bytes::{RegexSet, RegexSetBuilder};
 use warren_cluster::GroupId;
 use warren_core::metadata::{Catalog, Kind, Placement};
 use warren_runtime::RABBITMQ_VERSION;
@@ -47,6 +47,12 @@ const STRATEGIES: [&str; 3] = ["disabled", "at_most_once", "at_least_once"];
 const WITH_INFO: [&str; 3] = ["queue_coarse_metrics", "queue_consumer_count", "queue_metrics"];
 /// Erlang's code for a distribution link that is up.
 const LINK_IS_UP: u64 = 3;
+/// The maximum number of parameters of a scrape. They stay in memory until the client has read the response.
+const PARAMETERS_MAX: usize = 1_000;
+/// The maximum length of the regular expression in the parameter `queue`, in bytes.
+const FILTER_LEN_MAX: usize = 1_024;
+/// The memory limit for that expression once it is compiled, and for the cache of its matcher.
+const FILTER_BYTES_MAX: usize = 256 << 10;
 
 /// The endpoint and the parameters of a scrape.
 pub(super) type ScrapeKey = (&'static str, Vec<(String, String)>);
@@ -60,7 +66,7 @@ pub(super) struct Selection {
     families: Option<Vec<String>>,
     /// An empty list selects all virtual hosts.
     vhosts: Vec<String>,
-    queues: Option<Regex>,
+    queues: Option<RegexSet>,
 }
 
 impl Selection {
@@ -73,13 +79,16 @@ impl Selection {
             "/metrics/memory-breakdown" => ("memory-breakdown", false),
             _ => return Err(Answer::not_found()),
         };
+        if parameters.len() > PARAMETERS_MAX {
+            let text = format!("a scrape may have {PARAMETERS_MAX} parameters");
+            return Err(Answer::bad_request(text));
+        }
         let all = |name: &str| -> Vec<String> {
             let named = parameters.iter().filter(|(given, _)| given == name);
             named.map(|(_, value)| value.clone()).collect()
         };
         let queue = parameters.iter().find(|(name, _)| name == "queue");
-        let queues = queue.map(|(_, text)| Regex::new(text)).transpose();
-        let queues = queues.map_err(|error| Answer::bad_request(format!("queue is no regular expression: {error}")))?;
+        let queues = queue.map(|(_, text)| queue_filter(text)).transpose()?;
         Ok(Self {
             parameters: parameters.to_vec(),
             endpoint,
@@ -113,13 +122,27 @@ impl Selection {
         let name = catalog.queue_by_group(group)?.name.as_str();
         self.queues
             .as_ref()
-            .is_none_or(|wanted| wanted.is_match(name))
+            .is_none_or(|wanted| wanted.is_match(name.as_bytes()))
             .then_some(name)
     }
 
     fn has_vhost(&self, vhost: &str) -> bool {
         self.vhosts.is_empty() || self.vhosts.iter().any(|wanted| wanted == vhost)
     }
+}
+
+/// Compiles the parameter `queue`, which anybody can send. Like RabbitMQ, it matches bytes.
+fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
+    if text.len() > FILTER_LEN_MAX {
+        return Err(Answer::bad_request(format!("queue may have {FILTER_LEN_MAX} bytes")));
+    }
+    // A set has no capture groups. A `Regex` would need memory for each group in each state while it matches.
+    RegexSetBuilder::new([text])
+        .unicode(false)
+        .size_limit(FILTER_BYTES_MAX)
+        .dfa_size_limit(FILTER_BYTES_MAX)
+        .build()
+        .map_err(|error| Answer::bad_request(format!("queue is no regular expression: {error}")))
 }
 
 /// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a time.
@@ -313,7 +336,11 @@ impl Scrape {
         let is_asked = wanted.has_any(QUEUES) || wanted.has_any(RAFT);
         let mut queues = Vec::new();
         let is_wanted = |queue: &warren_core::metadata::Queue| {
-            wanted.has_vhost(&queue.vhost) && wanted.queues.as_ref().is_none_or(|name| name.is_match(&queue.name))
+            wanted.has_vhost(&queue.vhost)
+                && wanted
+                    .queues
+                    .as_ref()
+                    .is_none_or(|name| name.is_match(queue.name.as_str().as_bytes()))
         };
         if wanted.per_object && is_asked {
             let reports = self.statistics.queue_reports().into_iter();
@@ -675,4 +702,22 @@ fn info_labels(queue: &warren_core::metadata::Queue, membership: &str) -> String
         ("queue_type", kind),
         ("membership", membership),
     ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parameters_of_a_scrape_are_bounded() {
+        let is_accepted = |name: &str, value: &str, count: usize| {
+            let parameters = vec![(name.to_owned(), value.to_owned()); count];
+            Selection::read("/metrics/detailed", &parameters, false).is_ok()
+        };
+        assert!(is_accepted("queue", r"^(orders|mail)\.\w{1,100}$", 1));
+        assert!(!is_accepted("queue", &"a".repeat(FILTER_LEN_MAX + 1), 1));
+        assert!(!is_accepted("queue", "[ab]{50000}", 1));
+        assert!(is_accepted("vhost", "v", PARAMETERS_MAX));
+        assert!(!is_accepted("vhost", "v", PARAMETERS_MAX + 1));
+    }
 }

@@ -11,7 +11,7 @@ const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;
 pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let mut reader = Deserializer::from_str(text);
     // For deeper input, serde_json's own recursion limit produces the error.
-    if levels(text) <= LEVELS_MAX {
+    if shape(text).levels <= LEVELS_MAX {
         reader.disable_recursion_limit();
     }
     let value = T::deserialize(&mut reader)?;
@@ -19,9 +19,20 @@ pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     Ok(value)
 }
 
-/// The nesting depth of arrays and objects in `text`, assuming that it is valid JSON.
-fn levels(text: &str) -> usize {
-    let (mut level, mut deepest) = (0_usize, 0);
+/// The properties of a JSON text that determine how much stack and memory parsing it takes.
+#[derive(Debug, Default)]
+pub(crate) struct Shape {
+    /// The nesting depth of arrays and objects.
+    levels: usize,
+    /// The number of arrays and objects.
+    pub(crate) containers: usize,
+    /// The number of values in arrays and objects. An empty array or object counts as holding one.
+    pub(crate) values: usize,
+}
+
+/// Measures `text` without allocating, assuming that it is valid JSON.
+pub(crate) fn shape(text: &str) -> Shape {
+    let (mut level, mut shape) = (0_usize, Shape::default());
     let mut bytes = text.bytes();
     let mut in_string = false;
     while let Some(byte) = bytes.next() {
@@ -30,13 +41,16 @@ fn levels(text: &str) -> usize {
             b'\\' if in_string => drop(bytes.next()),
             b'[' | b'{' if !in_string => {
                 level += 1;
-                deepest = deepest.max(level);
+                shape.levels = shape.levels.max(level);
+                shape.containers += 1;
+                shape.values += 1;
             }
+            b',' if !in_string => shape.values += 1,
             b']' | b'}' if !in_string => level = level.saturating_sub(1),
             _ => {}
         }
     }
-    deepest
+    shape
 }
 
 #[cfg(test)]
@@ -64,7 +78,7 @@ mod tests {
             ("]][", 1),
             ("1", 0),
         ] {
-            assert_eq!(levels(text), expected, "{text}");
+            assert_eq!(shape(text).levels, expected, "{text}");
         }
     }
 }

@@ -1,6 +1,7 @@
 """The attacks. Each gets its end time and its attacker's id, and starts over if the broker disconnects it."""
 
 import contextlib
+import http.client
 import itertools
 import random
 import socket
@@ -474,6 +475,23 @@ def queues_come_and_go(end, me):
         connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
 
     repeat(end, cycle)
+
+
+# Users of the HTTP API.
+
+
+def ask(verb, path, body=None):
+    """Sends a request to the HTTP API of the bystander's node, and reads the response."""
+    connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=20, source_address=(amqp.source, 0))
+    with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
+        connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
+        connection.getresponse().read()
+
+
+@case
+def a_json_body_has_millions_of_values(end, me):
+    body = b'{"a":[%s0]}' % (b"[0]," * 2_000_000)
+    repeat(end, lambda: ask("POST", f"/exchanges/{amqp.VHOST}/amq.default/publish", body))
 
 
 # Unauthenticated clients.

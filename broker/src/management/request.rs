@@ -13,6 +13,11 @@ use warren_core::metadata::User;
 use super::answer::Answer;
 use super::body::ChunkSink;
 
+/// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take a hundred times as
+/// much memory as its text, so a limit on the body's size is not enough.
+const VALUES_MAX: usize = 10_000;
+const CONTAINERS_MAX: usize = 1_000;
+
 /// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
@@ -68,6 +73,11 @@ impl Call {
         let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
         if text.trim().is_empty() {
             return Ok(Fields::default());
+        }
+        let shape = crate::json::shape(text);
+        if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
+            let text = format!("a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects");
+            return Err(Answer::bad_request(text));
         }
         match crate::json::read(text).map_err(|_| not_json())? {
             Value::Object(fields) => Ok(Fields(fields)),
@@ -230,17 +240,34 @@ mod tests {
         assert_eq!(parameters("name=a+b%26&x&&y=1=2&bad=%4"), expected);
     }
 
-    #[test]
-    fn fields_are_read_leniently() {
-        let call = |body: &'static str| Call {
+    fn call(body: &str) -> Call {
+        Call {
             peer: IpAddr::from([127, 0, 0, 1]),
             headers: hyper::HeaderMap::new(),
             names: Vec::new(),
             query: Vec::new(),
-            body: Bytes::from_static(body.as_bytes()),
+            body: Bytes::copy_from_slice(body.as_bytes()),
             login: None,
             outlet: ChunkSink::default(),
-        };
+        }
+    }
+
+    #[test]
+    fn bodies_with_too_many_values_are_refused() {
+        for (item, count, is_accepted) in [
+            ("0", VALUES_MAX - 1, true),
+            ("0", VALUES_MAX, false),
+            ("[0]", CONTAINERS_MAX - 2, true),
+            ("[0]", CONTAINERS_MAX - 1, false),
+            (r#""[,{,""#, VALUES_MAX - 1, true),
+        ] {
+            let body = format!(r#"{{"a":[{}]}}"#, vec![item; count].join(","));
+            assert_eq!(call(&body).fields().is_ok(), is_accepted, "{count} times {item}");
+        }
+    }
+
+    #[test]
+    fn fields_are_read_leniently() {
         for body in ["", " ", "null", "{}"] {
             assert!(call(body).fields().expect("no fields").0.is_empty(), "{body}");
         }

@@ -67,7 +67,8 @@ pub(crate) fn from_json(fields: &Map<String, Json>) -> Result<Table, String> {
     let mut table = Table::new();
     for (name, value) in fields {
         let name = ShortStr::try_from(name.clone()).map_err(|error| format!("argument '{name}': {error}"))?;
-        table.insert(name, field(value)?);
+        // The names of an object are unique, and `insert` would compare each with all earlier ones.
+        table.0.push((name, field(value)?));
     }
     Ok(table)
 }

@@ -494,6 +494,12 @@ def a_json_body_has_millions_of_values(end, me):
     repeat(end, lambda: ask("POST", f"/exchanges/{amqp.VHOST}/amq.default/publish", body))
 
 
+@case
+def the_history_of_thousands_of_channels_is_requested(end, me):
+    _connections = [with_channels(2047) for _ in range(2)]
+    repeat(end, lambda: ask("GET", "/connections?msg_rates_age=2500&msg_rates_incr=5"))
+
+
 # Unauthenticated clients.
 
 

@@ -11,6 +11,9 @@ use super::figures::{Figures, is_default};
 
 /// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
+/// The number of samples of one range that all rows of a node's answer share. They are computed under a lock that
+/// connections and queues need for their reports.
+const LIST_SAMPLES_MAX: u64 = 20_000;
 
 /// One resolution of the history: a ring buffer in which each slot holds a value's delta over `ticks` ticks.
 struct Level {
@@ -189,6 +192,15 @@ impl Span {
         (age_s > 0 && samples <= SAMPLES_MAX).then_some(Self { age_s, incr_s })
     }
 
+    /// Shortens the range to its share of [`LIST_SAMPLES_MAX`] in a list of `rows` rows, but not below one interval.
+    fn for_rows(self, rows: usize) -> Self {
+        let intervals = (LIST_SAMPLES_MAX / rows.max(1) as u64).max(1);
+        Self {
+            age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)),
+            ..self
+        }
+    }
+
     /// The ticks of the samples, newest first.
     fn ticks(self, clock: Clock) -> Vec<u64> {
         let step = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
@@ -235,6 +247,17 @@ impl Spans {
             data_rates: span("data_rates")?,
             node_stats: span("node_stats")?,
         })
+    }
+
+    /// Shortens the ranges for a list of `rows` rows, see [`Span::for_rows`].
+    pub(super) fn for_rows(self, rows: usize) -> Self {
+        let shorten = |span: Option<Span>| span.map(|span| span.for_rows(rows));
+        Self {
+            lengths: shorten(self.lengths),
+            msg_rates: shorten(self.msg_rates),
+            data_rates: shorten(self.data_rates),
+            node_stats: shorten(self.node_stats),
+        }
     }
 }
 

@@ -257,6 +257,7 @@ impl Statistics {
             [] => self.led(),
             _ => groups.to_vec(),
         };
+        let spans = spans.for_rows(all.len());
         let mut rows = Vec::with_capacity(all.len());
         // Release the lock between chunks, so that reporting queues are not blocked for the whole scan.
         for some in all.chunks(QUEUES_PER_LOCK) {
@@ -293,6 +294,7 @@ impl Statistics {
             .filter(|(of, _)| vhost.is_none_or(|vhost| **of == *vhost));
         let all = vhosts.flat_map(|(vhost, exchanges)| exchanges.iter().map(move |(name, of)| (vhost, name, of)));
         let wanted = all.filter(|(_, of, _)| name.is_none_or(|name| **of == *name));
+        let spans = spans.for_rows(wanted.clone().count());
         let row = |(vhost, name, messages): (&_, &_, &Track<ExchangeMessages>)| ExchangeRow {
             vhost: String::from(vhost),
             name: String::from(name),
@@ -305,6 +307,8 @@ impl Statistics {
     pub fn connections(&self, spans: Spans) -> Vec<ConnectionRow> {
         let clock = self.clock();
         let clients = self.clients();
+        let channels: usize = clients.connections.values().map(|of| of.channels.len()).sum();
+        let spans = spans.for_rows(clients.connections.len() + channels);
         let rows = clients.connections.iter().map(|(session, connection)| ConnectionRow {
             session: *session,
             name: connection.name.clone(),

@@ -248,3 +248,21 @@ fn a_channel_is_idle_after_a_sample_interval_without_changes() {
     assert_eq!(idle_since_ms(start_ms), 0);
     assert!(idle_since_ms(start_ms + 60_000) >= start_ms);
 }
+
+#[test]
+fn long_lists_have_fewer_samples_in_each_row() {
+    let statistics = Statistics::default();
+    statistics.connection_opened(SESSION, String::new());
+    statistics.sample(Clock::at(10_000_000, 5_000), Host::default(), &View::new().catalog());
+    let spans = Spans {
+        msg_rates: Span::new(2_500, 5),
+        ..Spans::default()
+    };
+    let samples = |channels: u16| {
+        let channels: Vec<(u16, u32, u64)> = (1..=channels).map(|number| (number, 1, 0)).collect();
+        statistics.report(SESSION, report("v", &channels));
+        statistics.connections(spans)[0].channels[0].messages.samples.len()
+    };
+    assert_eq!(samples(1), 501);
+    assert_eq!(samples(1_999), 11);
+}

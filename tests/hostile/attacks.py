@@ -24,11 +24,11 @@ def case(attack):
     return attack
 
 
-def with_messages(count, size):
+def with_messages(count, size, headers=None):
     """An attack on a queue that holds these messages."""
 
     def register(attack):
-        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size), attack)
+        CASES[attack.__name__] = (lambda: fill(BACKLOG, count, size, headers), attack)
         return attack
 
     return register
@@ -90,12 +90,13 @@ def port():
 # Clients that do not read.
 
 
-def fill(queue, count, size):
+def fill(queue, count, size, headers=None):
     connection = Connection(port())
     connection.queue(queue)
     connection.confirm()
+    message = publish(1, queue, bytes(size), headers=headers)
     for _ in range(count):
-        connection.send(publish(1, queue, bytes(size)))
+        connection.send(message)
     while struct.unpack(">Q", connection.expect(60, 80)[:8])[0] < count:
         pass
     connection.close()
@@ -498,6 +499,26 @@ def a_json_body_has_millions_of_values(end, me):
 def the_history_of_thousands_of_channels_is_requested(end, me):
     _connections = [with_channels(2047) for _ in range(2)]
     repeat(end, lambda: ask("GET", "/connections?msg_rates_age=2500&msg_rates_incr=5"))
+
+
+def get_over_http(end):
+    body = b'{"count": 10000, "ackmode": "ack_requeue_true", "encoding": "auto"}'
+    repeat(end, lambda: ask("POST", f"/queues/{amqp.VHOST}/{BACKLOG}/get", body))
+
+
+@with_messages(200, 0, {"a": [None] * 120_000})
+def messages_with_large_headers_are_fetched_over_http(end, me):
+    get_over_http(end)
+
+
+@with_messages(70, 1 << 20)
+def messages_of_control_characters_are_fetched_over_http(end, me):
+    get_over_http(end)
+
+
+@with_messages(200, 0, {"a": [None] * 120_000})
+def messages_with_large_headers_are_browsed(end, me):
+    repeat(end, lambda: ask("GET", f"/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?count=500"))
 
 
 # Unauthenticated clients.

@@ -23,7 +23,7 @@ use super::{Failure, Inner, Rows, json};
 
 /// After this time a scan returns its results so far. The requesting node does not wait much longer.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size limit for the bodies in one answer, in bytes.
+/// The memory limit for the bodies, properties and origins in one answer, in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 20;
 const COUNT_MAX: u64 = 500;
 /// Maximum number of routing keys listed for a group of dead letters.
@@ -158,7 +158,10 @@ enum Found {
         body_max: usize,
         bytes: usize,
     },
-    Origins(DeadLettersRow),
+    Origins {
+        row: DeadLettersRow,
+        bytes: usize,
+    },
 }
 
 impl Found {
@@ -172,7 +175,10 @@ impl Found {
                     .min(SHOWN_BYTES_MAX),
                 bytes: 0,
             },
-            Projection::Origins => Self::Origins(DeadLettersRow::default()),
+            Projection::Origins => Self::Origins {
+                row: DeadLettersRow::default(),
+                bytes: 0,
+            },
         }
     }
 
@@ -185,14 +191,17 @@ impl Found {
                 ..
             } => {
                 let shown = row(message, contents, *body_max);
-                *bytes += shown.payload.len();
+                // A header value of one byte takes far more memory as JSON.
+                let values = contents.properties.headers.as_ref().map_or(0, Table::count_values);
+                *bytes += shown.payload.len() + contents.properties.to_bytes().len() + values * size_of::<Json>();
                 found.messages.push(shown);
             }
-            Self::Origins(row) => {
+            Self::Origins { row, bytes } => {
                 let origin = contents.origin();
                 let time = contents.died_at(&origin);
                 let known = row.groups.iter().position(|group| group.origin == origin);
                 let place = known.unwrap_or_else(|| {
+                    *bytes += origin.reason.len() + origin.queue.len() + origin.exchange.len();
                     row.groups.push(DeadLetterGroup {
                         origin,
                         oldest: time,
@@ -215,14 +224,14 @@ impl Found {
     fn is_full(&self) -> bool {
         match self {
             Self::Messages { row, count, bytes, .. } => row.messages.len() >= *count || *bytes >= SHOWN_BYTES_MAX,
-            Self::Origins(_) => false,
+            Self::Origins { bytes, .. } => *bytes >= SHOWN_BYTES_MAX,
         }
     }
 
     fn into_row(self, scanned: u64, next: Option<u64>) -> String {
         match self {
             Self::Messages { row, .. } => json(&BrowsedRow { scanned, next, ..row }),
-            Self::Origins(row) => json(&DeadLettersRow { scanned, next, ..row }),
+            Self::Origins { row, .. } => json(&DeadLettersRow { scanned, next, ..row }),
         }
     }
 }
@@ -361,6 +370,34 @@ mod tests {
                 ..Scan::default()
             };
             assert_eq!(contents.is_meant(&scan, &[]), is_found, "{queue}");
+        }
+    }
+
+    #[test]
+    fn large_headers_fill_an_answer() {
+        let message = BrowsedMessage {
+            number: 0,
+            state: MessageState::Ready,
+            deliveries: 0,
+            time_ms: 0,
+            payload: bytes::Bytes::new(),
+            truncated_bytes: 0,
+        };
+        let (count, body_max) = (COUNT_MAX, 0);
+        for projection in [Projection::Messages { count, body_max }, Projection::Origins] {
+            let mut found = Found::new(projection);
+            for number in 0..50 {
+                let queue = format!("{number}{}", "x".repeat(100_000));
+                let contents = Contents {
+                    exchange: "e",
+                    routing_key: "k",
+                    properties: &headers(&[("x-first-death-queue", queue.as_str())]),
+                    body: b"",
+                };
+                found.add(&message, &contents);
+                assert!(number > 30 || !found.is_full(), "{projection:?}");
+            }
+            assert!(found.is_full(), "{projection:?}");
         }
     }
 

@@ -8,17 +8,19 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_core::model::{Properties, ShortStr};
 use warren_proto::record::Outcome as Settlement;
+use warren_runtime::session::memory::{HeldMemory, NodeMemory};
 use warren_runtime::session::{Confirm, Reason, Refusal, Tags};
 
 use super::Api;
 use super::answer::{Answer, Answered};
+use super::body::{CHUNK_LEN, ChunkSink};
 use super::client::{Received, short};
 use super::request::{Call, Fields};
 use crate::admin::definitions::arguments::{from_json, properties_to_json};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
-/// The limit for the total size of the bodies that one request gets. The message that exceeds it is the last.
+/// The limit for the total size of the bodies and properties that one request gets. The message that exceeds it is the last.
 const BYTES_MAX: usize = 64 << 20;
 
 fn in_full(refusal: Refusal) -> Answer {
@@ -174,13 +176,12 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         _ => return Err(Answer::bad_request("Unsupported encoding. Please use auto or base64.")),
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let (mut messages, mut len) = (Vec::new(), 0);
+    let mut fetched = Fetched::new(api.inside.shared().limits.unread.clone());
     for _ in 0..count {
         let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
         let Some(got) = got else { break };
-        len += got.body.len();
-        messages.push(message(&got, is_text, truncate));
-        if len > BYTES_MAX {
+        fetched.add(&got, is_text, truncate);
+        if fetched.is_full() {
             break;
         }
     }
@@ -189,24 +190,160 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     }
     client.close().await.map_err(in_full)?;
     api.invalidate_caches().await;
-    Ok(Answer::json(&Value::Array(messages)))
+    fetched.write(&call.outlet).await
 }
 
-fn message(got: &Received, is_text: bool, truncate: usize) -> Value {
-    let shown = got.body.slice(..got.body.len().min(truncate));
-    let text = std::str::from_utf8(&shown).ok().filter(|_| is_text);
-    let (payload, encoding) = match text {
-        Some(text) => (text.to_owned(), "string"),
-        None => (BASE64.encode(&shown), "base64"),
-    };
-    json!({
-        "payload_bytes": got.body.len(),
-        "redelivered": got.redelivered,
-        "exchange": got.exchange,
-        "routing_key": got.routing_key,
-        "message_count": got.message_count,
-        "properties": properties_to_json(&got.properties),
-        "payload": payload,
-        "payload_encoding": encoding,
-    })
+/// The messages of one get, until the client has read them. They count as unread output of the node.
+struct Fetched {
+    messages: Vec<Shown>,
+    /// What counts towards [`BYTES_MAX`].
+    len: usize,
+    unread: HeldMemory,
+}
+
+/// One message of the response.
+struct Shown {
+    /// The start of the message's JSON object: the fields before `payload`.
+    head: String,
+    /// Not escaped yet, because escaping can make it six times as long.
+    payload: String,
+    encoding: &'static str,
+}
+
+impl Fetched {
+    fn new(unread: NodeMemory) -> Self {
+        Self {
+            messages: Vec::new(),
+            len: 0,
+            unread: HeldMemory::new(unread),
+        }
+    }
+
+    fn add(&mut self, got: &Received, is_text: bool, truncate: usize) {
+        let shown = got.body.slice(..got.body.len().min(truncate));
+        let text = std::str::from_utf8(&shown).ok().filter(|_| is_text);
+        let (payload, encoding) = match text {
+            Some(text) => (text.to_owned(), "string"),
+            None => (BASE64.encode(&shown), "base64"),
+        };
+        let fields = json!({
+            "payload_bytes": got.body.len(),
+            "redelivered": got.redelivered,
+            "exchange": got.exchange,
+            "routing_key": got.routing_key,
+            "message_count": got.message_count,
+            "properties": properties_to_json(&got.properties),
+        });
+        let mut head = fields.to_string();
+        // Remove the closing brace.
+        head.pop();
+        head.shrink_to_fit();
+        self.len += head.len() + got.body.len();
+        self.unread.set(self.unread.bytes() + head.len() + payload.len());
+        self.messages.push(Shown {
+            head,
+            payload,
+            encoding,
+        });
+    }
+
+    fn is_full(&self) -> bool {
+        self.len > BYTES_MAX || self.unread.share().is_some_and(|share| self.unread.bytes() > share)
+    }
+
+    /// Responds with the messages as a JSON array, and streams full chunks.
+    async fn write(self, outlet: &ChunkSink) -> Answered {
+        let mut text = String::from("[");
+        for (at, message) in self.messages.iter().enumerate() {
+            if at > 0 {
+                text.push(',');
+            }
+            text.push_str(&message.head);
+            text.push_str(",\"payload\":\"");
+            let mut rest = message.payload.as_str();
+            loop {
+                if text.len() >= CHUNK_LEN {
+                    outlet.pass_on(std::mem::take(&mut text)).await;
+                }
+                if rest.is_empty() {
+                    break;
+                }
+                let mut end = rest.len().min(CHUNK_LEN);
+                while !rest.is_char_boundary(end) {
+                    end -= 1;
+                }
+                let quoted = Value::from(&rest[..end]).to_string();
+                text.push_str(&quoted[1..quoted.len() - 1]);
+                rest = &rest[end..];
+            }
+            text.push_str("\",\"payload_encoding\":\"");
+            text.push_str(message.encoding);
+            text.push_str("\"}");
+        }
+        text.push(']');
+        Ok(Answer::text(text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+    use warren_core::model::Table;
+
+    use super::*;
+    use crate::management::body::{Body, begin};
+
+    fn received(header: &str, body: &str) -> Received {
+        let mut headers = Table::new();
+        headers.insert("a", header.to_owned());
+        Received {
+            delivery_tag: 1,
+            redelivered: false,
+            exchange: String::new(),
+            routing_key: "k".to_owned(),
+            message_count: 0,
+            properties: Properties {
+                headers: Some(headers),
+                ..Properties::default()
+            },
+            body: Bytes::copy_from_slice(body.as_bytes()),
+        }
+    }
+
+    #[test]
+    fn headers_count_towards_the_limit_of_the_node() {
+        let (node, got) = (NodeMemory::new(1 << 20), received(&"x".repeat(100_000), ""));
+        let (mut first, mut second) = (Fetched::new(node.clone()), Fetched::new(node));
+        for _ in 0..5 {
+            first.add(&got, true, usize::MAX);
+        }
+        assert!(first.len > 500_000 && !first.is_full());
+        second.add(&got, true, usize::MAX);
+        assert!(first.is_full() && second.is_full());
+        drop(first);
+        assert!(!second.is_full());
+    }
+
+    #[tokio::test]
+    async fn long_payloads_are_escaped_in_chunks() {
+        let payloads = ["\0\"€".repeat(200_000), String::new()];
+        let mut fetched = Fetched::new(NodeMemory::new(1 << 30));
+        for payload in &payloads {
+            fetched.add(&received("b", payload), true, usize::MAX);
+        }
+        let outlet = ChunkSink::default();
+        let sink = outlet.clone();
+        let answer = begin(Box::pin(async move { fetched.write(&sink).await }), outlet).await;
+        let answer = answer.expect("it does not fail");
+        assert!(answer.body.len() < 7 * CHUNK_LEN);
+        let body = Body::new(answer.body, answer.rest, &hyper::HeaderMap::new());
+        let text = body.collect().await.expect("the whole body").to_bytes();
+        let rows: Vec<Value> = serde_json::from_slice(&text).expect("JSON");
+        assert_eq!(rows.len(), payloads.len());
+        for (row, payload) in rows.iter().zip(&payloads) {
+            assert_eq!(row["payload"].as_str(), Some(payload.as_str()));
+            assert_eq!(row["payload_encoding"], "string");
+            assert_eq!(row["properties"]["headers"]["a"], "b");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 """The attacks. Each gets its end time and its attacker's id, and starts over if the broker disconnects it."""
 
 import contextlib
+import http.client
 import itertools
 import random
 import socket
@@ -33,9 +34,9 @@ def with_setup(setup):
     return register
 
 
-def with_messages(count, size, arguments=None):
+def with_messages(count, size, arguments=None, headers=None):
     """An attack on a queue that holds these messages."""
-    return with_setup(lambda: fill(BACKLOG, count, size, arguments))
+    return with_setup(lambda: fill(BACKLOG, count, size, arguments, headers))
 
 
 def until(end):
@@ -94,12 +95,13 @@ def port():
 # Clients that do not read.
 
 
-def fill(queue, count, size, arguments):
+def fill(queue, count, size, arguments, headers):
     connection = Connection(port())
     connection.queue(queue, arguments=arguments)
     connection.confirm()
+    message = publish(1, queue, bytes(size), headers=headers)
     for _ in range(count):
-        connection.send(publish(1, queue, bytes(size)))
+        connection.send(message)
     while struct.unpack(">Q", connection.expect(60, 80)[:8])[0] < count:
         pass
     connection.close()
@@ -556,6 +558,49 @@ def queues_come_and_go(end, me):
     repeat(end, cycle)
 
 
+# Users of the HTTP API.
+
+
+def ask(verb, path, body=None):
+    """Sends a request to the HTTP API of the bystander's node, and reads the response."""
+    connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=20, source_address=(amqp.source, 0))
+    with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
+        connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
+        connection.getresponse().read()
+
+
+@case
+def a_json_body_has_millions_of_values(end, me):
+    body = b'{"a":[%s0]}' % (b"[0]," * 2_000_000)
+    repeat(end, lambda: ask("POST", f"/exchanges/{amqp.VHOST}/amq.default/publish", body))
+
+
+@case
+def the_history_of_thousands_of_channels_is_requested(end, me):
+    _connections = [with_channels(2047) for _ in range(2)]
+    repeat(end, lambda: ask("GET", "/connections?msg_rates_age=2500&msg_rates_incr=5"))
+
+
+def get_over_http(end):
+    body = b'{"count": 10000, "ackmode": "ack_requeue_true", "encoding": "auto"}'
+    repeat(end, lambda: ask("POST", f"/queues/{amqp.VHOST}/{BACKLOG}/get", body))
+
+
+@with_messages(200, 0, headers={"a": [None] * 120_000})
+def messages_with_large_headers_are_fetched_over_http(end, me):
+    get_over_http(end)
+
+
+@with_messages(70, 1 << 20)
+def messages_of_control_characters_are_fetched_over_http(end, me):
+    get_over_http(end)
+
+
+@with_messages(200, 0, headers={"a": [None] * 120_000})
+def messages_with_large_headers_are_browsed(end, me):
+    repeat(end, lambda: ask("GET", f"/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?count=500"))
+
+
 # Unauthenticated clients.
 
 
@@ -609,6 +654,11 @@ def strangers_send_endless_http_headers(end, me):
 
 
 @case
+def strangers_ask_for_a_path_of_slashes(end, me):
+    strangers(end, HTTP, b"GET /api%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"/" * 60_000))
+
+
+@case
 def strangers_send_http_bodies(end, me):
     strangers(end, HTTP, b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999))
 
@@ -616,6 +666,11 @@ def strangers_send_http_bodies(end, me):
 @case
 def strangers_ask_for_metrics_and_read_nothing(end, me):
     strangers(end, METRICS, b"GET /metrics/per-object HTTP/1.1\r\nhost: x\r\n\r\n" * 200)
+
+
+@case
+def strangers_filter_metrics_with_a_huge_expression(end, me):
+    strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000))
 
 
 @case

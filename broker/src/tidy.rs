@@ -33,7 +33,7 @@ const MAY_USE: &[(&str, &str)] = &[
         "directory",
         "amqp direct_reply mailbox metadata name queue/client queue/machine statistics",
     ),
-    ("exchange", "model name pattern"),
+    ("exchange", "model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),

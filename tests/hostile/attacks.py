@@ -408,6 +408,19 @@ def headers_are_compared_by_the_thousand(end, me):
     repeat(end, lambda: connection.send(message))
 
 
+@case
+def selectors_have_a_thousand_wildcard_patterns(end, me):
+    name, connection = f"hostile.{me}", Connection(port())
+    connection.call(amqp.exchange(1, name, "x-jms-topic"), 40, 11)
+    connection.queue(name)
+    selector = '{like,{ident,"a"},"%a%a%a%a%b",no_escape}'
+    for _ in range(10):
+        selector = f"{{'or',{selector},{selector}}}"
+    connection.call(amqp.bind(1, name, name, "", {"rjms_erlang_selector": selector}), 50, 21)
+    message = publish(1, "x", b"", name, {"a": "a" * 1000 + "ba"})
+    repeat(end, lambda: connection.send(message))
+
+
 @with_messages(2000, 10)
 def messages_are_requeued_at_full_speed(end, me):
     queue = BACKLOG

@@ -61,14 +61,9 @@ impl Pattern {
 
     /// Whether the expression matches anywhere in `name`.
     pub fn matches(&self, name: &str) -> bool {
-        self.matches_bytes(name.as_bytes())
-    }
-
-    /// Whether the expression matches anywhere in `text`, which need not be UTF-8.
-    pub fn matches_bytes(&self, text: &[u8]) -> bool {
         match &self.0 {
             Matching::Everything => true,
-            Matching::Regex(regex) => regex.is_match(text).unwrap_or(false),
+            Matching::Regex(regex) => regex.is_match(name.as_bytes()).unwrap_or(false),
         }
     }
 }

@@ -69,7 +69,7 @@ impl JmsTopic {
             if !work.compare(text.len().div_ceil(TERM_LEN) * search) {
                 return;
             }
-            if selector.matches(headers) {
+            if selector.matches(headers, work) {
                 targets.extend(out);
             }
         }

@@ -9,11 +9,16 @@
 
 use std::cmp::Ordering;
 
+use self::like::Like;
 use self::term::Term;
+use super::Work;
 use crate::model::{Table, Value as Field};
-use crate::pattern::{self, Pattern};
 
+mod like;
 mod term;
+
+/// Comparing this many bytes of two texts takes as long as one comparison of [`Work`].
+const BYTES_PER_COMPARISON: usize = 512;
 
 /// A parsed condition.
 #[derive(Debug)]
@@ -21,7 +26,7 @@ pub(super) struct Selector(Expression);
 
 #[derive(Debug)]
 enum Expression {
-    Constant(Value),
+    Constant(Value<Vec<u8>>),
     Header(String),
     Not(Box<Expression>),
     IsNull(Box<Expression>),
@@ -32,8 +37,8 @@ enum Expression {
     Calculate(Operator, Box<[Expression; 2]>),
     /// A value, and the lower and upper limit that it must be between.
     Between(Box<[Expression; 3]>),
-    In(Box<Expression>, Vec<Value>),
-    Like(Box<Expression>, Pattern),
+    In(Box<Expression>, Vec<Value<Vec<u8>>>),
+    Like(Box<Expression>, Like),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,11 +60,12 @@ enum Operator {
 }
 
 /// The value of a selector expression. The variants are in the order in which Erlang compares different types.
-#[derive(Clone, Debug, PartialEq, PartialOrd)]
-enum Value {
+/// Constants own their text; evaluation borrows it from them and from the headers.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+enum Value<T> {
     Number(f64),
     Bool(bool),
-    Text(Vec<u8>),
+    Text(T),
 }
 
 impl Selector {
@@ -68,8 +74,10 @@ impl Selector {
         Expression::of(&term::parse(text)?).map(Self)
     }
 
-    pub(super) fn matches(&self, headers: Option<&Table>) -> bool {
-        self.0.truth(headers) == Some(true)
+    /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`; the result is
+    /// meaningless once [`Work::is_too_much`].
+    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work) -> bool {
+        self.0.truth(headers, work) == Some(true)
     }
 }
 
@@ -126,36 +134,40 @@ impl Expression {
     }
 
     /// Evaluates the condition. `None` means unknown: neither true nor false.
-    fn truth(&self, headers: Option<&Table>) -> Option<bool> {
+    fn truth(&self, headers: Option<&Table>, work: &Work) -> Option<bool> {
         match self {
-            Self::Not(of) => of.truth(headers).map(|truth| !truth),
-            Self::IsNull(of) => Some(of.value(headers).is_none()),
-            Self::And(of) => match of.each_ref().map(|of| of.truth(headers)) {
+            Self::Not(of) => of.truth(headers, work).map(|truth| !truth),
+            Self::IsNull(of) => Some(of.value(headers, work).is_none()),
+            Self::And(of) => match of.each_ref().map(|of| of.truth(headers, work)) {
                 [Some(false), _] | [_, Some(false)] => Some(false),
                 [Some(true), Some(true)] => Some(true),
                 _ => None,
             },
-            Self::Or(of) => match of.each_ref().map(|of| of.truth(headers)) {
+            Self::Or(of) => match of.each_ref().map(|of| of.truth(headers, work)) {
                 [Some(true), _] | [_, Some(true)] => Some(true),
                 [Some(false), Some(false)] => Some(false),
                 _ => None,
             },
             Self::Compare(comparison, of) => {
-                let [one, other] = of.each_ref().map(|of| of.value(headers));
-                Some(comparison.holds(one?.partial_cmp(&other?)))
+                let [one, other] = of.each_ref().map(|of| of.value(headers, work));
+                Some(comparison.holds(order(one?, other?, work)))
             }
             Self::Between(of) => {
-                let [value, from, to] = of.each_ref().map(|of| of.value(headers));
+                let [value, from, to] = of.each_ref().map(|of| of.value(headers, work));
                 let (value, from, to) = (value?, from?, to?);
-                Some(from <= value && value <= to)
+                let is_ordered = |low, high| order(low, high, work).is_some_and(Ordering::is_le);
+                Some(is_ordered(from, value) && is_ordered(value, to))
             }
-            Self::In(of, values) => of.value(headers).map(|value| values.contains(&value)),
-            Self::Like(of, pattern) => match of.value(headers)? {
-                Value::Text(text) => Some(pattern.matches_bytes(&text)),
+            Self::In(of, values) => {
+                let value = of.value(headers, work)?;
+                Some(values.iter().any(|listed| listed.borrowed() == value))
+            }
+            Self::Like(of, pattern) => match of.value(headers, work)? {
+                Value::Text(text) => Some(pattern.matches(text, work)),
                 Value::Number(_) | Value::Bool(_) => Some(false),
             },
             Self::Constant(_) | Self::Header(_) | Self::Negative(_) | Self::Calculate(..) => {
-                match self.value(headers)? {
+                match self.value(headers, work)? {
                     Value::Bool(truth) => Some(truth),
                     Value::Number(_) | Value::Text(_) => None,
                 }
@@ -164,15 +176,15 @@ impl Expression {
     }
 
     /// Evaluates the expression. `None` if a header is missing, or an operand is not a number.
-    fn value(&self, headers: Option<&Table>) -> Option<Value> {
+    fn value<'a>(&'a self, headers: Option<&'a Table>, work: &Work) -> Option<Value<&'a [u8]>> {
         match self {
-            Self::Constant(value) => Some(value.clone()),
+            Self::Constant(value) => Some(value.borrowed()),
             Self::Header(name) => header(headers?.get(name)?),
-            Self::Negative(of) => match of.value(headers)? {
+            Self::Negative(of) => match of.value(headers, work)? {
                 Value::Number(number) => Some(Value::Number(-number)),
                 Value::Bool(_) | Value::Text(_) => None,
             },
-            Self::Calculate(operator, of) => match of.each_ref().map(|of| of.value(headers)) {
+            Self::Calculate(operator, of) => match of.each_ref().map(|of| of.value(headers, work)) {
                 [Some(Value::Number(one)), Some(Value::Number(other))] => Some(Value::Number(match operator {
                     Operator::Add => one + other,
                     Operator::Subtract => one - other,
@@ -181,7 +193,17 @@ impl Expression {
                 })),
                 _ => None,
             },
-            _ => self.truth(headers).map(Value::Bool),
+            _ => self.truth(headers, work).map(Value::Bool),
+        }
+    }
+}
+
+impl Value<Vec<u8>> {
+    fn borrowed(&self) -> Value<&[u8]> {
+        match self {
+            Self::Number(number) => Value::Number(*number),
+            Self::Bool(truth) => Value::Bool(*truth),
+            Self::Text(text) => Value::Text(text.as_slice()),
         }
     }
 }
@@ -223,10 +245,20 @@ impl Operator {
     }
 }
 
-fn header(field: &Field) -> Option<Value> {
+/// Compares two values. `None` if one is NaN, or if the work limit is exceeded.
+fn order<'a>(one: Value<&'a [u8]>, other: Value<&'a [u8]>, work: &Work) -> Option<Ordering> {
+    if let (Value::Text(one), Value::Text(other)) = (one, other)
+        && !work.compare(one.len().min(other.len()) / BYTES_PER_COMPARISON)
+    {
+        return None;
+    }
+    one.partial_cmp(&other)
+}
+
+fn header(field: &Field) -> Option<Value<&[u8]>> {
     match field {
         Field::Bool(value) => Some(Value::Bool(*value)),
-        Field::LongStr(text) => Some(Value::Text(text.to_vec())),
+        Field::LongStr(text) => Some(Value::Text(&text[..])),
         Field::F32(number) => Some(Value::Number((*number).into())),
         Field::F64(number) => Some(Value::Number(*number)),
         #[expect(
@@ -237,7 +269,7 @@ fn header(field: &Field) -> Option<Value> {
     }
 }
 
-fn value(term: &Term) -> Result<Value, String> {
+fn value(term: &Term) -> Result<Value<Vec<u8>>, String> {
     match term {
         Term::Number(number) => Ok(Value::Number(*number)),
         Term::Text(text) => Ok(Value::Text(text.clone())),
@@ -247,13 +279,12 @@ fn value(term: &Term) -> Result<Value, String> {
     }
 }
 
-fn list(terms: &[Term]) -> Result<Vec<Value>, String> {
+fn list(terms: &[Term]) -> Result<Vec<Value<Vec<u8>>>, String> {
     terms.iter().map(value).collect()
 }
 
-/// Converts the operands of LIKE to a regular expression: the pattern and the escape character, or a tuple of both. `_`
-/// matches one character, `%` any number of characters.
-fn like(operands: &[Term]) -> Result<Pattern, String> {
+/// Parses the operands of LIKE: the pattern and the escape character, or a tuple of both.
+fn like(operands: &[Term]) -> Result<Like, String> {
     let operands = match operands {
         [Term::Tuple(parts)] => parts.as_slice(),
         parts => parts,
@@ -264,24 +295,7 @@ fn like(operands: &[Term]) -> Result<Pattern, String> {
         _ => return Err("'like' has no pattern, or its escape is not one character".to_owned()),
     };
     let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
-    let mut source = String::from("^");
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            character if escape.is_some_and(|escape| char::from(*escape) == character) => {
-                source.extend(
-                    characters
-                        .next()
-                        .map(|next| pattern::escape(next.encode_utf8(&mut [0; 4]))),
-                );
-            }
-            '_' => source.push('.'),
-            '%' => source.push_str(".*"),
-            other => source.push_str(&pattern::escape(other.encode_utf8(&mut [0; 4]))),
-        }
-    }
-    source.push_str(r"\z");
-    Pattern::new(&source).map_err(|error| error.to_string())
+    Ok(Like::new(text, escape.copied().map(char::from)))
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ pub const TURN_STEPS_MAX: u32 = 100_000;
 const TARGETS_PER_STEP: usize = 8;
 
 /// A message is refused if its routing takes more comparisons than this. Each argument of a headers binding and each
-/// term of a selector counts. The limit is higher than [`STEPS_MAX`], because each message is compared with all such
-/// bindings of its exchange.
+/// term of a selector counts, and so does the text that a selector scans. The limit is higher than [`STEPS_MAX`],
+/// because each message is compared with all such bindings of its exchange.
 const COMPARISONS_MAX: u32 = 1_000_000;
 
 /// Counts the steps for one message: visited routing keys, nodes of the topic trie, and exchanges.

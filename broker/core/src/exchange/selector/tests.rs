@@ -1,5 +1,8 @@
+use proptest::{prop_assert_eq, proptest};
+
 use super::*;
 use crate::exchange::tests::table;
+use crate::pattern::Pattern;
 
 #[track_caller]
 fn check(selector: &str, expected: bool) {
@@ -12,9 +15,10 @@ fn check(selector: &str, expected: bool) {
         "yes=true",
     ]);
     let parsed = Selector::parse(selector.as_bytes()).unwrap_or_else(|error| panic!("{selector}: {error}"));
-    assert_eq!(parsed.matches(Some(&headers)), expected, "{selector}");
+    let work = Work::default();
+    assert_eq!(parsed.matches(Some(&headers), &work), expected, "{selector}");
     assert!(
-        !parsed.matches(None) || !selector.contains("ident") || selector.contains("null"),
+        !parsed.matches(None, &work) || !selector.contains("ident") || selector.contains("null"),
         "{selector}"
     );
 }
@@ -42,6 +46,8 @@ fn selectors_have_their_jms_meaning() {
         (r#"{'like',{'ident',<<"colour">>},<<"l%">>,no_escape}"#, false),
         (r#"{'like',{'ident',<<"likevar">>},<<"bl!_ue">>,<<"!">>}"#, true),
         (r#"{'like',{'ident',<<"colour">>},<<"bl!_e">>,<<"!">>}"#, false),
+        (r#"{'like',{'ident',<<"colour">>},<<"b!lue!">>,<<"!">>}"#, true),
+        (r#"{'like',{'ident',<<"colour">>},<<"bl%%">>,<<"%">>}"#, false),
         (r#"{'not_like',{'ident',<<"altcol">>},<<"bl%">>,no_escape}"#, true),
         (r#"{'like',{'ident',<<"altcol">>},<<"'b%">>,no_escape}"#, true),
         (
@@ -81,5 +87,34 @@ fn invalid_selectors_are_refused() {
         &deep,
     ] {
         assert!(Selector::parse(text.as_bytes()).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn scanned_text_counts_towards_the_work_limit() {
+    let header = format!("a={}", "a".repeat(100_000));
+    let headers = table([header.as_str()]);
+    let cost = |selector: &str| {
+        let work = Work::default();
+        let parsed = Selector::parse(selector.as_bytes()).expect("a valid selector");
+        parsed.matches(Some(&headers), &work);
+        work.steps()
+    };
+    let like = |pattern: &str| format!("{{like,{{ident,\"a\"}},\"{pattern}\",no_escape}}");
+    assert_eq!(cost(&like("b%")), 0);
+    assert_eq!(cost(&like("%a%a%a%a%b")), 6_250);
+    assert_eq!(cost(r#"{'=',{ident,"a"},{ident,"a"}}"#), 195);
+    assert_eq!(cost(r#"{between,{ident,"a"},{ident,"a"},{ident,"a"}}"#), 390);
+    // This match would take billions of steps. It stops at the limit.
+    assert_eq!(cost(&like(&format!("%{}b", "a".repeat(50_000)))), 1_000_001);
+}
+
+proptest! {
+    #[test]
+    fn like_matches_what_its_regular_expression_matches(pattern in "[abé%_\n]{0,6}", text in "[abé\n]{0,6}") {
+        let source = format!("^{}\\z", pattern.replace('_', ".").replace('%', ".*"));
+        let regex = Pattern::new(&source).expect("a valid expression");
+        let is_match = Like::new(&pattern, None).matches(text.as_bytes(), &Work::default());
+        prop_assert_eq!(is_match, regex.matches(&text));
     }
 }

@@ -218,6 +218,8 @@ pub enum Matcher {
     /// Returns all targets. The caller chooses one of them, because only it knows where their leaders are.
     LocalRandom(Fanout),
     JmsTopic(JmsTopic),
+    /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
+    Failed,
 }
 
 impl Matcher {
@@ -247,6 +249,7 @@ impl Matcher {
             Self::ModulusHash(hash) => hash.bind(target),
             Self::Random(random) => random.bind(target),
             Self::JmsTopic(topic) => topic.bind(arguments, target),
+            Self::Failed => {}
         }
     }
 
@@ -261,6 +264,7 @@ impl Matcher {
             Self::ModulusHash(hash) => hash.unbind(target),
             Self::Random(random) => random.unbind(target),
             Self::JmsTopic(topic) => topic.unbind(arguments, target),
+            Self::Failed => {}
         }
     }
 
@@ -276,6 +280,7 @@ impl Matcher {
             Self::ModulusHash(hash) => hash.matches(arrival, out),
             Self::Random(random) => random.matches(arrival, out),
             Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
+            Self::Failed => {}
         }
     }
 
@@ -284,7 +289,7 @@ impl Matcher {
     pub fn uses_more_than_the_key(&self) -> bool {
         match self {
             Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
-            Self::Headers(_) | Self::Random(_) | Self::LocalRandom(_) | Self::JmsTopic(_) => true,
+            Self::Headers(_) | Self::Random(_) | Self::LocalRandom(_) | Self::JmsTopic(_) | Self::Failed => true,
             Self::ConsistentHash(hash) => hash.uses_more_than_the_key(),
         }
     }

@@ -85,7 +85,7 @@ impl Inner {
         let catalog = self.view.catalog();
         let queues = catalog.route(vhost, exchange, &arrival).map_err(|error| match error {
             Unroutable::NoExchange => wrong(format!("exchange '{exchange}' in vhost '{vhost}' does not exist")),
-            Unroutable::TooMuchWork => wrong(error.to_string()),
+            Unroutable::TooMuchWork | Unroutable::ExchangeFailed => wrong(error.to_string()),
         })?;
         let rows = queues.iter().map(|queue| RouteRow {
             queue: queue.name.to_string(),

@@ -353,7 +353,7 @@ impl NodeRun {
             };
             for update in updates {
                 if !self.mutation.is_some_and(|mutation| mutation.drops_update(&update)) {
-                    routes.update(update);
+                    routes.update(&update).expect("no matcher panics");
                 }
             }
         }

@@ -34,6 +34,9 @@ pub enum Unroutable {
     /// Routing the message exceeded the cost limit: see [`Work`](crate::exchange::Work).
     #[error("too many routing keys and patterns to compare")]
     TooMuchWork,
+    /// The message has reached an exchange whose matcher is [`Matcher::Failed`].
+    #[error("an exchange on its route has crashed on this node")]
+    ExchangeFailed,
 }
 
 /// Routing searches its visited exchanges linearly while there are fewer than this, then uses a hash set.
@@ -401,15 +404,21 @@ impl Catalog {
         while let Some(exchange) = visited.get(next).copied() {
             next += 1;
             found.clear();
-            match exchange.delay_group() {
-                Some(group) if arrival.delay_ms().is_some() => found.push(Target::Queue(group)),
-                _ => exchange.with_routes(|matcher| {
-                    matcher.matches(arrival, &mut found);
-                    if matches!(matcher, Matcher::LocalRandom(_)) {
-                        self.choose_local(arrival, &mut found);
+            exchange.with_routes(|matcher| {
+                if matches!(matcher, Matcher::Failed) {
+                    return Err(Unroutable::ExchangeFailed);
+                }
+                match exchange.delay_group() {
+                    Some(group) if arrival.delay_ms().is_some() => found.push(Target::Queue(group)),
+                    _ => {
+                        matcher.matches(arrival, &mut found);
+                        if matches!(matcher, Matcher::LocalRandom(_)) {
+                            self.choose_local(arrival, &mut found);
+                        }
                     }
-                }),
-            }
+                }
+                Ok(())
+            })?;
             histories.extend(exchange.history_group().filter(|_| !arrival.is_not_stored()));
             if found.is_empty()
                 && let Some(alternate) = &exchange.alternate

@@ -253,7 +253,13 @@ impl DeadLetterPublisher {
         let mut targets = match catalog.route(&queue.vhost, exchange, &arrival) {
             Ok(targets) => targets,
             Err(Unroutable::NoExchange) => Vec::new(),
-            Err(error @ Unroutable::TooMuchWork) => {
+            Err(Unroutable::ExchangeFailed) if at_least_once => {
+                session.steps += arrival.work.steps();
+                session.to_repeat.insert(id);
+                session.repeat_ms = now_ms + REDELIVERY_MS;
+                return;
+            }
+            Err(error @ (Unroutable::TooMuchWork | Unroutable::ExchangeFailed)) => {
                 tracing::warn!(queue = %queue.name, id, %error, "a dead letter cannot be routed");
                 Vec::new()
             }

@@ -12,7 +12,7 @@ use warren_cluster::NodeId;
 use warren_cluster::group::Options;
 use warren_cluster::group::shell::Io;
 use warren_cluster::transport::{Membership, Peer};
-use warren_core::metadata::{Bootstrap, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
+use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
 
 use super::exchange::ExchangeActor;
 use super::metadata::{ExchangeStep, MetadataReplica, News, Recovery, Round, Setup, Updates};
@@ -222,7 +222,7 @@ impl ReplicasActor {
                 ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
             }
         }
-        let updates = self.send(updates);
+        let updates = self.send(updates, applied.catalog());
         ctx.wait(join_all(updates).into_actor(self).map(move |_, actor, ctx| {
             let decisions = actor.metadata.publish(applied);
             actor.queues.obey(decisions);
@@ -246,18 +246,13 @@ impl ReplicasActor {
     }
 
     /// Sends each exchange its binding changes in order. The futures complete once connections can see the changes.
-    fn send(&self, updates: Updates) -> Vec<impl Future<Output = ()> + use<>> {
+    fn send(&self, updates: Updates, catalog: &Catalog) -> Vec<impl Future<Output = ()> + use<>> {
+        let catalog = Arc::new(catalog.clone());
         let known = updates
             .into_iter()
             .filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
         known
-            .map(|(actor, updates)| async move {
-                for update in updates {
-                    if actor.send(update).await.is_err() {
-                        return;
-                    }
-                }
-            })
+            .map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog)))
             .collect()
     }
 }

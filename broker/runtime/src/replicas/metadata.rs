@@ -163,6 +163,13 @@ pub struct Unpublished {
     answers: Answers,
 }
 
+impl Unpublished {
+    /// The catalog after all of the round's updates.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+}
+
 /// Outcomes of changes, each with the sender on which its requester is answered.
 type Answers = Vec<(oneshot::Sender<Outcome>, Outcome)>;
 

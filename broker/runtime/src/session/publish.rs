@@ -176,6 +176,10 @@ impl Session {
                 let text = format!("message cannot be routed: {error}");
                 Err(Refusal::new(Reason::PreconditionFailed, text))
             }
+            Err(error @ Unroutable::ExchangeFailed) => {
+                let text = format!("message cannot be routed: {error}");
+                Err(Refusal::new(Reason::InternalError, text))
+            }
         }
     }
 

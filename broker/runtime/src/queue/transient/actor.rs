@@ -71,10 +71,11 @@ impl Actor for TransientActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        let now = now_ms();
-        self.core.begin(now);
-        // Even an unused queue can have a deadline: its expiry.
-        self.arm(ctx, now);
+        self.contained(ctx, |actor, ctx, now| {
+            actor.core.begin(now);
+            // Even an unused queue can have a deadline: its expiry.
+            actor.arm(ctx, now);
+        });
     }
 }
 

@@ -6,6 +6,9 @@
 //! A node that was started with a wrong wall clock uses the time of the other nodes. They report their time before it
 //! can lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it
 //! leads to other replicas, see `queue/placement.rs`.
+//!
+//! A wall clock that is set wrong later drags the node's clock along, so the nodes also query each other's time
+//! periodically. Only prompt answers count: see [`offset_ms`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -28,6 +31,11 @@ static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wal
 /// The smallest clock skew between nodes that is corrected, in milliseconds. Less is left to the operators, because
 /// network delay distorts the measurement.
 const SKEW_MIN_MS: u64 = 10_000;
+/// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has drifted to
+/// [`SKEW_MIN_MS`] would change its state with every measurement.
+const SKEW_END_MS: u64 = SKEW_MIN_MS / 2;
+/// The longest round trip of a time query whose answer counts. A measurement is off by at most half of this.
+const ROUND_TRIP_MAX_MS: u64 = 1_000;
 
 /// How far the other nodes' clocks were ahead of this one's at their last reports.
 static OTHERS: Mutex<BTreeMap<NodeId, i64>> = Mutex::new(BTreeMap::new());
@@ -51,18 +59,28 @@ pub fn own_ms() -> u64 {
     }
 }
 
-/// Records that the clock of `node` shows `time_ms`, and updates this node's correction. Returns the skewed nodes,
-/// which may include this node, `own`.
-pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeId> {
+/// How far another node's clock is ahead, if it answered `time_ms` to a query that this node sent at `asked_ms`, and the
+/// answer arrived at `answered_ms`. `None` if the round trip took too long, as after a partition or with a frozen node:
+/// the delay would look like skew.
+pub(crate) fn offset_ms(asked_ms: u64, time_ms: u64, answered_ms: u64) -> Option<i64> {
+    let round_trip_ms = answered_ms.checked_sub(asked_ms)?;
+    let midpoint_ms = asked_ms + round_trip_ms / 2;
+    (round_trip_ms <= ROUND_TRIP_MAX_MS).then_some(time_ms.cast_signed().saturating_sub(midpoint_ms.cast_signed()))
+}
+
+/// Records that the clock of `node` is `off_ms` ahead, and updates this node's correction. Returns the skewed nodes,
+/// which may include this node, `own`. `was_skewed` tells the result of the previous comparison.
+pub(crate) fn compare(own: NodeId, node: NodeId, off_ms: i64, was_skewed: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
-    others.insert(node, time_ms.cast_signed().saturating_sub(own_ms().cast_signed()));
+    others.insert(node, off_ms);
     // Two nodes cannot tell whose clock is right. If the cluster was larger before, the correction from that time stays
     // in force.
     if others.len() < 2 {
         return BTreeSet::new();
     }
-    let correction_ms = correction(&others);
-    let before_ms = CORRECTION_MS.swap(correction_ms, Ordering::Relaxed);
+    let before_ms = CORRECTION_MS.load(Ordering::Relaxed);
+    let correction_ms = correction(&others, before_ms);
+    CORRECTION_MS.store(correction_ms, Ordering::Relaxed);
     if correction_ms.abs_diff(before_ms) >= SKEW_MIN_MS {
         let off_s = -correction_ms / 1_000;
         tracing::warn!(
@@ -70,7 +88,7 @@ pub(crate) fn compare(own: NodeId, node: NodeId, time_ms: u64) -> BTreeSet<NodeI
             "this node's clock differs from those of the other nodes; it uses their time"
         );
     }
-    skewed(own, &others)
+    skewed(own, &others, was_skewed)
 }
 
 /// Leaves the nodes that were removed from the cluster out of later comparisons.
@@ -80,11 +98,12 @@ pub(crate) fn forget(is_gone: impl Fn(NodeId) -> bool) {
 }
 
 /// The nodes whose clocks do not agree with a majority. None if no majority agrees, because then any clock may be right.
-fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
+fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>, was_skewed: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
     let mut all = others.clone();
     all.insert(own, 0);
     let is_skewed = |node: &NodeId| {
-        let close = all.values().filter(|off_ms| off_ms.abs_diff(all[node]) < SKEW_MIN_MS);
+        let limit_ms = skew_limit_ms(was_skewed(*node));
+        let close = all.values().filter(|off_ms| off_ms.abs_diff(all[node]) < limit_ms);
         2 * close.count() <= all.len()
     };
     let nodes: BTreeSet<NodeId> = all.keys().copied().filter(is_skewed).collect();
@@ -95,18 +114,26 @@ fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
     }
 }
 
-/// The correction for this node's clock: the median offset of all nodes, or 0 if that is small.
-fn correction(others: &BTreeMap<NodeId, i64>) -> i64 {
+/// The correction for this node's clock: the median offset of all nodes, or 0 if that is small. The previous
+/// correction, `before_ms`, is kept within the error of the measurements, so that the corrected time does not jitter.
+fn correction(others: &BTreeMap<NodeId, i64>, before_ms: i64) -> i64 {
     let mut all: Vec<i64> = others.values().copied().chain([0]).collect();
     all.sort_unstable();
     // Of two medians, take the one closer to zero.
     let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
     let median = middle.into_iter().min_by_key(|off_ms| off_ms.abs()).unwrap_or_default();
-    if median.unsigned_abs() >= SKEW_MIN_MS {
-        median
-    } else {
+    if median.unsigned_abs() < skew_limit_ms(before_ms != 0) {
         0
+    } else if median.abs_diff(before_ms) <= ROUND_TRIP_MAX_MS {
+        before_ms
+    } else {
+        median
     }
+}
+
+/// The offset from which on a clock counts as skewed.
+fn skew_limit_ms(was_skewed: bool) -> u64 {
+    if was_skewed { SKEW_END_MS } else { SKEW_MIN_MS }
 }
 
 /// The system's uptime, including suspend.
@@ -195,7 +222,7 @@ mod tests {
         const HOUR: i64 = 3_600_000;
         let check = |others: &[i64], expected| {
             let others = (1..).zip(others.iter().copied()).collect();
-            assert_eq!(correction(&others), expected, "{others:?}");
+            assert_eq!(correction(&others, 0), expected, "{others:?}");
         };
         check(&[], 0);
         check(&[HOUR], 0);
@@ -212,7 +239,7 @@ mod tests {
         const HOUR: i64 = 3_600_000;
         let check = |others: &[i64], expected: &[NodeId]| {
             let others = (2..).zip(others.iter().copied()).collect();
-            assert_eq!(Vec::from_iter(skewed(1, &others)), expected, "{others:?}");
+            assert_eq!(Vec::from_iter(skewed(1, &others, |_| false)), expected, "{others:?}");
         };
         check(&[], &[]);
         check(&[HOUR], &[]);
@@ -221,6 +248,33 @@ mod tests {
         check(&[HOUR, 3], &[2]);
         check(&[HOUR, HOUR + 5], &[1]);
         check(&[HOUR, HOUR, 4, 5], &[2, 3]);
+    }
+
+    #[test]
+    fn a_late_answer_is_not_taken_for_skew() {
+        assert_eq!(offset_ms(50_000, 50_010, 50_020), Some(0));
+        assert_eq!(offset_ms(50_000, 62_010, 50_020), Some(12_000));
+        assert_eq!(offset_ms(50_000, 38_010, 50_020), Some(-12_000));
+        // First the asking node is frozen for 30 s, then the answering one.
+        assert_eq!(offset_ms(50_000, 50_010, 80_000), None);
+        assert_eq!(offset_ms(50_000, 80_000, 80_010), None);
+        // The answer to an earlier incarnation, whose clock was ahead.
+        assert_eq!(offset_ms(90_000, 50_010, 50_020), None);
+    }
+
+    #[test]
+    fn a_clock_near_the_limit_keeps_its_state() {
+        let check = |off_ms: i64, before_ms: i64, expected_ms: i64| {
+            let others = BTreeMap::from([(2, off_ms), (3, off_ms)]);
+            assert_eq!(correction(&others, before_ms), expected_ms, "{off_ms}");
+            let nodes = skewed(1, &others, |node| node == 1 && before_ms != 0);
+            assert_eq!(nodes.contains(&1), expected_ms != 0, "{off_ms}");
+        };
+        check(-9_990, 0, 0);
+        check(-10_010, 0, -10_010);
+        check(-9_990, -10_010, -10_010);
+        check(-12_000, -10_010, -12_000);
+        check(-4_000, -10_010, 0);
     }
 
     #[test]

@@ -293,7 +293,7 @@ impl Directory {
         }
         for node in before.symmetric_difference(nodes) {
             for mailbox in self.mailboxes() {
-                // The mailbox bound can be ignored: clocks are only compared when a link opens.
+                // The mailbox bound can be ignored: one message each time a node becomes or stops being skewed.
                 mailbox.always(Inbound::Drains(*node));
             }
         }

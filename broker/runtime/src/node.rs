@@ -12,7 +12,7 @@ use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Persisted;
 use warren_cluster::transport::{Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink};
 use warren_cluster::{GroupId, NodeId};
-use warren_proto::node::{AdminForward, AdminRows, NoReplica, NodeMessage, node_message::Kind};
+use warren_proto::node::{AdminForward, AdminRows, ClockIs, NoReplica, NodeMessage, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
 use warren_proto::{queue, record};
 
@@ -115,6 +115,18 @@ impl NodeInbox {
             Kind::Alarms(alarms) => {
                 self.alarms.report(from, alarms);
             }
+            Kind::ClockQuery(query) => {
+                let answer = ClockIs {
+                    asked_ms: query.asked_ms,
+                    time_ms: clock::own_ms(),
+                };
+                self.directory.tell(from, Kind::ClockIs(answer));
+            }
+            Kind::ClockIs(answer) => {
+                if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, clock::own_ms()) {
+                    self.compare_clocks(from, off_ms);
+                }
+            }
             Kind::AdminForward(forward) => {
                 self.admin.asked(from, forward);
             }
@@ -122,6 +134,13 @@ impl NodeInbox {
                 self.admin.answered(from, rows);
             }
         }
+    }
+
+    /// Records that the clock of `node` is `off_ms` ahead. Queues only hear of it if the set of skewed nodes changes.
+    fn compare_clocks(&self, node: NodeId, off_ms: i64) {
+        let was_skewed = |node| self.directory.is_skewed(node);
+        let skewed = clock::compare(self.directory.node(), node, off_ms, was_skewed);
+        self.directory.set_skewed(&skewed);
     }
 
     /// Sends an event to the metadata replica, even if its mailbox is full. This is safe because such events are few:
@@ -221,8 +240,8 @@ impl Inbox for NodeInbox {
 
     fn introduced(&self, peer: Introduction) {
         if peer.time_ms > 0 {
-            let skewed = clock::compare(self.directory.node(), peer.node, peer.time_ms);
-            self.directory.set_skewed(&skewed);
+            let off_ms = peer.time_ms.cast_signed().saturating_sub(clock::own_ms().cast_signed());
+            self.compare_clocks(peer.node, off_ms);
         }
         // The mailbox bound can be ignored: one message per stream that a peer opens.
         self.news(News::Introduced(peer));

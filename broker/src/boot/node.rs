@@ -10,11 +10,12 @@ use warren_cluster::group::Options;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Writer;
-use warren_cluster::transport::{self, GrpcTransport, Peer};
+use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_core::name::node_id;
+use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_runtime::alarms::{Alarms, Bounds, memory_bytes};
 use warren_runtime::clock;
 use warren_runtime::directory::Directory;
@@ -40,6 +41,8 @@ use crate::joining;
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a node queries the time of the other nodes.
+const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 
@@ -227,6 +230,7 @@ impl Node {
         };
         let alarms = Arc::new(Alarms::new(node, bounds));
         statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view, SAMPLE_INTERVAL);
+        actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
             directory: directory.clone(),
@@ -327,6 +331,19 @@ impl Node {
         })
         .await?;
         Ok(())
+    }
+}
+
+/// Periodically asks the reachable nodes for their time. [`NodeInbox`] compares the answers with this node's clock.
+async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) {
+    loop {
+        tokio::time::sleep(CLOCK_QUERY_INTERVAL).await;
+        for (peer, state) in transport.peers() {
+            if state.is_up() {
+                let asked_ms = clock::own_ms();
+                directory.tell(peer, Kind::ClockQuery(ClockQuery { asked_ms }));
+            }
+        }
     }
 }
 

@@ -403,15 +403,19 @@ impl Tls {
 impl Config {
     /// Loads the configuration. `args` excludes the program's name. `env` has (name, value) pairs; unrelated ones are
     /// ignored. Reads only the secret file and the configuration file, which may be missing unless it was given
-    /// explicitly.
+    /// explicitly. The file that holds the cluster's secret must be accessible to its owner only.
     pub fn load(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Error> {
         let read = |path: &Path| std::fs::read_to_string(path);
-        Self::gather(sources::flags(args)?, env, read, |config| {
+        Self::gather(sources::flags(args)?, env, read, |config, secret_origin| {
             if let Some(path) = &config.cluster.secret_file {
                 files::check_secret(path).map_err(|reason| ("cluster.secret_file", reason))?;
+            } else if let Origin::File { path, .. } = secret_origin
+                && !config.cluster.secret.is_empty()
+            {
+                files::check_secret(Path::new(path)).map_err(|reason| ("cluster.secret", reason))?;
             }
             config.check()
         })
@@ -428,7 +432,7 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Error> {
-        Self::gather(sources::flags(args)?, env, read, Self::check)
+        Self::gather(sources::flags(args)?, env, read, |config, _| config.check())
     }
 
     /// The configuration that `warrenctl` needs to call a node. Like [`Config::load_with`], but does not check the
@@ -445,15 +449,16 @@ impl Config {
             },
             env,
             read,
-            |_| Ok(()),
+            |_, _| Ok(()),
         )
     }
 
+    /// Merges the layers. `check` gets the result, and the origin of `cluster.secret`.
     fn gather(
         flags: sources::Flags,
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
-        check: impl Fn(&Self) -> Result<(), (&'static str, String)>,
+        check: impl Fn(&Self, &Origin) -> Result<(), (&'static str, String)>,
     ) -> Result<Self, Error> {
         let mut env: BTreeMap<String, String> = env.into_iter().collect();
         let file = flags
@@ -501,7 +506,10 @@ impl Config {
             }
         };
         config.read_secret(&read).map_err(blame)?;
-        check(&config).map_err(blame)?;
+        let secret_origin = given
+            .get("cluster.secret")
+            .map_or(&Origin::Default, |(origin, _)| origin);
+        check(&config, secret_origin).map_err(blame)?;
         Ok(config)
     }
 

@@ -11,6 +11,7 @@ use std::any::Any;
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -143,6 +144,8 @@ impl Cluster {
 
     fn write_configuration(&self, node: usize, seeds: &[usize]) {
         fs::write(self.file(node), self.configuration(node, seeds)).expect("the directory can be written");
+        // The file holds the cluster's secret.
+        fs::set_permissions(self.file(node), fs::Permissions::from_mode(0o600)).expect("the file was written");
     }
 
     fn configuration(&self, node: usize, seeds: &[usize]) -> String {

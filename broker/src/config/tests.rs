@@ -1,7 +1,8 @@
 use std::{
     collections::BTreeSet,
     ffi::OsString,
-    io,
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -482,4 +483,22 @@ fn the_secret_file_is_read_without_its_line_end() {
         Some("h:2")
     );
     assert!(config.cluster.address_of("c").is_none());
+}
+
+#[test]
+fn a_secret_in_a_configuration_file_that_others_can_read_is_refused() {
+    let path = std::env::temp_dir().join(format!("warren-inline-secret-{}.toml", std::process::id()));
+    let load_file = |secret: &str, mode: u32, env: Option<(String, String)>| {
+        fs::write(&path, format!("[cluster]\nsecret = \"{secret}\"")).expect("the directory can be written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("it is ours");
+        Config::load([OsString::from("--config"), path.clone().into_os_string()], env)
+    };
+    let error = load_file(LONG, 0o640, None).expect_err("the group can read it");
+    let (error, advice) = (error.to_string(), format!("chmod go= {}", path.display()));
+    assert!(error.ends_with(&advice) && !error.contains(LONG), "{error}");
+    load_file(LONG, 0o600, None).expect("only the owner can read it");
+    load_file("", 0o644, None).expect("it holds no secret");
+    let variable = ("WARREN_CLUSTER_SECRET".to_owned(), LONG.to_owned());
+    load_file("", 0o644, Some(variable)).expect("the secret is not in the file");
+    fs::remove_file(&path).expect("it is ours");
 }

@@ -78,6 +78,7 @@ class Cluster:
             }
             file = Path("node%d.toml" % node)
             file.write_text("".join("%s = %s\n" % (key, json.dumps(value)) for key, value in options.items()))
+            file.chmod(0o600)
             with open("node%d.log" % node, "ab") as log:
                 self.processes[node] = subprocess.Popen([os.environ["WARREN"], "--config", file], env={}, stdout=log, stderr=log)
         until("the nodes start", lambda: all(map(self.is_ready, nodes)))

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use warren_tests::client::{Event, Session};
@@ -114,6 +115,27 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
     others_serve(&cluster);
     cluster.start_node(BAD);
     cluster.await_healthy();
+    cluster.finish();
+}
+
+#[test]
+fn only_its_owner_has_access_to_the_data_directory() {
+    let mut cluster = Cluster::prepare(&[]);
+    let data = cluster.data(0);
+    fs::create_dir(&data).expect("the node's directory can be written");
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).expect("it was created");
+    cluster.start_all();
+    others_serve(&cluster);
+    assert!(cluster.stop(0).success());
+    let mut paths = vec![data];
+    while let Some(path) = paths.pop() {
+        let mode = fs::metadata(&path).expect("it was listed").permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{} has mode {mode:o}", path.display());
+        if path.is_dir() {
+            let entries = fs::read_dir(&path).expect("the directory can be read");
+            paths.extend(entries.map(|entry| entry.expect("the directory can be read").path()));
+        }
+    }
     cluster.finish();
 }
 

@@ -12,7 +12,7 @@ use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::PasswordHash;
 use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_core::name::node_id;
 use warren_proto::node::{ClockQuery, node_message::Kind};
@@ -364,7 +364,7 @@ fn bootstrap(config: &Config, first: &First) -> Bootstrap {
         vhost: first.vhost.as_str().into(),
         user: AddUser {
             name: first.user.as_str().into(),
-            password: is_open.then(|| PasswordHash::new(Algorithm::Sha256, rand::random(), password)),
+            password: is_open.then(|| PasswordHash::new(config.users.password_hashing, rand::random(), password)),
             tags: is_open.then(|| "administrator".to_owned()).into_iter().collect(),
         },
     }

@@ -135,7 +135,7 @@ fn a_whole_cluster_is_exported() {
     for part in [
         r#""rabbitmq_definition_format":"cluster""#.to_owned(),
         format!(r#""name":"{user}""#),
-        r#""hashing_algorithm":"rabbit_password_hashing_sha256""#.to_owned(),
+        r#""hashing_algorithm":""#.to_owned(),
         format!(r#""vhost":"{}""#, space.name),
         r#""topic_permissions""#.to_owned(),
     ] {

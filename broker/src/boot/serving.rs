@@ -155,6 +155,7 @@ impl Member {
             cluster_name: config.cluster.name.clone(),
             node_name: config.node.name.clone(),
             traces: shared.admin.traces(),
+            panics_on: std::env::var("WARREN_TEST_PANICS_ON").ok(),
             ..Limits::default()
         };
         let sockets = Sockets::of_process();

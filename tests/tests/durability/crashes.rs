@@ -1,5 +1,7 @@
 //! If a queue's state machine panics on a log entry, only that queue stops, until an operator skips the entry.
+//! If a connection panics, only that connection ends.
 
+use warren_tests::amqp::{self, method::ConnectionUpdateSecret};
 use warren_tests::client::{End, Event, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 
@@ -135,5 +137,30 @@ fn a_crashed_queue_can_be_deleted_and_declared_again() {
     session.declare("sick", "classic", PATIENCE).expect("it serves");
     publish(&mut session, "sick", [b"sound".to_vec()]);
     session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_connection_that_crashes_ends_alone_and_returns_its_messages() {
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut bystander = publisher(&cluster, 0);
+    bystander.declare("held", "quorum", PATIENCE).expect("it serves");
+    publish(&mut bystander, "held", [b"unacknowledged".to_vec()]);
+
+    let mut victim = cluster.login(0).connect();
+    let channel = victim.channel();
+    assert!(victim.get(channel, "held", false).is_some());
+    let poison = ConnectionUpdateSecret {
+        secret: POISON.as_bytes().to_vec(),
+        reason: String::new(),
+    };
+    victim.send(0, &poison);
+    assert_eq!(victim.ended(), amqp::End::Dropped);
+
+    bystander.consume("held", 1, PATIENCE).expect("the node lives");
+    let event = bystander.next(PATIENCE).expect("the node lives");
+    let is_returned = matches!(&event, Some(Event::Delivered(delivery)) if delivery.redelivered);
+    assert!(is_returned, "{event:?}");
+    bystander.close(PATIENCE).expect("the node lives");
     cluster.finish();
 }

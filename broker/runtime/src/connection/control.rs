@@ -90,7 +90,7 @@ impl Connection {
                 self.end_session();
                 Ok(())
             }
-            (Phase::Running, Method::ConnectionUpdateSecret { .. }) => self.update_secret(),
+            (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => self.update_secret(&new_secret),
             (phase, _) => {
                 let text = format!("unexpected method in connection state {}", phase.name());
                 Err(Fault::new(ReplyCode::ChannelError, text))
@@ -103,7 +103,10 @@ impl Connection {
 
     /// connection.update-secret. Passwords are only checked at login, so any secret is accepted. But access to the
     /// virtual host is checked again, and consumers that may no longer read from their queue are cancelled.
-    fn update_secret(&mut self) -> Result<(), Fault> {
+    fn update_secret(&mut self, secret: &[u8]) -> Result<(), Fault> {
+        if let Some(poison) = &self.client.session.limits.panics_on {
+            assert!(secret != poison.as_bytes(), "a test has asked for this panic");
+        }
         let catalog = self.client.session.catalog();
         opening::check_vhost(&catalog, &self.client.session.user, &self.client.session.vhost)?;
         self.client.reply(0, &Method::ConnectionUpdateSecretOk {});

@@ -139,6 +139,8 @@ pub struct Limits {
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
     pub traces: Traces,
+    /// For tests: a connection panics if connection.update-secret has this secret.
+    pub panics_on: Option<String>,
 }
 
 impl Default for Limits {
@@ -178,6 +180,7 @@ impl Default for Limits {
             cluster_name: "warren".to_owned(),
             node_name: "warren".to_owned(),
             traces: Traces::default(),
+            panics_on: None,
         }
     }
 }

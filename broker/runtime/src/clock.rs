@@ -59,9 +59,9 @@ pub fn own_ms() -> u64 {
     }
 }
 
-/// How far another node's clock is ahead, if it answered `time_ms` to a query that this node sent at `asked_ms`, and the
-/// answer arrived at `answered_ms`. `None` if the round trip took too long, as after a partition or with a frozen node:
-/// the delay would look like skew.
+/// How far another node's clock is ahead, if it answered `time_ms` to a query that this node sent at `asked_ms`, and
+/// the answer arrived at `answered_ms`. `None` if the round trip took too long, as after a partition or with a frozen
+/// node: the delay would look like skew.
 pub(crate) fn offset_ms(asked_ms: u64, time_ms: u64, answered_ms: u64) -> Option<i64> {
     let round_trip_ms = answered_ms.checked_sub(asked_ms)?;
     let midpoint_ms = asked_ms + round_trip_ms / 2;

@@ -516,6 +516,30 @@ impl QueueClient {
         }
     }
 
+    /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused. The queue can still
+    /// apply those that it has received. Only for a client that sends nothing but publishes.
+    pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<Notice>) {
+        self.seal(now_ms);
+        for range in self.unconfirmed.drain(..) {
+            let numbers = NumberRange {
+                first: range.tag,
+                len: range.len,
+            };
+            out.push(Notice::Refused(range.channel, numbers));
+        }
+        // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
+        let no_op = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
+        for batch in &mut self.unapplied {
+            let mut writer = BatchWriter::new(self.session, batch.first);
+            for _ in batch.first..=batch.last {
+                writer.push(&no_op);
+            }
+            batch.bytes = writer.finish();
+        }
+        self.unapplied_bytes = self.unapplied.iter().map(|batch| batch.bytes.len()).sum();
+        self.rewind(now_ms);
+    }
+
     /// Whether the queue should have answered by now. New deliveries extend the time, because an answer can be queued
     /// behind them.
     fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
@@ -700,6 +724,11 @@ impl QueueClient {
                 false => Notice::Ended(request.channel, request.asked),
             });
         }
+    }
+
+    /// Whether a request waits for its reply.
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     /// Whether the session waits for the queue, or has consumers there.

@@ -10,10 +10,13 @@
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
 //! queue that held them, without an `x-death` header, and always delivered at least once.
 //!
+//! Each target gets a copy of the message. The copies of a large dead letter are sent a few at a time, as the targets
+//! apply earlier ones. The dead letter stays in the state machine at least until its last copy is sent.
+//!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next leader sends all dead
 //! letters again that are still in the state machine; the targets detect duplicates by their [`Origin`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,11 +26,12 @@ use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Purpose, Queue, Unroutable, View};
 use warren_core::queue::client::{ChannelId, Notice};
 use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
-use warren_proto::record::{Command, NumberRange, Origin, Publish, SessionId, put_short_string, system};
+use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_string, system};
 
 use self::outgoing::OutgoingMessage;
 use crate::directory::{Directory, SessionEvent};
 use crate::mailbox::Post;
+use crate::session::fanout::OwnedPublish;
 use crate::session::leaders::Leaders;
 use crate::session::{Queues, Unwritten};
 
@@ -37,6 +41,9 @@ mod outgoing;
 /// one call of [`DeadLetterPublisher::work`].
 const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
+/// A dead letter is only started below [`BYTES_MAX`], but its copies are sent up to this many unapplied bytes. So a
+/// small dead letter goes to all its targets at once.
+const FANOUT_BYTES_MAX: usize = 2 * BYTES_MAX;
 /// How long to wait before sending a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
 /// The shortest time between two log lines about dead-letter cycles.
@@ -45,7 +52,8 @@ const CYCLE_LOG_MS: u64 = 60_000;
 const TICK_MS: u64 = 300;
 /// How soon to send a batch again after a mailbox or link was full.
 const RESEND_MS: u64 = 10;
-/// How long to wait for a target's confirm before the dead letter counts as refused.
+/// How long to wait for a target's confirm before the dead letter counts as refused, and how long targets that do not
+/// answer can delay a dead letter's copies for its other targets.
 const TIMEOUT_MS: u64 = 30_000;
 /// A placeholder: `QueueClient` expects a channel id, but dead letters are not published on a channel.
 const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
@@ -76,15 +84,21 @@ struct PublisherSession {
     targets: BTreeSet<GroupId>,
     /// The number of the next dead letter to process.
     next_id: u64,
+    /// The dead letter that was not yet sent to all its targets. No other one is started meanwhile.
+    fanout: Option<DeadLetterFanout>,
+    /// The size of the copies since the last flush, which [`Queues::unapplied_bytes`] does not include yet.
+    copied_bytes: usize,
     /// The targets that have not confirmed yet, by dead letter.
     undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
     /// Whether the last call of [`DeadLetterPublisher::work`] stopped before all dead letters were processed.
     has_more: bool,
-    /// The cost of routing in the current call of [`DeadLetterPublisher::work`], in steps.
+    /// The cost of the current call of [`DeadLetterPublisher::work`] so far, in steps.
     steps: u32,
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
+    /// Dead letters whose time to be sent again has come. They go before new ones, as room allows.
+    due: BTreeSet<u64>,
     /// When a dead-letter cycle was last logged.
     cycle_logged_ms: u64,
     /// Dead letters that the state machine can remove.
@@ -92,6 +106,17 @@ struct PublisherSession {
     notices: Vec<Notice>,
     /// Whether this session was ended because this node was marked down. A new session must then replace it.
     is_lost: bool,
+}
+
+/// A routed dead letter, and the targets that have no copy of it yet.
+struct DeadLetterFanout {
+    origin: Origin,
+    message: OwnedPublish,
+    /// Each remaining target, with the message's TTL there.
+    targets: VecDeque<(GroupId, Option<u64>)>,
+    at_least_once: bool,
+    /// Since when the next copy has waited for room.
+    waiting_since_ms: u64,
 }
 
 /// The id under which target queues deduplicate this queue's dead letters. It changes with a forced recovery, because
@@ -157,11 +182,14 @@ impl DeadLetterPublisher {
                 leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
                 targets: BTreeSet::new(),
                 next_id: 0,
+                fanout: None,
+                copied_bytes: 0,
                 undelivered: BTreeMap::new(),
                 has_more: false,
                 steps: 0,
                 to_repeat: BTreeSet::new(),
                 repeat_ms: 0,
+                due: BTreeSet::new(),
                 cycle_logged_ms: 0,
                 delivered: Vec::new(),
                 notices: Vec::new(),
@@ -176,39 +204,36 @@ impl DeadLetterPublisher {
                 .map(|(id, dead_letter)| (id, *dead_letter))
         };
         let floor = first(source, 0).map_or(0, |(id, _)| id);
-        let session = self.session.as_mut()?;
-        session.steps = 0;
-        if now_ms >= session.repeat_ms {
-            let mut to_repeat = std::mem::take(&mut session.to_repeat);
-            while self.session.as_ref()?.steps < TURN_STEPS_MAX
-                && let Some(id) = to_repeat.pop_first()
-            {
-                if let Some((_, dead_letter)) = first(source, id).filter(|(other, _)| *other == id) {
-                    self.send(id, &dead_letter, floor, source, now_ms);
-                }
-            }
-            self.session.as_mut()?.to_repeat.append(&mut to_repeat);
-        }
+        self.session.as_mut()?.steps = 0;
         let mut looked_at = 0;
         loop {
             let session = self.session.as_mut()?;
+            session.send_copies(now_ms);
+            if session.next_repeat_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+                session.due = std::mem::take(&mut session.to_repeat);
+            }
             session.has_more = looked_at == DEAD_LETTERS_MAX || session.steps >= TURN_STEPS_MAX;
-            let waiting = (session.undelivered.len() + session.to_repeat.len()) as u64;
-            if session.has_more
-                || waiting.max(session.clients.unapplied_commands()) >= DEAD_LETTERS_MAX
-                || session.clients.unapplied_bytes() >= BYTES_MAX
-            {
+            if session.has_more || !session.has_room() {
                 break;
             }
-            let Some((id, dead_letter)) = first(source, session.next_id) else {
+            let next = if let Some(id) = session.due.pop_first() {
+                first(source, id).filter(|(other, _)| *other == id)
+            } else if let Some((id, dead_letter)) = first(source, session.next_id) {
+                session.next_id = id + 1;
+                Some((id, dead_letter))
+            } else {
                 break;
             };
-            self.send(id, &dead_letter, floor, source, now_ms);
-            self.session.as_mut()?.next_id = id + 1;
+            if let Some((id, dead_letter)) = next {
+                self.route(id, &dead_letter, floor, source, now_ms);
+            }
             looked_at += 1;
         }
+        let was_full = !self.session.as_ref()?.has_room();
         self.flush(now_ms);
         let session = self.session.as_mut()?;
+        // Only the flush counts what the targets have applied, and no further event may follow.
+        session.has_more |= was_full && session.has_room();
         if session.delivered.is_empty() {
             return None;
         }
@@ -222,8 +247,8 @@ impl DeadLetterPublisher {
         Some(system(&Command::DeadLettersDelivered(ranges)))
     }
 
-    /// Routes a dead letter and passes it to the clients of its target queues.
-    fn send(&mut self, id: u64, dead_letter: &DeadLetter, floor: u64, source: &mut impl MessageSource, now_ms: u64) {
+    /// Routes a dead letter and makes it the session's fan-out, if it has targets.
+    fn route(&mut self, id: u64, dead_letter: &DeadLetter, floor: u64, source: &mut impl MessageSource, now_ms: u64) {
         let at_least_once = self.is_at_least_once();
         let queue = Arc::clone(&self.queue);
         let Some(session) = &mut self.session else { return };
@@ -258,7 +283,7 @@ impl DeadLetterPublisher {
                 Vec::new()
             }
         };
-        session.steps += arrival.work.steps();
+        session.steps += outgoing.steps() + arrival.work.steps();
         let routed = targets.len();
         let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name, dead_letter.reason);
         targets.retain(|target| !is_cycle(target));
@@ -272,52 +297,55 @@ impl DeadLetterPublisher {
             session.repeat_ms = now_ms + REDELIVERY_MS;
             return;
         }
+        if targets.is_empty() {
+            return session.delivered.push(id);
+        }
+        if at_least_once {
+            let groups = targets.iter().map(|target| target.group).collect();
+            session.undelivered.insert(id, groups);
+        }
+        let ttl_ms = |target: &Queue| match target.purpose {
+            Purpose::Clients => outgoing.ttl_ms,
+            Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
+            Purpose::History => None,
+        };
+        let targets = targets.iter().map(|target| (target.group, ttl_ms(target))).collect();
         let mut further = Vec::new();
         for key in &keys[1..] {
             put_short_string(&mut further, key.as_bytes());
         }
-        let body = payload.slice_ref(outgoing.stored.body);
-        let mut publish = Publish {
+        let message = OwnedPublish {
             persistent: outgoing.stored.persistent,
             priority: outgoing.stored.priority,
             ttl_ms: outgoing.ttl_ms,
-            origin: Some(Origin {
+            bcc: further,
+            // A delayed message keeps the exchange that it was published to.
+            exchange: if queue.is_delay() {
+                payload.slice_ref(outgoing.stored.exchange)
+            } else {
+                Bytes::copy_from_slice(exchange.as_bytes())
+            },
+            routing_key: Bytes::copy_from_slice(keys[0].as_bytes()),
+            properties: outgoing.properties,
+            body: vec![payload.slice_ref(outgoing.stored.body)],
+        };
+        session.fanout = Some(DeadLetterFanout {
+            origin: Origin {
                 group: source_number(&queue),
                 id,
                 floor,
-            }),
-            bcc: &further,
-            // A delayed message keeps the exchange that it was published to.
-            exchange: if queue.is_delay() {
-                outgoing.stored.exchange
-            } else {
-                exchange.as_bytes()
             },
-            routing_key: keys[0].as_bytes(),
-            properties: &outgoing.properties,
-            body: &[body],
-        };
-        for target in &targets {
-            let confirm = at_least_once.then_some((CHANNEL, id));
-            publish.ttl_ms = match target.purpose {
-                Purpose::Clients => outgoing.ttl_ms,
-                Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
-                Purpose::History => None,
-            };
-            session.targets.insert(target.group);
-            session.clients.client(target.group).publish(&publish, confirm, now_ms);
-        }
-        if at_least_once && !targets.is_empty() {
-            let targets = targets.iter().map(|target| target.group).collect();
-            session.undelivered.insert(id, targets);
-        } else {
-            session.delivered.push(id);
-        }
+            message,
+            targets,
+            at_least_once,
+            waiting_since_ms: now_ms,
+        });
     }
 
     fn flush(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else { return };
         session.clients.flush(Unwritten::NONE, now_ms, &mut session.leaders);
+        session.copied_bytes = 0;
         for group in session.leaders.end_turn() {
             session.target_deleted(group);
         }
@@ -373,6 +401,19 @@ impl DeadLetterPublisher {
         session.leaders.on_tick(now_ms);
         let mut notices = std::mem::take(&mut session.notices);
         session.clients.tick(now_ms, TIMEOUT_MS, &mut notices);
+        // Targets without a majority must not keep a dead letter from its other targets, and only dropping their copies
+        // makes room. At-least-once dead letters are sent again later.
+        if let Some(fanout) = &mut session.fanout
+            && now_ms >= fanout.waiting_since_ms + TIMEOUT_MS
+        {
+            fanout.waiting_since_ms = now_ms;
+            tracing::warn!(queue = %self.queue.name, "targets do not answer: their copies of dead letters are dropped");
+            for group in &session.targets {
+                if let Some(client) = session.clients.known(*group) {
+                    client.discard_publishes(now_ms, &mut notices);
+                }
+            }
+        }
         session.handle_notices(&mut notices, None, now_ms);
         session.notices = notices;
         self.replace_lost_session();
@@ -381,7 +422,7 @@ impl DeadLetterPublisher {
     /// When to call [`DeadLetterPublisher::tick`] next.
     pub(super) fn next_tick_ms(&self, now_ms: u64) -> Option<u64> {
         let session = self.session.as_ref()?;
-        let to_repeat = (!session.to_repeat.is_empty()).then_some(session.repeat_ms);
+        let to_repeat = session.next_repeat_ms();
         let clients = if session.clients.has_unsent() {
             Some(now_ms + RESEND_MS)
         } else {
@@ -409,6 +450,49 @@ fn pseudo_random(group: GroupId, id: u64) -> u64 {
 }
 
 impl PublisherSession {
+    /// Whether the limits allow the next copy of the fan-out, or else the next dead letter.
+    fn has_room(&self) -> bool {
+        let bytes = self.clients.unapplied_bytes() + self.copied_bytes;
+        if self.fanout.is_some() {
+            return bytes < FANOUT_BYTES_MAX;
+        }
+        let waiting = (self.undelivered.len() + self.to_repeat.len()) as u64;
+        // A repeated dead letter does not add to the number of waiting ones.
+        bytes < BYTES_MAX && (!self.due.is_empty() || waiting.max(self.clients.unapplied_commands()) < DEAD_LETTERS_MAX)
+    }
+
+    /// Passes copies of the fan-out to the clients of its targets, while there is room.
+    fn send_copies(&mut self, now_ms: u64) {
+        while self.has_room()
+            && let Some(fanout) = &mut self.fanout
+            && let Some((group, ttl_ms)) = fanout.targets.pop_front()
+        {
+            let (id, at_least_once) = (fanout.origin.id, fanout.at_least_once);
+            fanout.waiting_since_ms = now_ms;
+            let mut publish = fanout.message.as_publish();
+            publish.origin = Some(fanout.origin);
+            publish.ttl_ms = ttl_ms;
+            let confirm = at_least_once.then_some((CHANNEL, id));
+            self.targets.insert(group);
+            self.clients.client(group).publish(&publish, confirm, now_ms);
+            self.copied_bytes += publish.payload_len();
+            if fanout.targets.is_empty() {
+                self.fanout = None;
+                if !at_least_once {
+                    self.delivered.push(id);
+                } else if self.to_repeat.contains(&id) {
+                    // An early target has refused it. The pause starts now, so that other dead letters get a turn.
+                    self.repeat_ms = now_ms + REDELIVERY_MS;
+                }
+            }
+        }
+    }
+
+    /// When the dead letters in `to_repeat` become due. `None` while there are none, or earlier ones are being sent.
+    fn next_repeat_ms(&self) -> Option<u64> {
+        (!self.to_repeat.is_empty() && self.due.is_empty() && self.fanout.is_none()).then_some(self.repeat_ms)
+    }
+
     fn handle_notices(&mut self, notices: &mut Vec<Notice>, group: Option<GroupId>, now_ms: u64) {
         for notice in notices.drain(..) {
             match notice {
@@ -459,3 +543,6 @@ impl PublisherSession {
         self.notices = notices;
     }
 }
+
+#[cfg(test)]
+mod tests;

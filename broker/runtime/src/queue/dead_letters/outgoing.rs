@@ -4,6 +4,8 @@
 //! again for the same reason in the same queue, the table moves to the front and its count increases. An `x-death`
 //! header that a client has written is discarded.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use warren_core::exchange::DELAY;
 use warren_core::message::expiration_ms;
@@ -13,6 +15,8 @@ use warren_core::queue::machine::{DeadLetter, Reason};
 use warren_proto::record::{Stored, short_strings};
 
 const DEATHS: &str = "x-death";
+/// This many bytes of a message's properties and routing keys count as one step of work.
+const BYTES_PER_STEP: usize = 4;
 
 /// The message to send for a dead letter.
 #[derive(Debug)]
@@ -82,6 +86,12 @@ impl<'a> OutgoingMessage<'a> {
         })
     }
 
+    /// The cost of building this message, in the steps that routing counts.
+    pub(super) fn steps(&self) -> u32 {
+        let bytes = self.stored.properties.len() + self.stored.bcc.len();
+        u32::try_from(bytes / BYTES_PER_STEP).unwrap_or(u32::MAX)
+    }
+
     /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and no
     /// consumer has rejected it since.
     pub(super) fn is_cycle(&self, queue: &str, reason: Reason) -> bool {
@@ -129,7 +139,8 @@ impl Keys {
         if stored.origin.is_some() {
             // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left over from an
             // earlier publish.
-            let visible = others.iter().filter(|key| cc.contains(key)).cloned();
+            let cc: BTreeSet<String> = cc.into_iter().collect();
+            let visible = others.iter().filter(|key| cc.contains(key.as_str())).cloned();
             Self {
                 visible: key.iter().cloned().chain(visible).collect(),
                 all: [key, others].concat(),

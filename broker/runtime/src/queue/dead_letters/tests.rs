@@ -1,0 +1,310 @@
+use std::sync::Mutex;
+
+use warren_cluster::NodeId;
+use warren_cluster::machine::{Machine as _, Meta};
+use warren_cluster::transport::{Envelope, OutgoingSnapshot, PeerState, SendError, Transport};
+use warren_core::metadata::{
+    AddUser, Bootstrap, Change, DeclareQueue, MetadataMachine, NodeIncarnation, Placement, Request,
+};
+use warren_core::model::{Properties, Table, Value};
+use warren_core::queue::machine::Effect;
+use warren_proto::record::{BatchWriter, Events, Publish};
+
+use super::*;
+use crate::mailbox::{Mailbox, Refused};
+use crate::queue::declared;
+
+const TARGETS: usize = 6;
+/// Three copies of this size exceed [`FANOUT_BYTES_MAX`].
+const LARGE: usize = 3 << 20;
+const AT_MOST_ONCE: &[(&str, &str)] = &[];
+const AT_LEAST_ONCE: &[(&str, &str)] = &[
+    ("x-dead-letter-strategy", "at-least-once"),
+    ("x-overflow", "reject-publish"),
+];
+
+/// Keeps what is sent to the node of the target queues.
+#[derive(Default)]
+struct Link(Mutex<Vec<Envelope>>);
+
+impl Transport for Link {
+    fn send(&self, _: NodeId, envelope: Envelope) -> Result<(), SendError> {
+        self.0.lock().expect("one thread").push(envelope);
+        Ok(())
+    }
+
+    fn peers(&self) -> Vec<(NodeId, PeerState)> {
+        Vec::new()
+    }
+
+    fn send_snapshot(&self, _: NodeId, _: OutgoingSnapshot) {}
+}
+
+/// A mailbox that drops its events: the tests pass events to the publisher directly.
+#[derive(Debug)]
+struct Discard;
+
+impl Mailbox<SessionEvent> for Discard {
+    fn offer(&self, _: SessionEvent) -> Result<(), Refused> {
+        Ok(())
+    }
+
+    fn always(&self, _: SessionEvent) {}
+}
+
+/// A queue whose messages are all in one log entry.
+struct Source {
+    machine: QueueMachine,
+    entry: Bytes,
+}
+
+impl MessageSource for Source {
+    fn machine(&self) -> &QueueMachine {
+        &self.machine
+    }
+
+    fn read(&mut self, at: LogRef) -> Option<Bytes> {
+        Some(self.entry.slice(at.offset as usize..(at.offset + at.len) as usize))
+    }
+}
+
+/// A queue that dead-letters to the default exchange, and its targets `t0`, `t1` and so on, on another node.
+struct World {
+    publisher: DeadLetterPublisher,
+    source: Source,
+    targets: BTreeMap<GroupId, QueueMachine>,
+    link: Arc<Link>,
+    /// This many of the first targets receive nothing.
+    down: usize,
+    index: u64,
+    now_ms: u64,
+}
+
+fn meta(index: u64, time_ms: u64) -> Meta {
+    Meta {
+        index,
+        term: 1,
+        time_ms,
+        version: 1,
+    }
+}
+
+fn run_of(node: NodeId) -> NodeIncarnation {
+    NodeIncarnation { node, incarnation: 1 }
+}
+
+/// Metadata with the targets, and with a quorum queue `source` that has these additional arguments.
+fn metadata(further: &[(&'static str, &'static str)]) -> View {
+    let declare = |name: &str, durable, arguments, placement| {
+        Change::DeclareQueue(DeclareQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            durable,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments,
+            placement,
+        })
+    };
+    let mut arguments = Table::new();
+    let usual = [("x-queue-type", "quorum"), ("x-dead-letter-exchange", "")];
+    for &(name, value) in usual.iter().chain(further) {
+        arguments.insert(name, Value::LongStr(Bytes::from_static(value.as_bytes())));
+    }
+    let bootstrap = Change::Bootstrap(Bootstrap {
+        cluster_id: "test".to_owned(),
+        vhost: "/".into(),
+        user: AddUser {
+            name: "guest".into(),
+            password: None,
+            tags: Vec::new(),
+        },
+    });
+    let mut changes = vec![bootstrap, declare("source", true, arguments, Placement::on(vec![2], 2))];
+    for number in 0..TARGETS {
+        let placement = Placement::Transient { home: run_of(1) };
+        changes.push(declare(&format!("t{number}"), false, Table::new(), placement));
+    }
+    let mut machine = MetadataMachine::new();
+    for (id, change) in (1_u64..).zip(changes) {
+        let request = Request {
+            node: 1,
+            incarnation: 1,
+            id,
+        };
+        machine.apply(&meta(id, 1), &change.encode(request), &mut Vec::new());
+    }
+    let view = View::new();
+    view.publish(machine.catalog().clone());
+    view
+}
+
+impl World {
+    /// The source has `count` dead letters, each with the routing keys from `t0` on, `keys` in all.
+    fn new(arguments: &[(&'static str, &'static str)], count: usize, keys: usize, body_len: usize) -> Self {
+        let view = metadata(arguments);
+        let queue = view.queue("/", "source").expect("it is declared");
+        let targets = (0..TARGETS)
+            .map(|number| view.queue("/", &format!("t{number}")).expect("it is declared"))
+            .map(|target| (target.group, QueueMachine::new(declared(&target))))
+            .collect();
+        let mut bcc = Vec::new();
+        for number in 1..keys {
+            put_short_string(&mut bcc, format!("t{number}").as_bytes());
+        }
+        let client = SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        };
+        let mut batch = BatchWriter::new(client, 1);
+        for _ in 0..count {
+            batch.publish(&Publish {
+                ttl_ms: Some(1),
+                routing_key: b"t0",
+                bcc: &bcc,
+                properties: &Properties::default().to_bytes(),
+                body: &[Bytes::from(vec![0_u8; body_len])],
+                ..Publish::default()
+            });
+        }
+        let entry = batch.finish();
+        let mut machine = QueueMachine::new(declared(&queue));
+        machine.apply(&meta(1, 1), &entry, &mut Vec::new());
+        machine.apply(&meta(2, 10), &system(&Command::Tick), &mut Vec::new());
+        assert_eq!(machine.dead_letters_len(), count as u64);
+        let link = Arc::new(Link::default());
+        let directory = Arc::new(Directory::new(run_of(2), view.clone(), link.clone()));
+        Self {
+            publisher: DeadLetterPublisher::new(queue, directory, view),
+            source: Source { machine, entry },
+            targets,
+            link,
+            down: 0,
+            index: 2,
+            now_ms: 10,
+        }
+    }
+
+    fn next_meta(&mut self) -> Meta {
+        self.index += 1;
+        meta(self.index, self.now_ms)
+    }
+
+    fn session(&self) -> &PublisherSession {
+        self.publisher.session.as_deref().expect("there were dead letters")
+    }
+
+    /// Calls the publisher once, and checks its memory.
+    fn work(&mut self) {
+        let mailbox: Post<SessionEvent> = Arc::new(Discard);
+        if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms, &mailbox) {
+            let meta = self.next_meta();
+            self.source.machine.apply(&meta, &delivered, &mut Vec::new());
+        }
+        let bytes = self.session().clients.unapplied_bytes();
+        assert!(bytes < FANOUT_BYTES_MAX + LARGE, "{bytes}");
+    }
+
+    /// Passes the batches in transit to the targets, and their events to the publisher. Returns whether there were any.
+    fn deliver(&mut self) -> bool {
+        let envelopes = std::mem::take(&mut *self.link.0.lock().expect("one thread"));
+        let mut has_delivered = false;
+        for envelope in envelopes {
+            let (group, meta) = (envelope.to, self.next_meta());
+            let Some((_, target)) = self.targets.iter_mut().skip(self.down).find(|(id, _)| **id == group) else {
+                continue;
+            };
+            let mut effects: Vec<Effect> = Vec::new();
+            target.apply(&meta, &envelope.payload, &mut effects);
+            let mut events = Events {
+                group,
+                term: 1,
+                ..Events::default()
+            };
+            for effect in effects.into_iter().filter(|effect| effect.session().is_some()) {
+                effect.add_to(&mut events, Bytes::new());
+            }
+            self.publisher.on_event(SessionEvent::Events(events), self.now_ms);
+            has_delivered = true;
+        }
+        has_delivered
+    }
+
+    /// Advances the time, and runs until the publisher has nothing more to do at that time.
+    fn run_after(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.publisher.tick(self.now_ms);
+        loop {
+            self.work();
+            let next_ms = self.publisher.next_tick_ms(self.now_ms);
+            if !self.deliver() && next_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
+                return;
+            }
+        }
+    }
+
+    /// The number of messages in each target.
+    fn ready(&self) -> Vec<u64> {
+        self.targets.values().map(|target| target.stats().ready).collect()
+    }
+}
+
+#[test]
+fn a_large_dead_letter_is_sent_to_a_few_targets_at_a_time() {
+    for strategy in [AT_MOST_ONCE, AT_LEAST_ONCE] {
+        let mut world = World::new(strategy, 2, TARGETS, LARGE);
+        world.work();
+        world.deliver();
+        assert_eq!(world.ready(), [1, 1, 1, 0, 0, 0]);
+        world.work();
+        assert_eq!(world.source.machine.dead_letters_len(), 2);
+        world.run_after(0);
+        assert_eq!(world.ready(), [2; TARGETS]);
+        assert!(!world.source.machine.has_dead_letters());
+    }
+}
+
+#[test]
+fn large_dead_letters_for_one_target_are_sent_a_few_at_a_time() {
+    let mut world = World::new(AT_MOST_ONCE, 5, 1, LARGE);
+    world.run_after(0);
+    assert_eq!(world.ready(), [5, 0, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_new_leader_completes_a_partly_sent_dead_letter_without_duplicates() {
+    let mut world = World::new(AT_MOST_ONCE, 1, TARGETS, LARGE);
+    world.work();
+    world.deliver();
+    world.publisher.stop();
+    world.run_after(0);
+    assert_eq!(world.ready(), [1; TARGETS]);
+}
+
+#[test]
+fn targets_that_do_not_answer_delay_the_other_copies_only_until_the_timeout() {
+    for (strategy, in_the_end) in [(AT_MOST_ONCE, [0, 0, 0, 1, 1, 1]), (AT_LEAST_ONCE, [1; TARGETS])] {
+        let mut world = World::new(strategy, 1, TARGETS, LARGE);
+        world.down = 3;
+        world.run_after(0);
+        world.run_after(TIMEOUT_MS - 1);
+        assert_eq!(world.ready(), [0; TARGETS]);
+        world.run_after(1);
+        assert_eq!(world.ready(), [0, 0, 0, 1, 1, 1]);
+        world.down = 0;
+        world.run_after(2 * REDELIVERY_MS);
+        assert_eq!(world.ready(), in_the_end);
+        assert!(!world.source.machine.has_dead_letters());
+        assert_eq!(world.session().clients.unapplied_commands(), 0);
+    }
+}
+
+#[test]
+fn routing_keys_count_as_work_even_if_they_are_replaced() {
+    let mut world = World::new(&[("x-dead-letter-routing-key", "t0")], 20, 16_000, 0);
+    world.work();
+    assert!(world.source.machine.dead_letters_len() >= 10);
+    world.run_after(0);
+    assert_eq!(world.ready(), [20, 0, 0, 0, 0, 0]);
+}

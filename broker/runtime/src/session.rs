@@ -42,6 +42,7 @@ use warren_proto::record::{Command, Outcome, SessionId};
 
 pub use self::confirm::Confirm;
 use self::fanout::Fanouts;
+use self::history::HistoryRounds;
 pub(crate) use self::ledger::Receipt;
 pub use self::ledger::{Got, Ledger, Tags, Verdict};
 pub use self::limits::Limits;
@@ -234,8 +235,12 @@ pub struct Session {
     pub tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     fanouts: Fanouts,
-    /// The total size of the copies made since the last flush of messages that were routed to several queues.
+    /// The total size of the messages in `fanouts`.
+    fanout_bytes: usize,
+    /// The total size of the copies made since the last flush: of messages that were routed to several queues, of
+    /// histories, and for the firehose.
     copied_bytes: usize,
+    history_rounds: HistoryRounds,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
     /// metadata still contain them.
@@ -277,7 +282,9 @@ impl Session {
             is_traced: false,
             tally: SessionTally::default(),
             fanouts: Fanouts::new(),
+            fanout_bytes: 0,
             copied_bytes: 0,
+            history_rounds: HistoryRounds::default(),
             routes: Routes::default(),
             ended_queues: Vec::new(),
             view,

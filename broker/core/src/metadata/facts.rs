@@ -19,7 +19,7 @@ use crate::model::Table;
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
-/// The size limit for a recent-history exchange's messages. A newly bound destination gets them all at once.
+/// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// One incarnation of one node. A node's incarnation numbers increase and are never reused.

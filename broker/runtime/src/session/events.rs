@@ -102,6 +102,7 @@ impl Session {
     /// Fails publishes and requests that have waited too long, and sends lost batches again.
     pub fn on_tick(&mut self, out: &mut Vec<Notice>) {
         self.queues.tick(self.now_ms, self.limits.publish_timeout_ms, out);
+        self.time_out_history_rounds(out);
     }
 
     /// When [`Session::on_tick`] has to be called next.
@@ -130,6 +131,7 @@ impl Session {
     /// Tells the queues that the session has ended, so that they release its messages and consumers. To be called once
     /// it is drained, or after [`LINGER_MS`].
     pub fn leave_queues(&mut self) {
+        self.history_rounds.clear();
         let mut groups: Vec<u64> = self.queues.groups().collect();
         groups.sort_unstable();
         if !groups.is_empty() {

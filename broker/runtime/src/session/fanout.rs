@@ -3,6 +3,8 @@
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
 //! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
 //! are held.
+//!
+//! Copies of an exchange's history and copies for the firehose take the same path.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -81,7 +83,7 @@ impl OwnedPublish {
         }
     }
 
-    fn as_publish(&self) -> Publish<'_> {
+    pub(crate) fn as_publish(&self) -> Publish<'_> {
         Publish {
             persistent: self.persistent,
             priority: self.priority,
@@ -101,6 +103,44 @@ impl OwnedPublish {
 pub(crate) type Fanouts = VecDeque<Fanout>;
 
 impl Session {
+    /// Sends a message that needs no confirm to these queues: at once if the limit allows it, otherwise in later
+    /// flushes.
+    pub(super) fn send_copies(
+        &mut self,
+        channel: ChannelId,
+        mut publish: Publish<'_>,
+        groups: Arc<[u64]>,
+        hidden_ttls: HiddenQueueTtls,
+    ) {
+        if groups.is_empty() {
+            return;
+        }
+        self.copied_bytes += publish.payload_len() * groups.len();
+        let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
+        // A message must not overtake those that wait.
+        if is_large || !self.has_fanned_out() {
+            return self.push_fanout(Fanout {
+                channel,
+                confirm: None,
+                groups,
+                hidden_ttls,
+                done: 0,
+                message: OwnedPublish::of(&publish),
+            });
+        }
+        let (own_ttl_ms, now_ms) = (publish.ttl_ms, self.now_ms);
+        for group in groups.iter() {
+            publish.ttl_ms = hidden_ttls.ttl_ms(*group, own_ttl_ms);
+            self.queues.client(*group).publish(&publish, None, now_ms);
+        }
+    }
+
+    /// Keeps a message until [`Session::flush`] has sent it to all its queues.
+    pub(super) fn push_fanout(&mut self, fanout: Fanout) {
+        self.fanout_bytes += fanout.message.as_publish().payload_len();
+        self.fanouts.push_back(fanout);
+    }
+
     /// Whether a message of the channel was not yet sent to all its queues.
     pub(super) fn is_fanning_out(&self, channel: ChannelId) -> bool {
         self.fanouts.iter().any(|fanout| fanout.channel == channel)
@@ -111,8 +151,8 @@ impl Session {
         self.fanouts.is_empty()
     }
 
-    /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
-    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
+    /// Sends waiting batches to the queues' leaders, then copies of large messages and requests for a history while the
+    /// limit allows it. Returns the channels whose messages were all sent, so that their held requests can be handled.
     pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
@@ -133,12 +173,18 @@ impl Session {
             }
             fanout.done = end;
             if end == fanout.groups.len()
-                && let Some(Fanout { channel, .. }) = self.fanouts.pop_front()
-                && !self.is_fanning_out(channel)
+                && let Some(Fanout { channel, message, .. }) = self.fanouts.pop_front()
             {
-                done.push(channel);
+                self.fanout_bytes -= message.as_publish().payload_len();
+                if !self.is_fanning_out(channel) {
+                    done.push(channel);
+                }
             }
+            self.history_rounds.progress_ms = now_ms;
             // Flush now, so that `unapplied_bytes` includes the copies that were just added.
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        if self.start_history_round() {
             self.queues.flush(unwritten, now_ms, sender);
         }
         done

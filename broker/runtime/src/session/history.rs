@@ -8,21 +8,25 @@
 //!
 //! Messages that are published after the binding was made are routed as usual. A message that is published at the same
 //! time as the binding may arrive twice.
+//!
+//! Messages are requested in rounds. A session has one round in flight, for all its channels together, and starts the
+//! next one when the target queues have room for more copies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use warren_core::exchange::{Arrival, Work};
 use warren_core::message::expiration_ms;
 use warren_core::metadata::{Bind, Destination, Queue};
 use warren_core::model::{Table, glance};
-use warren_core::queue::client::{Asked, ChannelId};
+use warren_core::queue::client::{Asked, ChannelId, Notice};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery, Publish, Stored};
 
 use super::fanout::HiddenQueueTtls;
 use super::{Answer, Operation, Progress, Session};
 
-/// Number of messages that are requested together: the queue answers them with one log entry.
+/// Maximum number of messages that are requested together: the queue answers them with one log entry.
 const REQUESTS_MAX: u64 = 64;
 
 /// The progress of copying an exchange's history to a new target.
@@ -35,10 +39,45 @@ pub struct History {
     count: Option<u64>,
     /// Number of messages that were requested.
     requested: u64,
+    /// The size of the largest message so far; `None`: no message has arrived yet.
+    largest: Option<usize>,
+    /// Whether a queue was deleted or did not answer in time. No further requests are made then.
+    has_failed: bool,
     /// Number of requests without an answer.
     unanswered: u64,
     /// Group ids of the queues that got copies.
     copied_to: BTreeSet<u64>,
+}
+
+/// A session's rounds of requests that wait for room.
+#[derive(Debug, Default)]
+pub(super) struct HistoryRounds {
+    waiting: VecDeque<(ChannelId, Vec<Request>)>,
+    /// Group id of the history that the latest round reads from.
+    reading: Option<u64>,
+    /// When the wait began, or the session last sent a waiting round or a waiting copy.
+    pub(super) progress_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Request {
+    /// Read the message at this position of a history, counted from 1.
+    Get { group: u64, position: u64 },
+    /// Wait until a target queue has applied its copies.
+    Stat { group: u64 },
+}
+
+impl HistoryRounds {
+    fn push(&mut self, channel: ChannelId, requests: Vec<Request>, now_ms: u64) {
+        if self.waiting.is_empty() {
+            self.progress_ms = now_ms;
+        }
+        self.waiting.push_back((channel, requests));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.waiting.clear();
+    }
 }
 
 impl History {
@@ -51,38 +90,51 @@ impl History {
             target: bind.destination.clone(),
             count: None,
             requested: 0,
+            largest: None,
+            has_failed: false,
             unanswered: 0,
             copied_to: BTreeSet::new(),
         }))
     }
+
+    /// The next requests for a history of `count` messages; empty if there are none left. A round asks for as many
+    /// messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit of the
+    /// history still bounds the round.
+    fn next_round(&mut self, count: u64, bytes_max: usize) -> Vec<Request> {
+        if self.requested >= count {
+            // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
+            let groups = std::mem::take(&mut self.copied_to);
+            return groups.into_iter().map(|group| Request::Stat { group }).collect();
+        }
+        let group = self.group;
+        // The first round only measures the oldest message. A short history of small messages is then read in a single
+        // round, so that concurrent publishes cannot shift its positions and cause a gap.
+        let Some(largest) = self.largest else {
+            return vec![Request::Get { group, position: 1 }];
+        };
+        let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
+        let first = self.requested + 1;
+        self.requested = count.min(self.requested + len);
+        (first..=self.requested)
+            .map(|position| Request::Get { group, position })
+            .collect()
+    }
 }
 
 impl Session {
-    /// Sends the next requests once all earlier ones are answered. Done when there are none left.
+    /// Makes the next requests once all earlier ones are answered. Done when there are none left.
     pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Progress {
-        if history.unanswered == 0 {
+        if history.unanswered == 0 && !history.has_failed {
             match history.count {
                 None => {
                     history.unanswered = 1;
                     self.ask(history.group, channel, Asked::Stat, &Command::Stat);
                 }
-                Some(count) if history.requested < count => {
-                    history.unanswered = (count - history.requested).min(REQUESTS_MAX);
-                    for _ in 0..history.unanswered {
-                        history.requested += 1;
-                        let peek_position = u32::try_from(history.requested).unwrap_or(u32::MAX);
-                        let get = Command::Get(queue::Get {
-                            no_ack: true,
-                            peek_position,
-                        });
-                        self.ask(history.group, channel, Asked::Get, &get);
-                    }
-                }
-                // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
-                Some(_) => {
-                    for group in std::mem::take(&mut history.copied_to) {
-                        history.unanswered += 1;
-                        self.ask(group, channel, Asked::Stat, &Command::Stat);
+                Some(count) => {
+                    let requests = history.next_round(count, self.limits.unapplied_bytes_max);
+                    history.unanswered = requests.len() as u64;
+                    if !requests.is_empty() {
+                        self.history_rounds.push(channel, requests, self.now_ms);
                     }
                 }
             }
@@ -91,6 +143,49 @@ impl Session {
             Progress::Pending(Operation::CopyHistory(history))
         } else {
             Progress::Done(Answer::Changed)
+        }
+    }
+
+    /// Makes the requests of the round that has waited longest, if there is room for more copies and no earlier round
+    /// still waits for messages. Returns whether it did.
+    pub(super) fn start_history_round(&mut self) -> bool {
+        let rounds = &self.history_rounds;
+        if rounds.waiting.is_empty()
+            || !self.has_room()
+            || rounds.reading.is_some_and(|group| self.queues.has_requests(group))
+        {
+            return false;
+        }
+        let Some((channel, requests)) = self.history_rounds.waiting.pop_front() else {
+            return false;
+        };
+        self.history_rounds.progress_ms = self.now_ms;
+        for request in requests {
+            match request {
+                Request::Get { group, position } => {
+                    let get = Command::Get(queue::Get {
+                        no_ack: true,
+                        peek_position: u32::try_from(position).unwrap_or(u32::MAX),
+                    });
+                    self.history_rounds.reading = Some(group);
+                    self.ask(group, channel, Asked::Get, &get);
+                }
+                Request::Stat { group } => self.ask(group, channel, Asked::Stat, &Command::Stat),
+            }
+        }
+        true
+    }
+
+    /// Fails the waiting rounds if the session's queues have made no room for too long.
+    pub(super) fn time_out_history_rounds(&mut self, out: &mut Vec<Notice>) {
+        if self.has_room() || self.now_ms < self.history_rounds.progress_ms + self.limits.publish_timeout_ms {
+            return;
+        }
+        for (channel, requests) in self.history_rounds.waiting.drain(..) {
+            out.extend(requests.into_iter().map(|request| match request {
+                Request::Get { .. } => Notice::TimedOut(channel, Asked::Get),
+                Request::Stat { .. } => Notice::TimedOut(channel, Asked::Stat),
+            }));
         }
     }
 
@@ -103,11 +198,12 @@ impl Session {
         reply: Option<&Reply>,
     ) -> Progress {
         history.unanswered = history.unanswered.saturating_sub(1);
-        if history.count.is_none() {
-            history.count = Some(match reply {
-                Some(Reply::Stats(stats)) => stats.ready,
-                _ => 0,
-            });
+        match reply {
+            None => history.has_failed = true,
+            Some(Reply::Stats(stats)) if history.count.is_none() => history.count = Some(stats.ready),
+            // The history has become shorter.
+            Some(Reply::GetEmpty(_)) => history.count = Some(history.requested),
+            Some(_) => {}
         }
         self.continue_history(channel, history)
     }
@@ -120,13 +216,17 @@ impl Session {
         delivery: &Delivery,
     ) -> Progress {
         history.unanswered = history.unanswered.saturating_sub(1);
-        if let Ok(stored) = Stored::decode(&delivery.payload) {
-            self.copy(&mut history, &stored, delivery);
+        history.largest = history.largest.max(Some(delivery.payload.len()));
+        // The message of the first round is not copied: see `History::next_round`.
+        if history.requested > 0
+            && let Ok(stored) = Stored::decode(&delivery.payload)
+        {
+            self.copy(channel, &mut history, &stored, delivery);
         }
         self.continue_history(channel, history)
     }
 
-    fn copy(&mut self, history: &mut History, stored: &Stored<'_>, delivery: &Delivery) {
+    fn copy(&mut self, channel: ChannelId, history: &mut History, stored: &Stored<'_>, delivery: &Delivery) {
         let properties = delivery.payload.slice_ref(stored.properties);
         let Ok(glance) = glance(&properties) else { return };
         let headers = glance.headers.as_ref().and_then(|headers| Table::decode(headers).ok());
@@ -141,28 +241,26 @@ impl Session {
             work: Work::default(),
         };
         let catalog = self.catalog();
-        let targets = match &history.target {
+        let targets: Vec<Arc<Queue>> = match &history.target {
             Destination::Queue(name) => catalog.queue(&self.vhost, name).cloned().into_iter().collect(),
             Destination::Exchange(name) => catalog.route(&self.vhost, name, &arrival).unwrap_or_default(),
         };
         let hidden = targets.iter().filter(|queue| queue.is_hidden());
         let due_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());
         let hidden_ttls = HiddenQueueTtls::new(hidden.map(|queue| (queue.group, due_ms(queue))));
-        let now_ms = self.now_ms;
-        for queue in &targets {
-            let copy = Publish {
-                persistent: stored.persistent,
-                priority: stored.priority,
-                ttl_ms: hidden_ttls.ttl_ms(queue.group, ttl_ms),
-                origin: None,
-                bcc: stored.bcc,
-                exchange: stored.exchange,
-                routing_key: stored.routing_key,
-                properties: &properties,
-                body: &[delivery.payload.slice_ref(stored.body)],
-            };
-            self.queues.client(queue.group).publish(&copy, None, now_ms);
-            history.copied_to.insert(queue.group);
-        }
+        let copy = Publish {
+            persistent: stored.persistent,
+            priority: stored.priority,
+            ttl_ms,
+            origin: None,
+            bcc: stored.bcc,
+            exchange: stored.exchange,
+            routing_key: stored.routing_key,
+            properties: &properties,
+            body: &[delivery.payload.slice_ref(stored.body)],
+        };
+        let groups: Arc<[u64]> = targets.iter().map(|queue| queue.group).collect();
+        history.copied_to.extend(groups.iter().copied());
+        self.send_copies(channel, copy, groups, hidden_ttls);
     }
 }

@@ -232,7 +232,7 @@ impl Ledger {
             self.unacked.push(self.last_tag, message);
         }
         if session.is_traced {
-            session.trace_delivery(self.channel.number, group, &delivery.payload, delivery.redelivered);
+            session.trace_delivery(self.channel, group, &delivery.payload, delivery.redelivered);
         }
     }
 

@@ -219,7 +219,7 @@ impl Session {
         };
         // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
         if is_large || self.is_fanning_out(channel) {
-            self.fanouts.push_back(Fanout {
+            self.push_fanout(Fanout {
                 channel,
                 confirm,
                 groups: Arc::clone(groups),
@@ -252,6 +252,6 @@ impl Session {
         );
         let to = (message.exchange, keys.as_slice());
         let properties = message.stored_properties();
-        self.trace_publish(channel.number, to, properties, message.body, &targets.groups);
+        self.trace_publish(channel, to, properties, message.body, &targets.groups);
     }
 }

@@ -243,6 +243,12 @@ impl Queues {
         entry.is_none_or(|entry| entry.client.is_all_applied())
     }
 
+    /// Whether a request to the queue waits for its reply.
+    pub(crate) fn has_requests(&self, group: u64) -> bool {
+        let entry = self.entries.get(&group);
+        entry.is_some_and(|entry| entry.client.has_requests())
+    }
+
     pub(crate) fn is_all_applied(&self) -> bool {
         self.unapplied_commands == 0 && self.dirty.is_empty()
     }

@@ -12,9 +12,11 @@ use bytes::Bytes;
 use warren_core::exchange::Arrival;
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
+use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Publish, Stored, short_strings};
 
 use super::Session;
+use super::fanout::HiddenQueueTtls;
 
 /// The exchange that the copies are published to.
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -70,7 +72,7 @@ impl Session {
     #[cold]
     pub(crate) fn trace_publish(
         &mut self,
-        channel: u16,
+        channel: ChannelId,
         (exchange, routing_keys): (&str, &[&str]),
         properties: &Bytes,
         body: &[Bytes],
@@ -95,7 +97,11 @@ impl Session {
 
     /// Copies a message that a client receives from the queue with group id `group`.
     #[cold]
-    pub(crate) fn trace_delivery(&mut self, channel: u16, group: u64, payload: &Bytes, redelivered: bool) {
+    pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
+        // Waiting copies pause the client's publishes but not its deliveries, so they would pile up without a bound.
+        if self.fanout_bytes >= self.limits.unread_bytes_max {
+            return;
+        }
         let Ok(stored) = Stored::decode(payload) else { return };
         let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (exchange, routing_key) = (name(stored.exchange), name(stored.routing_key));
@@ -124,7 +130,7 @@ impl Session {
         self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
     }
 
-    fn trace(&mut self, key: &str, channel: u16, traced: &Traced<'_>, (name, value): (&'static str, Value)) {
+    fn trace(&mut self, key: &str, channel: ChannelId, traced: &Traced<'_>, (name, value): (&'static str, Value)) {
         // A key above 255 bytes cannot be published, and no binding could match it.
         let Ok(routing_key) = ShortStr::new(key) else { return };
         let mut headers = Table::new();
@@ -135,7 +141,7 @@ impl Session {
         headers.insert("vhost", text(&self.vhost));
         let addresses = self.addresses.map(|(peer, local)| format!("{peer} -> {local}"));
         headers.insert("connection", text(&addresses.unwrap_or_default()));
-        headers.insert("channel", Value::I32(i32::from(channel)));
+        headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);
         let properties = Properties {
@@ -165,10 +171,8 @@ impl Session {
             properties: &properties,
             body: traced.body,
         };
-        let now_ms = self.now_ms;
-        for queue in &queues {
-            self.queues.client(queue.group).publish(&publish, None, now_ms);
-        }
+        let groups = queues.iter().map(|queue| queue.group).collect();
+        self.send_copies(channel, publish, groups, HiddenQueueTtls::default());
     }
 }
 

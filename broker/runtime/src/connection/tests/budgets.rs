@@ -1,7 +1,7 @@
 //! Limits on the memory that a client can make a node use.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Value, frame, put_method};
+use warren_core::amqp::{Method, Properties, Table, Value, frame, put_method};
 
 use super::harness::{Broker, Received, bind_to_fanout, consume, declare, put_publish, short, start_ok};
 use crate::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
@@ -244,4 +244,138 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     broker.feed(at, &input);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
     assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
+}
+
+/// Handles a client's input until the broker is idle. Batches for the queue `down` are lost. Checks that the client's
+/// copies stay near a limit of five messages, and that no more than five messages are sent to a session at once.
+fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: Option<&str>) {
+    let down = down.map(|name| broker.view.queue("/", name).expect("it is declared").group);
+    let read = input.len();
+    broker.clients[at].core.begin(broker.now_ms);
+    broker.clients[at].core.on_input(&mut input, read);
+    while broker.turn() {
+        let unapplied = broker.clients[at].core.describe().connection.unapplied_bytes;
+        assert!(unapplied < 8_000, "{unapplied}");
+        broker.wire.batches.retain(|(group, _)| Some(*group) != down);
+        let mut messages = 0;
+        broker.deliver(|events| {
+            messages += events.deliveries.len();
+            true
+        });
+        assert!(messages <= 5, "{messages}");
+    }
+}
+
+fn bind(queue: &str, exchange: &str, key: &str) -> Method {
+    Method::QueueBind {
+        queue: short(queue),
+        exchange: short(exchange),
+        routing_key: short(key),
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
+/// A client with room for five unapplied messages, and an exchange `news` with a history of 20.
+fn with_history() -> (Broker, usize) {
+    let mut broker = Broker::new();
+    broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
+    let at = broker.channel();
+    let news = Method::ExchangeDeclare {
+        exchange: short("news"),
+        kind: short("x-recent-history"),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        no_wait: false,
+        arguments: Table::new(),
+    };
+    broker.call(at, 1, &news);
+    for number in 0..20 {
+        broker.publish(at, 1, "news", "", &[number; BODY_LEN]);
+    }
+    (broker, at)
+}
+
+#[test]
+fn histories_are_copied_a_few_messages_at_a_time() {
+    let (mut broker, at) = with_history();
+    broker.call(at, 2, &Method::ChannelOpen {});
+    broker.call(at, 1, &declare("alone"));
+    for queue in ["a", "b", "c"] {
+        broker.call(at, 1, &declare(queue));
+        broker.call(at, 1, &bind_to_fanout(queue));
+    }
+    let to_exchange = Method::ExchangeBind {
+        destination: short("amq.fanout"),
+        source: short("news"),
+        routing_key: short(""),
+        no_wait: false,
+        arguments: Table::new(),
+    };
+    let mut input = BytesMut::new();
+    put_method(&mut input, 1, &bind("alone", "news", ""));
+    put_method(&mut input, 2, &to_exchange);
+    feed_within_limit(&mut broker, at, input, None);
+    let answers = broker.clients[at].methods();
+    assert!(answers.contains(&Method::QueueBindOk {}) && answers.contains(&Method::ExchangeBindOk {}));
+    for queue in ["alone", "a", "b", "c"] {
+        assert_eq!(broker.stats(queue).ready, 20, "{queue}");
+    }
+}
+
+#[test]
+fn a_bind_to_a_history_is_answered_even_if_its_queue_makes_no_room() {
+    let (mut broker, at) = with_history();
+    broker.call(at, 1, &declare("q"));
+    let mut input = BytesMut::new();
+    put_method(&mut input, 1, &bind("q", "news", ""));
+    feed_within_limit(&mut broker, at, input, Some("q"));
+    assert!(broker.clients[at].methods().is_empty());
+    let timeout_ms = broker.limits.publish_timeout_ms;
+    broker.tick(timeout_ms);
+    assert_eq!(broker.clients[at].methods(), [Method::QueueBindOk {}]);
+    assert!(broker.stats("q").ready < 20);
+}
+
+fn one_message(key: &str) -> BytesMut {
+    let mut input = BytesMut::new();
+    put_publish(&mut input, 1, "", key, false, &Properties::default(), &[0; BODY_LEN]);
+    input
+}
+
+#[test]
+fn the_firehose_sends_a_large_message_to_a_few_queues_at_a_time() {
+    let mut broker = Broker::new();
+    broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
+    broker.limits.traces.set("/".into(), true);
+    let at = broker.channel();
+    let queues: Vec<String> = (0..10).map(|number| format!("q{number}")).collect();
+    for queue in &queues {
+        broker.call(at, 1, &declare(queue));
+        broker.call(at, 1, &bind(queue, "amq.rabbitmq.trace", "#"));
+    }
+    feed_within_limit(&mut broker, at, one_message("nowhere"), None);
+    assert!(queues.iter().all(|queue| broker.stats(queue).ready == 1));
+}
+
+#[test]
+fn the_firehose_leaves_out_deliveries_while_its_queues_are_far_behind() {
+    let mut broker = Broker::new();
+    broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
+    broker.limits.unread_bytes_max = 20 * BODY_LEN;
+    broker.limits.traces.set("/".into(), true);
+    let (publisher, consumer) = (broker.channel(), broker.channel());
+    broker.call(consumer, 1, &declare("q"));
+    broker.call(consumer, 1, &declare("trace"));
+    broker.call(consumer, 1, &bind("trace", "amq.rabbitmq.trace", "deliver.#"));
+    broker.call(consumer, 1, &consume("q", "c", true));
+    for _ in 0..50 {
+        feed_within_limit(&mut broker, publisher, one_message("q"), Some("trace"));
+    }
+    assert_eq!(broker.clients[consumer].methods().len(), 50);
+    broker.tick(2_000);
+    let traced = broker.stats("trace").ready;
+    assert!((10..30).contains(&traced), "{traced}");
 }

@@ -360,6 +360,35 @@ def one_message_goes_to_hundreds_of_queues(end, me):
     flood(end, connection, publish(1, "", bytes(200_000), f"hostile.{me}"))
 
 
+def with_fanout(name, count):
+    """A connection that has declared a fanout exchange with `count` queues, which keep no messages."""
+    connection = Connection(port())
+    connection.call(amqp.exchange(1, name, "fanout"), 40, 11)
+    for number in range(count):
+        connection.queue(f"{name}.{number}", durable=False, exclusive=True, arguments={"x-max-length": 0})
+        connection.call(amqp.bind(1, f"{name}.{number}", name, ""), 50, 21)
+    return connection
+
+
+@case
+def a_large_dead_letter_goes_to_a_hundred_queues(end, me):
+    name = f"hostile.{me}"
+    connection = with_fanout(name, 100)
+    connection.queue(name, arguments={"x-dead-letter-exchange": name, "x-message-ttl": 0})
+    connection.send(publish(1, name, bytes(8 << 20)))
+    stay(end)
+
+
+@case
+def a_large_history_goes_to_dozens_of_queues(end, me):
+    name, history = f"hostile.{me}", f"hostile.{me}.history"
+    connection = with_fanout(name, 50)
+    connection.call(amqp.exchange(1, history, "x-recent-history"), 40, 11)
+    connection.send(publish(1, "", bytes(1 << 20), history) * 20)
+    connection.send(method(1, 40, 30, b"\0\0" + short(name) + short(history) + short("") + b"\0" + table({})))
+    stay(end)
+
+
 @case
 def consumers_are_started_by_the_thousand(end, me):
     connection = Connection(port())
@@ -449,6 +478,20 @@ def dead_letters_go_in_circles(end, me):
         routing = {"x-dead-letter-routing-key": f"hostile.{me}.{other}"}
         connection.queue(f"hostile.{me}.{own}", arguments=arguments | routing)
     flood(end, connection, publish(1, f"hostile.{me}.a", b"") * 100)
+
+
+@case
+def dead_letters_have_thousands_of_routing_keys(end, me):
+    connection = Connection(port())
+    for hop, target in (("second", "none"), ("first", f"hostile.{me}.second")):
+        name = f"hostile.{me}.{hop}"
+        connection.queue(name, arguments={"x-dead-letter-exchange": target, "x-message-ttl": 0})
+        connection.call(amqp.exchange(1, name, "fanout"), 40, 11)
+        connection.call(amqp.bind(1, name, name, ""), 50, 21)
+    keys = [bytes(key) for key in itertools.product(range(ord("a"), ord("z") + 1), repeat=3)][:16_000]
+    message = publish(1, "", b"", f"hostile.{me}.first", {"CC": keys})
+    connection.confirm()
+    repeat(end, lambda: connection.call(message, 60, 80))
 
 
 @case

@@ -3,6 +3,8 @@
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
 //! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
 //! are held. [`Session::flush`] sends the copies.
+//!
+//! Copies of an exchange's history and copies for the firehose take the same path.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -80,7 +82,7 @@ impl OwnedPublish {
         }
     }
 
-    pub(super) fn as_publish(&self) -> Publish<'_> {
+    pub(crate) fn as_publish(&self) -> Publish<'_> {
         Publish {
             persistent: self.persistent,
             priority: self.priority,
@@ -100,6 +102,44 @@ impl OwnedPublish {
 pub(crate) type Fanouts = VecDeque<Fanout>;
 
 impl Session {
+    /// Sends a message that needs no confirm to these queues: at once if the limit allows it, otherwise in later
+    /// flushes.
+    pub(super) fn send_copies(
+        &mut self,
+        channel: ChannelId,
+        mut publish: Publish<'_>,
+        groups: Arc<[u64]>,
+        hidden_ttls: HiddenQueueTtls,
+    ) {
+        if groups.is_empty() {
+            return;
+        }
+        self.copied_bytes += publish.payload_len() * groups.len();
+        let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
+        // A message must not overtake those that wait.
+        if is_large || !self.has_fanned_out() {
+            return self.push_fanout(Fanout {
+                channel,
+                confirm: None,
+                groups,
+                hidden_ttls,
+                done: 0,
+                message: OwnedPublish::of(&publish),
+            });
+        }
+        let (own_ttl_ms, now_ms) = (publish.ttl_ms, self.now_ms);
+        for group in groups.iter() {
+            publish.ttl_ms = hidden_ttls.ttl_ms(*group, own_ttl_ms);
+            self.queues.client(*group).publish(&publish, None, now_ms);
+        }
+    }
+
+    /// Keeps a message until [`Session::flush`] has sent it to all its queues.
+    pub(super) fn push_fanout(&mut self, fanout: Fanout) {
+        self.fanout_bytes += fanout.message.as_publish().payload_len();
+        self.fanouts.push_back(fanout);
+    }
+
     /// Whether a message of the channel was not yet sent to all its queues.
     pub(super) fn is_fanning_out(&self, channel: ChannelId) -> bool {
         self.fanouts.iter().any(|fanout| fanout.channel == channel)

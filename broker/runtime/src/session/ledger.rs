@@ -242,7 +242,7 @@ impl Ledger {
             self.count_memory(session);
         }
         if session.is_traced {
-            session.trace_delivery(self.channel.number, group, &delivery.payload, delivery.redelivered);
+            session.trace_delivery(self.channel, group, &delivery.payload, delivery.redelivered);
         }
     }
 

@@ -225,7 +225,7 @@ impl Session {
         };
         // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
         if is_large || self.is_fanning_out(channel) {
-            self.fanouts.push_back(Fanout {
+            self.push_fanout(Fanout {
                 channel,
                 confirm,
                 groups: Arc::clone(groups),
@@ -246,8 +246,8 @@ impl Session {
         sent
     }
 
-    /// Sends waiting batches to the queues' leaders, then copies of large messages while the limit allows it.
-    /// Returns the channels whose messages were all sent, so that their held requests can be handled.
+    /// Sends waiting batches to the queues' leaders, then copies of large messages and requests for a history while the
+    /// limit allows it. Returns the channels whose messages were all sent, so that their held requests can be handled.
     pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
@@ -268,12 +268,18 @@ impl Session {
             }
             fanout.done = end;
             if end == fanout.groups.len()
-                && let Some(Fanout { channel, .. }) = self.fanouts.pop_front()
-                && !self.is_fanning_out(channel)
+                && let Some(Fanout { channel, message, .. }) = self.fanouts.pop_front()
             {
-                done.push(channel);
+                self.fanout_bytes -= message.as_publish().payload_len();
+                if !self.is_fanning_out(channel) {
+                    done.push(channel);
+                }
             }
+            self.history_rounds.progress_ms = now_ms;
             // Flush now, so that `unapplied_bytes` includes the copies that were just added.
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        if self.start_history_round() {
             self.queues.flush(unwritten, now_ms, sender);
         }
         done
@@ -291,6 +297,6 @@ impl Session {
         );
         let to = (message.exchange, keys.as_slice());
         let properties = message.stored_properties();
-        self.trace_publish(channel.number, to, properties, message.body, &targets.groups);
+        self.trace_publish(channel, to, properties, message.body, &targets.groups);
     }
 }

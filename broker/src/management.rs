@@ -54,6 +54,7 @@ mod messages;
 mod metrics;
 mod objects;
 mod outage;
+mod permits;
 mod policies;
 mod queues;
 mod replicas;

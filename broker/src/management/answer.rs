@@ -1,11 +1,14 @@
 //! HTTP responses, including all error responses.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_core::amqp::Fault;
 use warren_runtime::session::{Reason, Refusal};
 
 use super::body::Rest;
+use super::permits::Permit;
 use crate::admin::Failure;
 
 /// A response before it is encoded as HTTP.
@@ -16,6 +19,8 @@ pub(super) struct Answer {
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
+    /// The permit of an expensive response, held until the response is written.
+    pub(super) permit: Option<Rc<Permit>>,
 }
 
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
@@ -34,6 +39,7 @@ impl Answer {
             body: body.into(),
             rest: None,
             headers: Vec::new(),
+            permit: None,
         }
     }
 

@@ -9,6 +9,7 @@ use std::io::{self, Read as _, Write as _};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -20,11 +21,14 @@ use hyper::body::{Frame, SizeHint};
 use hyper::header::ACCEPT_ENCODING;
 
 use super::answer::{Answer, Answered};
+use super::permits::Permit;
 
 /// Handlers stream large responses in chunks of about this size.
 pub(super) const CHUNK_LEN: usize = 64 << 10;
 /// The minimum body size for compression, in bytes.
 const COMPRESSED_MIN: usize = 1 << 10;
+/// How long a client may take to read a response that holds a permit.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken (back-pressure).
 #[derive(Clone, Debug, Default)]
@@ -160,6 +164,8 @@ pub(super) struct Body {
     /// The encoder for `first` and `rest`; `None` if they are sent unchanged.
     gzip: Option<GzEncoder<Vec<u8>>>,
     is_compressed: bool,
+    /// The permit of an expensive response, and the deadline for reading the response.
+    permit: Option<(Rc<Permit>, Instant)>,
 }
 
 impl Body {
@@ -178,7 +184,14 @@ impl Body {
             rest,
             gzip,
             is_compressed,
+            permit: None,
         }
+    }
+
+    /// Holds `permit` until the last chunk is taken or the connection ends.
+    pub(super) fn holding(mut self, permit: Option<Rc<Permit>>) -> Self {
+        self.permit = permit.map(|permit| (permit, Instant::now() + READ_TIMEOUT));
+        self
     }
 
     pub(super) fn is_compressed(&self) -> bool {
@@ -186,6 +199,16 @@ impl Body {
     }
 
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        if let Some((_, deadline)) = self.permit {
+            if Instant::now() >= deadline {
+                return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
+            }
+            if !self.first.is_empty() {
+                // Copy the chunk: a slice would keep the whole document in memory after the permit is released.
+                let piece = self.first.split_to(CHUNK_LEN.min(self.first.len()));
+                return Poll::Ready(Some(Ok(Bytes::copy_from_slice(&piece))));
+            }
+        }
         if !self.first.is_empty() {
             let len = if self.gzip.is_some() { CHUNK_LEN } else { usize::MAX };
             return Poll::Ready(Some(Ok(self.first.split_to(len.min(self.first.len())))));
@@ -250,6 +273,7 @@ mod tests {
     use hyper::header::HeaderValue;
 
     use super::*;
+    use crate::management::permits::Permits;
 
     /// Streams `pieces` chunks of 1,000 digits each. Returns the content length, if known, and the bytes sent.
     async fn read(pieces: usize, accept: &'static str) -> (Option<u64>, Vec<u8>) {
@@ -299,6 +323,18 @@ mod tests {
                 assert_eq!(body.collect().await.expect("the whole body").to_bytes(), expected);
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_permit_is_held_while_the_client_reads_until_the_deadline() {
+        let permit = Rc::new(Permits::new(1, 1).acquire("user", 1).await);
+        let body = Body::new(vec![0_u8; 3 * CHUNK_LEN].into(), None, &HeaderMap::new());
+        let mut body = body.holding(Some(Rc::clone(&permit)));
+        let frame = body.frame().await.expect("a frame").expect("no error");
+        assert_eq!(frame.data_ref().map(Bytes::len), Some(CHUNK_LEN));
+        assert_eq!(Rc::strong_count(&permit), 2);
+        body.permit = Some((permit, Instant::now()));
+        assert!(body.frame().await.expect("a frame").is_err());
     }
 
     #[test]

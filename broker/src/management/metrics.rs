@@ -61,7 +61,7 @@ pub(super) type ScrapeKey = (&'static str, Vec<(String, String)>);
 pub(super) struct Selection {
     parameters: Vec<(String, String)>,
     endpoint: &'static str,
-    per_object: bool,
+    pub(super) per_object: bool,
     /// The requested metric families; `None` selects all families of the endpoint.
     families: Option<Vec<String>>,
     /// An empty list selects all virtual hosts.

@@ -26,24 +26,28 @@ pub(super) struct Route {
     pub(super) summary: &'static str,
     /// Whether the route accepts request bodies over 1 MiB.
     pub(super) takes_large_bodies: bool,
+    /// Whether a request needs a permit, because its cost grows with the number of objects or messages.
+    pub(super) is_heavy: bool,
     pub(super) handler: Handler,
 }
 
-/// Builds the route table from lines `size METHOD path Access handler "summary";`. The size, `small` or `large`,
-/// selects the limit for request bodies.
+/// Builds the route table from lines `size METHOD path Access handler "summary";`. The size is `large` for
+/// large request bodies, `heavy` for expensive responses, and otherwise `small`.
 macro_rules! routes {
-    ($($large:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $summary:literal;)*) => {
+    ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $summary:literal;)*) => {
         &[$(Route {
             method: Method::$method,
             path: $path,
             access: Access::$access,
             summary: $summary,
-            takes_large_bodies: routes!(@$large),
+            takes_large_bodies: routes!(@$size).0,
+            is_heavy: routes!(@$size).1,
             handler: |api, call| Box::pin(super::outage::run(api.clone(), Box::pin($module::$handler(api, call)))),
         }),*]
     };
-    (@small) => { false };
-    (@large) => { true };
+    (@small) => { (false, false) };
+    (@large) => { (true, false) };
+    (@heavy) => { (false, true) };
 }
 
 #[rustfmt::skip]
@@ -73,7 +77,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small DELETE "/reset/{node}" Administrator cluster::reset "Forget a node's statistics";
     small POST "/rebalance/queues" Administrator cluster::rebalance "Spread the leaders of queues over the nodes";
 
-    small GET "/vhosts" Management vhosts::list "Virtual hosts";
+    heavy GET "/vhosts" Management vhosts::list "Virtual hosts";
     small GET "/vhosts/{vhost}" Administrator vhosts::one "One virtual host";
     small PUT "/vhosts/{vhost}" Administrator vhosts::put "Create or change a virtual host";
     small DELETE "/vhosts/{vhost}" Administrator vhosts::delete "Delete a virtual host with all that it holds";
@@ -83,8 +87,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     small POST "/vhosts/{vhost}/start/{node}" Administrator vhosts::start "Start it on a node";
     small GET "/vhosts/{vhost}/permissions" Administrator accounts::permissions "Permissions in a virtual host";
     small GET "/vhosts/{vhost}/topic-permissions" Administrator accounts::topic_permissions "Topic permissions in a virtual host";
-    small GET "/vhosts/{vhost}/connections" VhostOrMonitoring connections::list "Connections to a virtual host";
-    small GET "/vhosts/{vhost}/channels" VhostOrMonitoring connections::channels "Channels in a virtual host";
+    heavy GET "/vhosts/{vhost}/connections" VhostOrMonitoring connections::list "Connections to a virtual host";
+    heavy GET "/vhosts/{vhost}/channels" VhostOrMonitoring connections::channels "Channels in a virtual host";
     small GET "/vhost-limits" Management vhosts::limits "Limits of virtual hosts";
     small GET "/vhost-limits/{vhost}" VhostOrMonitoring vhosts::limits "Limits of one virtual host";
     small PUT "/vhost-limits/{vhost}/{limit}" Administrator vhosts::set_limit "Set a limit: max-connections or max-queues";
@@ -112,52 +116,52 @@ pub(super) static ROUTES: &[Route] = routes! {
     small PUT "/user-limits/{user}/{limit}" Administrator accounts::set_limit "Set a limit: max-connections or max-channels";
     small DELETE "/user-limits/{user}/{limit}" Administrator accounts::clear_limit "Lift a limit";
 
-    small GET "/queues" Management queues::list "Queues";
-    small GET "/queues/detailed" Management queues::list "Queues";
-    small GET "/queues/{vhost}" Vhost queues::list "Queues of a virtual host";
-    small GET "/queues/{vhost}/{queue}" Vhost queues::one "One queue, with its consumers";
+    heavy GET "/queues" Management queues::list "Queues";
+    heavy GET "/queues/detailed" Management queues::list "Queues";
+    heavy GET "/queues/{vhost}" Vhost queues::list "Queues of a virtual host";
+    heavy GET "/queues/{vhost}/{queue}" Vhost queues::one "One queue, with its consumers";
     small PUT "/queues/{vhost}/{queue}" Vhost queues::put "Declare a queue";
     small DELETE "/queues/{vhost}/{queue}" Vhost queues::delete "Delete a queue";
     small DELETE "/queues/{vhost}/{queue}/contents" Vhost queues::purge "Delete the ready messages of a queue";
     small POST "/queues/{vhost}/{queue}/get" Vhost messages::get "Take messages from a queue, or look at them";
-    small GET "/queues/{vhost}/{queue}/bindings" Vhost bindings::of_queue "Bindings to a queue";
+    heavy GET "/queues/{vhost}/{queue}/bindings" Vhost bindings::of_queue "Bindings to a queue";
     small GET "/queues/quorum/{vhost}/{queue}/status" Vhost replicas::status "Replicas of a queue";
     small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::add "Add a replica";
     small DELETE "/queues/quorum/{vhost}/{queue}/replicas/delete" Administrator replicas::delete "Remove a replica";
     small POST "/queues/quorum/replicas/on/{node}/grow" Administrator replicas::grow "Add replicas of many queues on a node";
     small DELETE "/queues/quorum/replicas/on/{node}/shrink" Administrator replicas::shrink "Remove all replicas from a node";
 
-    small GET "/exchanges" Management exchanges::list "Exchanges";
-    small GET "/exchanges/{vhost}" Vhost exchanges::list "Exchanges of a virtual host";
+    heavy GET "/exchanges" Management exchanges::list "Exchanges";
+    heavy GET "/exchanges/{vhost}" Vhost exchanges::list "Exchanges of a virtual host";
     small GET "/exchanges/{vhost}/{exchange}" Vhost exchanges::one "One exchange";
     small PUT "/exchanges/{vhost}/{exchange}" Vhost exchanges::put "Declare an exchange";
     small DELETE "/exchanges/{vhost}/{exchange}" Vhost exchanges::delete "Delete an exchange";
     large POST "/exchanges/{vhost}/{exchange}/publish" Vhost messages::publish "Publish a message";
-    small GET "/exchanges/{vhost}/{exchange}/bindings/source" Vhost bindings::of_source "Bindings that lead out of an exchange";
-    small GET "/exchanges/{vhost}/{exchange}/bindings/destination" Vhost bindings::of_exchange "Bindings to an exchange";
+    heavy GET "/exchanges/{vhost}/{exchange}/bindings/source" Vhost bindings::of_source "Bindings that lead out of an exchange";
+    heavy GET "/exchanges/{vhost}/{exchange}/bindings/destination" Vhost bindings::of_exchange "Bindings to an exchange";
 
-    small GET "/bindings" Management bindings::list "Bindings";
-    small GET "/bindings/{vhost}" Vhost bindings::list "Bindings of a virtual host";
-    small GET "/bindings/{vhost}/e/{source}/q/{queue}" Vhost bindings::between "Bindings between an exchange and a queue";
+    heavy GET "/bindings" Management bindings::list "Bindings";
+    heavy GET "/bindings/{vhost}" Vhost bindings::list "Bindings of a virtual host";
+    heavy GET "/bindings/{vhost}/e/{source}/q/{queue}" Vhost bindings::between "Bindings between an exchange and a queue";
     small POST "/bindings/{vhost}/e/{source}/q/{queue}" Vhost bindings::bind "Bind a queue";
     small GET "/bindings/{vhost}/e/{source}/q/{queue}/{properties}" Vhost bindings::one "One binding";
     small DELETE "/bindings/{vhost}/e/{source}/q/{queue}/{properties}" Vhost bindings::unbind "Delete a binding";
-    small GET "/bindings/{vhost}/e/{source}/e/{exchange}" Vhost bindings::between "Bindings between two exchanges";
+    heavy GET "/bindings/{vhost}/e/{source}/e/{exchange}" Vhost bindings::between "Bindings between two exchanges";
     small POST "/bindings/{vhost}/e/{source}/e/{exchange}" Vhost bindings::bind "Bind an exchange";
     small GET "/bindings/{vhost}/e/{source}/e/{exchange}/{properties}" Vhost bindings::one "One binding";
     small DELETE "/bindings/{vhost}/e/{source}/e/{exchange}/{properties}" Vhost bindings::unbind "Delete a binding";
 
-    small GET "/connections" Management connections::list "Client connections";
-    small GET "/connections/{connection}" Management connections::one "One connection";
-    small DELETE "/connections/{connection}" Management connections::close "Close a connection";
-    small GET "/connections/{connection}/channels" Management connections::channels "Channels of a connection";
-    small GET "/connections/{connection}/sessions" Management connections::sessions "AMQP 1.0 sessions of a connection";
-    small GET "/connections/username/{user}" Management connections::of_user "Connections of a user";
+    heavy GET "/connections" Management connections::list "Client connections";
+    heavy GET "/connections/{connection}" Management connections::one "One connection";
+    heavy DELETE "/connections/{connection}" Management connections::close "Close a connection";
+    heavy GET "/connections/{connection}/channels" Management connections::channels "Channels of a connection";
+    heavy GET "/connections/{connection}/sessions" Management connections::sessions "AMQP 1.0 sessions of a connection";
+    heavy GET "/connections/username/{user}" Management connections::of_user "Connections of a user";
     small DELETE "/connections/username/{user}" Management connections::close_of_user "Close all connections of a user";
-    small GET "/channels" Management connections::channels "Channels";
-    small GET "/channels/{channel}" Management connections::channel "One channel";
-    small GET "/consumers" Management connections::consumers "Consumers";
-    small GET "/consumers/{vhost}" Vhost connections::consumers "Consumers in a virtual host";
+    heavy GET "/channels" Management connections::channels "Channels";
+    heavy GET "/channels/{channel}" Management connections::channel "One channel";
+    heavy GET "/consumers" Management connections::consumers "Consumers";
+    heavy GET "/consumers/{vhost}" Vhost connections::consumers "Consumers in a virtual host";
 
     small GET "/policies" Management policies::list "Policies";
     small GET "/policies/{vhost}" Vhost policies::list "Policies of a virtual host";
@@ -180,24 +184,24 @@ pub(super) static ROUTES: &[Route] = routes! {
     small PUT "/global-parameters/{name}" Policymaker policies::put_global_parameter "Set a parameter of the cluster";
     small DELETE "/global-parameters/{name}" Policymaker policies::delete_global_parameter "Delete a parameter of the cluster";
 
-    small GET "/definitions" Administrator definitions::export "All definitions of the cluster";
+    heavy GET "/definitions" Administrator definitions::export "All definitions of the cluster";
     large POST "/definitions" Administrator definitions::import "Import definitions";
-    small GET "/definitions/{vhost}" Administrator definitions::export "Definitions of a virtual host";
+    heavy GET "/definitions/{vhost}" Administrator definitions::export "Definitions of a virtual host";
     large POST "/definitions/{vhost}" Administrator definitions::import "Import definitions into a virtual host";
-    small GET "/all-configuration" Administrator definitions::export "The older name of definitions";
+    heavy GET "/all-configuration" Administrator definitions::export "The older name of definitions";
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
     small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
     small DELETE "/warren/session" Authenticated sign_in::end "Invalidate the bearer token of this request";
     small GET "/warren/events" Monitoring inspect::events "What happened in the cluster lately";
-    small GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
-    small GET "/warren/queues/{vhost}/{queue}/findings" Vhost inspect::findings "Why the messages of a queue move or do not";
+    heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
+    heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost inspect::findings "Why the messages of a queue move or do not";
     small GET "/warren/queues/{vhost}/{queue}/settings" Vhost inspect::settings "The settings that a queue obeys, and where they come from";
 
-    small GET "/warren/queues/{vhost}/{queue}/messages" Vhost browsing::browse "Messages of a queue, which stay as they are";
-    small GET "/warren/queues/{vhost}/{queue}/dead-letters" Vhost browsing::origins "The dead letters in a queue by reason and origin";
+    heavy GET "/warren/queues/{vhost}/{queue}/messages" Vhost browsing::browse "Messages of a queue, which stay as they are";
+    heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Vhost browsing::origins "The dead letters in a queue by reason and origin";
     small POST "/warren/queues/{vhost}/{queue}/replay" Vhost replay::begin "Move messages back to where they died, or elsewhere";
-    small GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
+    heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
     small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
     small POST "/warren/exchanges/{vhost}/{exchange}/route" Vhost inspect::route "Where a message would go, without publishing it";
     small GET "/warren/nodes/{node}/loss" Monitoring inspect::node_loss "What would become of the queues if a node died";
@@ -239,9 +243,9 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/health/checks/metadata-store/initialized" Management health::metadata "The metadata is there";
     small GET "/health/checks/metadata-store/initialized/with-data" Management health::metadata "The metadata is there, and not empty";
     small GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts" Management health::leaders "All quorum queues have a leader";
-    small GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" Management health::leaders "The same for names that match";
+    heavy GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" Management health::leaders "The same for names that match";
     small GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" Vhost health::leaders "The same in a virtual host";
-    small GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" Vhost health::leaders "The same in a virtual host, for names that match";
+    heavy GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" Vhost health::leaders "The same in a virtual host, for names that match";
     small GET "/healthchecks/node" Management health::node "An older check of the node";
     small GET "/healthchecks/node/{node}" Management health::node "An older check of a node";
     small GET "/aliveness-test/{vhost}" Vhost health::aliveness "A channel can be opened in the virtual host";
@@ -378,6 +382,26 @@ mod tests {
         for route in ROUTES {
             assert!(2 * route.path.matches('/').count() <= SEGMENTS_MAX, "{}", route.path);
         }
+    }
+
+    #[test]
+    fn lists_need_a_permit_and_probes_do_not() {
+        for (path, is_heavy) in [
+            ("/queues", true),
+            ("/consumers", true),
+            ("/warren/queues/{vhost}/{queue}/messages", true),
+            ("/whoami", false),
+            ("/health/checks/alarms", false),
+        ] {
+            let route = ROUTES.iter().find(|route| route.path == path).expect("a route");
+            assert_eq!(route.is_heavy, is_heavy, "{path}");
+        }
+        // Permits are counted by user.
+        assert!(
+            !ROUTES
+                .iter()
+                .any(|route| route.is_heavy && route.access == Access::Anybody)
+        );
     }
 
     #[test]

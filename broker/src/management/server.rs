@@ -1,7 +1,8 @@
 //! The HTTP server: accepts connections, reads requests and writes responses.
 //!
 //! A request is authenticated before its body is read, so an unauthenticated client can make the node buffer only
-//! headers. The number of connections, the size of bodies and the time for each step are bounded.
+//! headers. The number of connections, the size of bodies and the time for each step are bounded. Expensive responses
+//! and large bodies wait for [`Permits`].
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -22,11 +23,12 @@ use hyper::{HeaderMap, Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use warren_cluster::admission::{Admission, Ticket};
+use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
+use warren_core::name::UserName;
 use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::Inside;
@@ -34,6 +36,7 @@ use warren_runtime::listener::Inside;
 use super::access::Access;
 use super::answer::{Answer, Answered};
 use super::body::{self, Body, ChunkSink};
+use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
 use super::stream::Stream;
@@ -50,13 +53,20 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a whole request body, including the wait for memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`].
+/// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`], of which
+/// one user may hold [`BODY_MAX`].
 const UNCOUNTED_BODY: usize = 64 << 10;
 const LARGE_BODIES_BYTES: usize = 64 << 20;
 /// The request body size limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
 /// The maximum size of a request body. Matches RabbitMQ's `management.http.max_body_size`.
 const BODY_MAX: usize = 20_000_000;
+/// How many responses of heavy routes may be in progress, in total and for one user.
+const HEAVY_MAX: usize = 8;
+const HEAVY_PER_USER_MAX: usize = 3;
+/// How many per-object scrapes may be in progress, in total and for one address.
+const SCRAPES_MAX: usize = 8;
+const SCRAPES_PER_ADDRESS_MAX: usize = 2;
 const BACK_OFF: Duration = Duration::from_millis(100);
 
 /// The service that a listener provides.
@@ -122,7 +132,9 @@ pub(crate) fn start(
             api: Rc::new(Api::new(&config, admin, inside)),
             anonymous: Admission::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http)),
-            large_bodies: Semaphore::new(LARGE_BODIES_BYTES),
+            large_bodies: Permits::new(LARGE_BODIES_BYTES, BODY_MAX),
+            heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
+            scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
             metrics_per_object: config.prometheus.return_per_object_metrics,
         });
         actix_rt::spawn(actions::serve(server.api.clone(), actions_rx));
@@ -182,7 +194,10 @@ struct Server {
     api: Rc<Api>,
     anonymous: Admission,
     authenticated: Arc<Semaphore>,
-    large_bodies: Semaphore,
+    large_bodies: Permits<UserName>,
+    heavy: Permits<UserName>,
+    /// Separate from `heavy`, so that unauthenticated clients cannot use up the permits of users.
+    scrapes: Permits<IpAddr>,
     /// Whether `/metrics` has a series for each queue, exchange, connection and channel instead of totals.
     metrics_per_object: bool,
 }
@@ -263,11 +278,11 @@ impl Server {
         let client = request.headers().clone();
         let answer = match site {
             Site::Api => self.answer(caller, request).await,
-            Site::Metrics => self.metrics(&request).await,
+            Site::Metrics => self.metrics(caller, &request).await,
         };
         let answer = answer.unwrap_or_else(|error| error);
         let is_empty = answer.body.is_empty();
-        let mut response = Response::new(Body::new(answer.body, answer.rest, &client));
+        let mut response = Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
         *response.status_mut() = hyper::StatusCode::from_u16(answer.status).expect("handlers use known statuses");
         let is_compressed = response.body().is_compressed();
         let headers = response.headers_mut();
@@ -288,15 +303,20 @@ impl Server {
         response
     }
 
-    async fn metrics(&self, request: &Request<Incoming>) -> Answered {
+    async fn metrics(&self, caller: &Caller, request: &Request<Incoming>) -> Answered {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return Err(Answer::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
         }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
         let wanted = metrics::Selection::read(request.uri().path(), &parameters, self.metrics_per_object)?;
+        let permit = if wanted.per_object {
+            Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await))
+        } else {
+            None
+        };
         let outlet = ChunkSink::default();
         let written = metrics::write(self.api.clone(), wanted, outlet.clone());
-        let answer = body::begin(Box::pin(written), outlet).await?;
+        let answer = permits::run(permit, body::begin(Box::pin(written), outlet)).await?;
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
     }
 
@@ -341,10 +361,11 @@ impl Server {
             }
             Found::Nothing => return Err(Answer::not_found()),
         };
+        let uri = request.uri().clone();
         let mut call = Call {
             peer,
             names,
-            query: request.uri().query().map(parameters).unwrap_or_default(),
+            query: Vec::new(),
             headers: request.headers().clone(),
             body: Bytes::new(),
             login: None,
@@ -360,18 +381,26 @@ impl Server {
         }
         // A large body's share of the memory budget, held while the request is handled.
         let _large_body;
+        let mut permit = None;
         if route.access != Access::Anybody {
             let authorization = call.header("authorization");
             let login = Box::pin(self.api.logins.login(&self.api.admin, peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
+            let user = login.user.name.clone();
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);
-            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route)).await;
+            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
             (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
+            if route.is_heavy {
+                permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
+            }
         }
+        // Parse the query only after the wait: its parameters can take far more memory than its text.
+        call.query = uri.query().map(parameters).unwrap_or_default();
         let run = |call: Call| {
             let outlet = call.outlet.clone();
-            body::begin((route.handler)(self.api.clone(), call), outlet)
+            let handler = (route.handler)(self.api.clone(), call);
+            permits::run(permit.clone(), body::begin(handler, outlet))
         };
         let answer = run(call.clone()).await;
         // Some clients form-encode names in the path, so retry with `+` decoded as a space.
@@ -420,7 +449,12 @@ impl Server {
         }
     }
 
-    async fn body(&self, mut body: Incoming, route: &Route) -> Result<(Bytes, Option<SemaphorePermit<'_>>), Answer> {
+    async fn body(
+        &self,
+        mut body: Incoming,
+        route: &Route,
+        user: &UserName,
+    ) -> Result<(Bytes, Option<Permit>), Answer> {
         let max = if route.takes_large_bodies { BODY_MAX } else { SMALL_BODY };
         let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
@@ -438,7 +472,7 @@ impl Server {
                 return Err(too_large());
             }
             if place.is_none() && read.len() + piece.len() > UNCOUNTED_BODY {
-                place = self.large_bodies.acquire_many(expected).await.ok();
+                place = Some(self.large_bodies.acquire(user.clone(), expected).await);
             }
             read.extend_from_slice(&piece);
         }

@@ -1,0 +1,121 @@
+//! Limits for what is expensive in the HTTP API: long responses, large request bodies and replays.
+//!
+//! A client first waits for its own share, and only then for the node's total. So a client with many requests, or slow
+//! ones, delays only itself. Waiting requests are served in order.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warren_runtime::contain::contain_future;
+
+use super::answer::{Answer, Answered};
+
+/// A semaphore of which each client may hold only a share. `K` identifies a client.
+pub(super) struct Permits<K> {
+    total: Arc<Semaphore>,
+    share: usize,
+    /// The shares of the clients that hold permits or wait for them.
+    shares: RefCell<BTreeMap<K, Arc<Semaphore>>>,
+}
+
+/// Acquired permits. Dropping it releases them.
+#[derive(Debug)]
+pub(super) struct Permit {
+    _of_share: OwnedSemaphorePermit,
+    _of_total: OwnedSemaphorePermit,
+}
+
+impl<K: Ord> Permits<K> {
+    pub(super) fn new(total: usize, share: usize) -> Self {
+        Self {
+            total: Arc::new(Semaphore::new(total)),
+            share,
+            shares: RefCell::new(BTreeMap::new()),
+        }
+    }
+
+    /// Waits for `count` permits. `count` must not exceed a client's share.
+    pub(super) async fn acquire(&self, client: K, count: u32) -> Permit {
+        let of_share = self.share_of(client).acquire_many_owned(count).await;
+        let of_total = Arc::clone(&self.total).acquire_many_owned(count).await;
+        Permit {
+            _of_share: of_share.expect("the semaphore is never closed"),
+            _of_total: of_total.expect("the semaphore is never closed"),
+        }
+    }
+
+    fn share_of(&self, client: K) -> Arc<Semaphore> {
+        let mut shares = self.shares.borrow_mut();
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        let unused = || Arc::new(Semaphore::new(self.share));
+        Arc::clone(shares.entry(client).or_insert_with(unused))
+    }
+}
+
+/// Awaits a response, and attaches `permit` to it.
+///
+/// With a permit, `respond` continues if the client disconnects. Its queries keep other nodes busy in any case, so
+/// disconnecting must not release the permit early.
+pub(super) async fn run(permit: Option<Rc<Permit>>, respond: impl Future<Output = Answered> + 'static) -> Answered {
+    if permit.is_none() {
+        return respond.await;
+    }
+    let task = tokio::task::spawn_local(async move {
+        let mut answered = contain_future(respond).await.unwrap_or_else(|panic| {
+            tracing::error!(%panic, "a request to the HTTP API has crashed");
+            Err(Answer::error(500, "internal_server_error", "the request has crashed"))
+        });
+        let (Ok(answer) | Err(answer)) = &mut answered;
+        answer.permit = permit;
+        answered
+    });
+    task.await.map_err(|_| Answer::unavailable("the node is stopping"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use tokio::sync::oneshot;
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    #[test]
+    fn a_client_that_has_used_its_share_delays_only_itself() {
+        let permits = Permits::new(3, 2);
+        let held = permits.acquire("greedy", 2).now_or_never().expect("its share");
+        let mut waiting = pin!(permits.acquire("greedy", 1));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        let other = permits.acquire("other", 1).now_or_never().expect("one is left");
+        assert!(permits.acquire("third", 1).now_or_never().is_none());
+        drop((held, other));
+        assert!(waiting.now_or_never().is_some());
+        assert!(permits.acquire("third", 2).now_or_never().is_some());
+        assert_eq!(permits.shares.borrow().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_disconnect_releases_the_permit_only_after_the_handler() {
+        let test = async {
+            let permits = Permits::new(1, 1);
+            let permit = Some(Rc::new(permits.acquire("user", 1).await));
+            let (finish_tx, finish_rx) = oneshot::channel::<()>();
+            let respond = async move {
+                finish_rx.await.expect("the test sends it");
+                Ok(Answer::done())
+            };
+            assert!(run(permit, respond).now_or_never().is_none());
+            assert!(permits.acquire("user", 1).now_or_never().is_none());
+            finish_tx.send(()).expect("the handler still runs");
+            let permit = Some(Rc::new(permits.acquire("user", 1).await));
+            let answered = run(permit, async { Ok(Answer::done()) }).await;
+            assert!(answered.expect("it does not fail").permit.is_some());
+        };
+        LocalSet::new().run_until(test).await;
+    }
+}

@@ -20,13 +20,16 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
 use warren_core::model::Table;
+use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
+use warren_runtime::files::Sockets;
 use warren_runtime::listener::Inside;
 use warren_runtime::session::{Progress, Refusal, Session};
 
 use self::answer::Answer;
 use self::cache::Cache;
 use self::client::Client;
+use self::permits::Permits;
 use self::request::{Call, Fields};
 use crate::admin::definitions::arguments::from_json;
 use crate::admin::local::Replica;
@@ -128,6 +131,8 @@ pub(crate) struct Api {
     /// The latest result of `leaders`, and when it was stored.
     latest_leaders: RefCell<Option<(Instant, Rc<figures::Leaders>)>>,
     queue_table: console::queues::Table,
+    /// Each running replay holds one.
+    replays: Permits<UserName>,
 }
 
 impl Api {
@@ -151,6 +156,7 @@ impl Api {
             leaders: CachedQuery::new(STATISTICS_TTL),
             latest_leaders: RefCell::default(),
             queue_table: console::queues::Table::default(),
+            replays: console::replay::permits(Sockets::of_process().internal),
         }
     }
 

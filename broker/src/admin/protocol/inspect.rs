@@ -191,7 +191,8 @@ pub struct ReplayRow {
     pub reason: String,
     /// When the replay started, in milliseconds since 1970.
     pub started_at: u64,
-    /// The body of the request that started the replay, so that another node can resume it.
+    /// The body of the request that started the replay, so that another node can resume it. A list of `digests` is
+    /// replaced by `true`.
     pub request: Map<String, Value>,
 }
 

@@ -14,10 +14,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
-use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, sleep_until};
+use serde_json::{Map, Value, json};
+use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_core::metadata::Access;
 use warren_core::model::{Properties, Table};
+use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
@@ -27,6 +28,7 @@ use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Reques
 use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::client::{Client, Received};
+use crate::management::permits::Permits;
 use crate::management::request::{Call, Fields};
 use crate::management::{Api, queues};
 
@@ -40,6 +42,13 @@ const CATCH_UP: Duration = Duration::from_millis(20);
 const CONSUMER_TAG: &str = "console-replay";
 /// The interval between progress reports.
 const PROGRESS: Duration = Duration::from_millis(200);
+/// The maximum number of running replays on a node.
+const RUNNING_MAX: usize = 32;
+/// How long a request waits for a running replay to end. A replay must not start after its user has given up.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits for the part of a request that all nodes keep: its length as JSON, and the number of its values.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+const REQUEST_VALUES_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
 enum Target {
@@ -175,12 +184,34 @@ fn copied(properties: &Properties, user: &str) -> Properties {
     properties
 }
 
+/// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two sessions, so all
+/// replays together take about half of them.
+pub(in crate::management) fn permits(sessions: usize) -> Permits<UserName> {
+    let total = (sessions / 4).clamp(2, RUNNING_MAX);
+    Permits::new(total, total.div_ceil(2))
+}
+
+/// The request as [`ReplayRow::request`] keeps it.
+fn summary(mut fields: Fields) -> Result<Map<String, Value>, Answer> {
+    if fields.get("digests").is_some() {
+        fields.0.insert("digests".to_owned(), true.into());
+    }
+    let text = serde_json::to_string(&fields.0).expect("it was parsed from JSON");
+    if text.len() > REQUEST_BYTES_MAX || crate::json::shape(&text).values > REQUEST_VALUES_MAX {
+        return Err(Answer::bad_request(format!(
+            "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and {REQUEST_VALUES_MAX} values"
+        )));
+    }
+    Ok(fields.0)
+}
+
 /// Starts a replay in the background and responds with its id.
 pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
     let plan = Plan::read(&fields)?;
+    let request = summary(fields)?;
     if let Target::Queue(name) = &plan.target {
         let missing = || Answer::missing(format!("queue_not_found: {name}"));
         let target = catalog.queue(&queue.vhost, name).ok_or_else(missing)?;
@@ -188,6 +219,9 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
             return Err(Answer::bad_request("the messages are in that queue already"));
         }
     }
+    let user = user_of(&call)?.name.clone();
+    let permit = timeout(START_TIMEOUT, api.replays.acquire(user, 1)).await;
+    let permit = permit.map_err(|_| Answer::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut client = api.client(&call, &vhost).await?;
     let counts = client.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
@@ -208,7 +242,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         },
         total: ready,
         started_at: clock::wall_ms(),
-        request: fields.0,
+        request,
         ..ReplayRow::default()
     };
     let id = row.id;
@@ -228,6 +262,7 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         };
         let outcome = replay.run().await;
         let row = replay.end(outcome).await;
+        drop(permit);
         api.admin.note_replay(&row);
         api.invalidate_caches().await;
     });
@@ -300,7 +335,7 @@ impl Replay {
             self.row.left += 1;
             self.row.reason = match queue.as_str() {
                 "" => "Some messages have no original queue".to_owned(),
-                name => format!("The queue '{name}' does not exist any more"),
+                name => format!("The queue '{name:.255}' does not exist any more"),
             };
             self.kept += 1;
             return Ok(());
@@ -397,7 +432,7 @@ pub(in crate::management) async fn stop(api: Rc<Api>, call: Call) -> Answered {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Map;
+    use futures_util::FutureExt as _;
 
     use super::*;
 
@@ -439,6 +474,34 @@ mod tests {
             let answer = plan(body).expect_err("it is wrong");
             let body: Value = serde_json::from_slice(&answer.body).expect("an error is JSON");
             assert_eq!(body["reason"], reason);
+        }
+    }
+
+    #[test]
+    fn only_a_short_request_is_kept() {
+        let kept = |body: Value| {
+            summary(Fields(crate::management::objects::fields(body)))
+                .ok()
+                .map(Value::Object)
+        };
+        let digests = vec!["digest"; 5_000];
+        assert_eq!(
+            kept(json!({"to": "origin", "resumes": 7, "digests": digests})),
+            Some(json!({"to": "origin", "resumes": 7, "digests": true}))
+        );
+        assert_eq!(kept(json!({"a": "x".repeat(REQUEST_BYTES_MAX)})), None);
+        assert_eq!(kept(json!({"a": vec![0; REQUEST_VALUES_MAX]})), None);
+    }
+
+    #[test]
+    fn replays_leave_sessions_for_other_requests() {
+        for sessions in [5, 14, 256] {
+            let permits = permits(sessions);
+            let start = |user: String| permits.acquire(user.into(), 1).now_or_never();
+            let own: Vec<_> = (0..sessions).filter_map(|_| start("greedy".to_owned())).collect();
+            let others: Vec<_> = (0..sessions).filter_map(|user| start(user.to_string())).collect();
+            assert!(!own.is_empty() && !others.is_empty(), "{sessions}");
+            assert!(2 * (own.len() + others.len()) < sessions, "{sessions}");
         }
     }
 

@@ -15,7 +15,7 @@ use super::access::{is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};
 use super::objects::{fields, or_null, plain, utc};
 use super::request::Call;
-use super::{Api, figures, list, queues};
+use super::{Api, Replicas, figures, list, queues};
 use crate::admin::Failure;
 use crate::admin::definitions::arguments::to_json;
 use crate::admin::local::{Consumer, Replica};
@@ -259,14 +259,18 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
     }
     let figures = api.client_figures(figures::spans(&call)?).await;
     let mut row = channel_row(found, &clients, &figures);
-    let all = all_consumers(&api, &call, &clients, |vhost| vhost == found.vhost.as_str()).await?;
-    let own = all
-        .into_iter()
-        .filter(|consumer| consumer["channel_details"]["name"] == found.name.as_str());
-    row.insert("consumer_details".to_owned(), own.collect());
+    let consumers = Consumers::query(&api, &call, |vhost| vhost == found.vhost.as_str()).await?;
+    let mut own = consumers.all();
+    own.retain(|(_, one)| {
+        let (node, _, id) = one.session;
+        one.channel == u32::from(found.number) && pid(&api, node, id) == found.connection
+    });
     let items = channel_items(&api, found, &figures).await.unwrap_or_default();
     row.extend(item_fields(&api, &found.vhost, items));
-    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    list::answer_nested(&call, row, "consumer_details", &own, |(queue, one)| {
+        consumer(&api, queue, one, &clients)
+    })
+    .await
 }
 
 /// Fetches a channel's counts by exchange and by queue.
@@ -348,24 +352,32 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, clients: &
     })
 }
 
-async fn all_consumers(
-    api: &Rc<Api>,
-    call: &Call,
-    clients: &Clients<'_>,
-    is_meant: impl Fn(&str) -> bool,
-) -> Result<Vec<Value>, Answer> {
-    let catalog = api.admin.catalog();
-    let vhosts = catalog.vhosts().filter(|vhost| is_meant(&vhost.name));
-    let queues: Vec<&Arc<Queue>> = vhosts.flat_map(|vhost| catalog.queues(&vhost.name)).collect();
-    let leaders = api.leaders_of(call, &queues).await?;
-    let replicas = api.replicas_with_consumers(&queues, &leaders).await;
-    let mut rows = Vec::new();
-    for queue in queues {
-        let leader = replicas.get(&queue.group).and_then(|replicas| leader_of(replicas));
-        let consumers = leader.into_iter().flat_map(|leader| &leader.consumers);
-        rows.extend(consumers.map(|one| consumer(api, queue, one, clients)));
+/// The consumers of some virtual hosts. Their arguments stay encoded, because decoded ones take far more memory.
+struct Consumers {
+    queues: Vec<Arc<Queue>>,
+    replicas: Rc<Replicas>,
+}
+
+impl Consumers {
+    async fn query(api: &Rc<Api>, call: &Call, is_meant: impl Fn(&str) -> bool) -> Result<Self, Answer> {
+        let catalog = api.admin.catalog();
+        let vhosts = catalog.vhosts().filter(|vhost| is_meant(&vhost.name));
+        let queues: Vec<&Arc<Queue>> = vhosts.flat_map(|vhost| catalog.queues(&vhost.name)).collect();
+        let leaders = api.leaders_of(call, &queues).await?;
+        let replicas = api.replicas_with_consumers(&queues, &leaders).await;
+        let queues = queues.into_iter().cloned().collect();
+        Ok(Self { queues, replicas })
     }
-    Ok(rows)
+
+    fn all(&self) -> Vec<(&Arc<Queue>, &Consumer)> {
+        let mut all = Vec::new();
+        for queue in &self.queues {
+            let leader = self.replicas.get(&queue.group).and_then(|replicas| leader_of(replicas));
+            let consumers = leader.into_iter().flat_map(|leader| &leader.consumers);
+            all.extend(consumers.map(|one| (queue, one)));
+        }
+        all
+    }
 }
 
 pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Answered {
@@ -375,12 +387,12 @@ pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Answered {
     let clients = api.admin.connections().await;
     let clients: Clients<'_> = clients.iter().map(|client| (client.pid.as_str(), client)).collect();
     let is_meant = |vhost: &str| vhosts.iter().any(|seen| seen == vhost) && may_see(user, vhost, &catalog);
-    let rows = all_consumers(&api, &call, &clients, is_meant).await?;
+    let consumers = Consumers::query(&api, &call, is_meant).await?;
     list::answer(
         &call,
-        rows,
-        |row| row["consumer_tag"].as_str().unwrap_or_default(),
-        Value::clone,
+        consumers.all(),
+        |(_, one)| one.tag.as_str(),
+        |(queue, one)| consumer(&api, queue, one, &clients),
     )
     .await
 }

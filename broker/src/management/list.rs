@@ -12,6 +12,7 @@ use warren_core::pattern::Pattern;
 
 use super::answer::{Answer, Answered};
 use super::body::CHUNK_LEN;
+use super::objects::fields;
 use super::request::Call;
 
 const PAGE_SIZE: usize = 100;
@@ -219,6 +220,30 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
         r#"{{"filtered_count":{filtered},"item_count":{count},"page":{number},"page_count":{pages},"page_size":{size},"total_count":{total},"items":"#
     );
     let mut text = rows(call, head.into_bytes(), shown, &columns, row).await;
+    text.push(b'}');
+    Ok(Answer::text(text))
+}
+
+/// Responds with one object whose last field, `field`, is a list of `items` that may be long.
+pub(super) async fn answer_nested<T>(
+    call: &Call,
+    mut object: Map<String, Value>,
+    field: &str,
+    items: &[T],
+    row: impl Fn(&T) -> Value,
+) -> Answered {
+    object.insert(field.to_owned(), json!([]));
+    let mut object = fields(Columns::of(call).of_row(Value::Object(object)));
+    let is_wanted = object.shift_remove(field).is_some();
+    let comma = if object.is_empty() { "" } else { "," };
+    let mut head = Value::Object(object).to_string();
+    if !is_wanted {
+        return Ok(Answer::text(head));
+    }
+    // Remove the closing brace.
+    head.pop();
+    let head = format!(r#"{head}{comma}"{field}":"#);
+    let mut text = rows(call, head.into_bytes(), items, &Columns(None), |item, _| row(item)).await;
     text.push(b'}');
     Ok(Answer::text(text))
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::join;
-use serde_json::{Value, json};
+use serde_json::json;
 use warren_core::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
 use warren_runtime::session::topology::{NewQueue, without_line_breaks};
@@ -176,9 +176,6 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         .iter()
         .map(|client| (client.pid.as_str(), client))
         .collect::<BTreeMap<_, _>>();
-    let consumers = leader.into_iter().flat_map(|leader| &leader.consumers);
-    let consumers = consumers.map(|consumer| connections::consumer(&api, &queue, consumer, &clients));
-    row.insert("consumer_details".to_owned(), consumers.collect());
     row.insert("incoming".to_owned(), json!([]));
     row.insert("deliveries".to_owned(), json!([]));
     if let Some(owner) = queue.exclusive_owner
@@ -187,7 +184,11 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
         let owner = json!({"name": client.name, "peer_host": client.peer_host, "peer_port": client.peer_port});
         row.insert("owner_pid_details".to_owned(), owner);
     }
-    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    let consumers = leader.map_or(&[][..], |leader| leader.consumers.as_slice());
+    list::answer_nested(&call, row, "consumer_details", consumers, |one| {
+        connections::consumer(&api, &queue, one, &clients)
+    })
+    .await
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {

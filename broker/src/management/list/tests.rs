@@ -1,13 +1,14 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use serde_json::json;
 
 use super::super::request::parameters;
 use super::*;
 
-fn ask(query: &str) -> (u16, String) {
-    let call = Call {
+fn call(query: &str) -> Call {
+    Call {
         peer: IpAddr::from([127, 0, 0, 1]),
         headers: hyper::HeaderMap::new(),
         names: Vec::new(),
@@ -15,14 +16,18 @@ fn ask(query: &str) -> (u16, String) {
         body: Bytes::new(),
         login: None,
         outlet: crate::management::body::ChunkSink::default(),
-    };
+    }
+}
+
+fn ask(query: &str) -> (u16, String) {
+    let call = call(query);
     let items = vec![("Apple", 3), ("banana", 10), ("cherry", 0)];
     let row = |(name, len): &(&str, u64)| match len {
         0 => json!({"name": name}),
         len => json!({"name": name, "stats": {"len": len, "rate": 0.5}}),
     };
     let answered = answer(&call, items, |(name, _)| name, row);
-    let answer = futures_util::FutureExt::now_or_never(answered).expect("so few rows are made without a pause");
+    let answer = answered.now_or_never().expect("so few rows are made without a pause");
     let answer = answer.unwrap_or_else(|error| error);
     (
         answer.status,
@@ -114,4 +119,25 @@ fn wrong_pages_and_expressions_are_refused() {
             "{query}: {text}"
         );
     }
+}
+
+#[test]
+fn a_nested_list_is_rendered_row_by_row() {
+    for (query, expected) in [
+        ("", r#"{"name":"q","list":[1,2]}"#),
+        ("columns=list", r#"{"list":[1,2]}"#),
+        ("columns=name", r#"{"name":"q"}"#),
+    ] {
+        let (call, object) = (call(query), fields(json!({"name": "q"})));
+        let answered = answer_nested(&call, object, "list", &[1, 2], |item| json!(item)).now_or_never();
+        assert_eq!(answered.expect("no pause").expect("no error").body, expected);
+    }
+    let rendered = std::cell::Cell::new(0);
+    let row = |_: &u8| {
+        rendered.set(rendered.get() + 1);
+        Value::from("x".repeat(CHUNK_LEN))
+    };
+    let unread = answer_nested(&call(""), Map::new(), "list", &[0; 10], row).now_or_never();
+    assert!(unread.is_none());
+    assert_eq!(rendered.get(), 1);
 }

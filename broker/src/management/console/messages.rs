@@ -1,6 +1,6 @@
 //! Browses a queue's messages and shows where its dead letters come from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use bytes::Bytes;
 use serde_json::json;
 use warren_core::exchange::{Arrival, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
+use warren_core::name::QueueName;
 
 use crate::admin::protocol::{InspectCall, Origin, Request, Scan};
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
 use crate::management::request::Call;
-use crate::management::{Api, queues};
+use crate::management::{Api, list, queues};
 
 const COUNT: u64 = 50;
 /// How many source queues are listed for a dead-letter queue.
@@ -85,14 +86,11 @@ pub(in crate::management) async fn origins(api: Rc<Api>, call: Call) -> Answered
     ask(&api, inspect).await
 }
 
-/// The queues that receive the dead letters of `queue`. Without a dead-letter routing key, messages keep their own, so
-/// every queue bound to the dead-letter exchange counts.
-fn targets(catalog: &Catalog, queue: &Queue) -> Vec<Arc<Queue>> {
-    let Some(exchange) = &queue.settings.dead_letter_exchange else {
-        return Vec::new();
-    };
-    if let Some(key) = &queue.settings.dead_letter_routing_key {
-        let keys = [key.as_str()];
+/// The queues that receive dead letters sent to `exchange`. Without a dead-letter routing key, messages keep their own,
+/// so every queue bound to the exchange counts.
+fn targets(catalog: &Catalog, vhost: &str, exchange: &str, key: Option<&str>) -> BTreeSet<QueueName> {
+    if let Some(key) = key {
+        let keys = [key];
         let arrival = Arrival {
             routing_keys: &keys,
             headers: None,
@@ -101,42 +99,88 @@ fn targets(catalog: &Catalog, queue: &Queue) -> Vec<Arc<Queue>> {
             work: Work::default(),
             node: 0,
         };
-        return catalog.route(&queue.vhost, exchange, &arrival).unwrap_or_default();
+        let routed = catalog.route(vhost, exchange, &arrival).unwrap_or_default();
+        return routed.iter().map(|queue| queue.name.clone()).collect();
     }
-    let bindings = catalog.bindings_from(&queue.vhost, exchange);
+    let bindings = catalog.bindings_from(vhost, exchange);
     let found = bindings.filter_map(|binding| match &binding.destination {
-        Destination::Queue(name) => catalog.queue(&queue.vhost, name).cloned(),
+        Destination::Queue(name) => Some(name.clone()),
         Destination::Exchange(_) => None,
     });
     found.collect()
+}
+
+/// Source queues of dead letters.
+#[derive(Default)]
+struct Sources<'a> {
+    count: usize,
+    /// The first [`SOURCES_MAX`] names in sorted order.
+    names: Vec<&'a str>,
+}
+
+impl<'a> Sources<'a> {
+    /// Adds `count` queues, of which `names` are the first.
+    fn add(&mut self, count: usize, names: &[&'a str]) {
+        self.count += count;
+        self.names.extend_from_slice(names);
+        self.names.sort_unstable();
+        self.names.truncate(SOURCES_MAX);
+    }
 }
 
 /// Lists the dead-letter queues, each with its source queues.
 pub(in crate::management) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Answered {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog));
-    let mut found: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+    // Queues with the same dead-letter exchange and routing key have the same targets.
+    let mut routes: BTreeMap<_, Sources<'_>> = BTreeMap::new();
     for queue in seen.flat_map(|vhost| catalog.queues(&vhost.name)) {
-        for target in targets(&catalog, queue) {
-            let key = (target.vhost.to_string(), target.name.to_string());
-            let sources = found.entry(key).or_default();
-            if sources.last().is_none_or(|last| **last != *queue.name) {
-                sources.push(queue.name.to_string());
-            }
+        if let Some(exchange) = queue.settings.dead_letter_exchange.as_deref() {
+            let key = queue.settings.dead_letter_routing_key.as_deref();
+            let sources = routes.entry((queue.vhost.as_str(), exchange, key)).or_default();
+            sources.add(1, &[queue.name.as_str()]);
         }
     }
+    let mut found: BTreeMap<(&str, QueueName), Sources<'_>> = BTreeMap::new();
+    for ((vhost, exchange, key), sources) in routes {
+        for target in targets(&catalog, vhost, exchange, key) {
+            found
+                .entry((vhost, target))
+                .or_default()
+                .add(sources.count, &sources.names);
+        }
+        tokio::task::yield_now().await;
+    }
     let lengths = super::queues::lengths(&api).await;
-    let row = |((vhost, name), mut sources): ((String, String), Vec<String>)| {
-        let messages = catalog.queue(&vhost, &name).and_then(|queue| lengths.get(&queue.group));
-        let source_count = sources.len();
-        sources.truncate(SOURCES_MAX);
-        json!({
-            "vhost": vhost,
-            "name": name,
-            "messages": messages.copied().unwrap_or_default(),
-            "sources": sources,
-            "source_count": source_count,
-        })
-    };
-    Ok(Answer::json(&found.into_iter().map(row).collect()))
+    let rows: Vec<_> = found.into_iter().collect();
+    list::answer(
+        &call,
+        rows,
+        |((_, name), _)| name.as_str(),
+        |((vhost, name), sources)| {
+            let messages = catalog.queue(vhost, name).and_then(|queue| lengths.get(&queue.group));
+            json!({
+                "vhost": vhost,
+                "name": name.as_str(),
+                "messages": messages.copied().unwrap_or_default(),
+                "sources": sources.names,
+                "source_count": sources.count,
+            })
+        },
+    )
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_sources_are_counted_but_few_are_kept() {
+        let mut sources = Sources::default();
+        sources.add(1_000, &["b", "d", "e", "f"]);
+        sources.add(2, &["a", "c"]);
+        assert_eq!(sources.count, 1_002);
+        assert_eq!(sources.names, ["a", "b", "c", "d"]);
+    }
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use warren_core::metadata::Queue;
+use warren_core::pattern::Pattern;
 
-use super::Api;
 use super::answer::{Answer, Answered};
 use super::objects::fields;
 use super::request::Call;
+use super::{Api, list};
 use crate::admin::protocol::{CertificateRow, Listener, Request};
 
 fn ok() -> Answered {
@@ -212,22 +213,25 @@ pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Answered {
     failed("Metadata store has not yet been initialized", json!({}))
 }
 
+/// Compiles a client's expression. The prefix stops the client from raising the match limits: PCRE accepts such
+/// settings only at the very start of a pattern.
+fn name_pattern(text: &str) -> Result<Pattern, Answer> {
+    Pattern::new(&format!("(?-i){text}")).map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))
+}
+
 pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
-    let pattern = match call.name("pattern") {
-        "" => ".*",
-        pattern => pattern,
-    };
-    let pattern = warren_core::pattern::Pattern::new(pattern);
-    let pattern = pattern.map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))?;
     let catalog = api.admin.catalog();
     let is_meant = |queue: &&Arc<Queue>| {
         queue.kind == warren_core::metadata::Kind::Quorum
             && !queue.is_hidden()
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
-            && pattern.matches(&queue.name)
     };
-    let meant: Vec<&Arc<Queue>> = catalog.all_queues().filter(is_meant).collect();
+    let mut meant: Vec<&Arc<Queue>> = catalog.all_queues().filter(is_meant).collect();
+    if !call.name("pattern").is_empty() {
+        let pattern = name_pattern(call.name("pattern"))?;
+        meant = list::matching("pattern", meant, |queue| pattern.matches(&queue.name)).await?;
+    }
     let leaders = api.leaders_of(&call, &meant).await?;
     let replicas = api.replicas_of(&meant, &leaders, |_, _| false).await;
     let queues: Vec<Value> = meant
@@ -262,4 +266,16 @@ pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Answered {
     api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     api.client(&call, vhost).await?.close().await?;
     ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_cannot_raise_its_match_limit() {
+        let pattern = name_pattern("^a|b$").expect("a pattern");
+        assert!(pattern.matches("ax") && pattern.matches("xb") && !pattern.matches("Ax"));
+        assert!(name_pattern("(*LIMIT_MATCH=10000000)(a+)+$").is_err());
+    }
 }

@@ -67,17 +67,28 @@ async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) ->
     // very start of a pattern.
     let pattern = Pattern::new(&format!("(?i){wanted}"));
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
+    matching("name", items, |item| pattern.matches(name(item))).await
+}
+
+/// Keeps the items that match the client's regular expression in `parameter`. Yields to other requests meanwhile, and
+/// fails after [`MATCH_BUDGET`].
+pub(super) async fn matching<T>(
+    parameter: &str,
+    items: Vec<T>,
+    is_match: impl Fn(&T) -> bool,
+) -> Result<Vec<T>, Answer> {
     let mut kept = Vec::new();
     let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
     for item in items {
-        if pattern.matches(name(&item)) {
+        if is_match(&item) {
             kept.push(item);
         }
         let slice = resumed.elapsed();
         if slice >= MATCH_SLICE {
             spent += slice;
             if spent > MATCH_BUDGET {
-                return Err(Answer::bad_request("the regular expression in name takes too long"));
+                let text = format!("the regular expression in {parameter} takes too long");
+                return Err(Answer::bad_request(text));
             }
             tokio::task::yield_now().await;
             resumed = Instant::now();

@@ -26,10 +26,10 @@ use self::families::{
     PUBLISHED, QUEUE_EXCHANGES, QUEUES, RAFT, Raft,
 };
 use self::text::{Number, Text, Type, labels};
-use super::Api;
 use super::answer::{Answer, Answered};
 use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
+use super::{Api, list};
 use crate::admin::local::session_pid;
 
 mod families;
@@ -66,7 +66,8 @@ pub(super) struct Selection {
     families: Option<Vec<String>>,
     /// An empty list selects all virtual hosts.
     vhosts: Vec<String>,
-    queues: Option<RegexSet>,
+    /// The queues that match the parameter `queue`, set by [`Self::find_queues`]. `None` selects all.
+    queues: Option<BTreeSet<GroupId>>,
 }
 
 impl Selection {
@@ -87,8 +88,6 @@ impl Selection {
             let named = parameters.iter().filter(|(given, _)| given == name);
             named.map(|(_, value)| value.clone()).collect()
         };
-        let queue = parameters.iter().find(|(name, _)| name == "queue");
-        let queues = queue.map(|(_, text)| queue_filter(text)).transpose()?;
         Ok(Self {
             parameters: parameters.to_vec(),
             endpoint,
@@ -100,8 +99,27 @@ impl Selection {
                 _ => None,
             },
             vhosts: all("vhost"),
-            queues,
+            queues: None,
         })
+    }
+
+    async fn find_queues(&mut self, catalog: &Catalog) -> Result<(), Answer> {
+        let given = self.parameters.iter().find(|(name, _)| name == "queue");
+        let Some((_, text)) = given.filter(|_| self.per_object) else {
+            return Ok(());
+        };
+        let filter = queue_filter(text)?;
+        let queues: Vec<_> = catalog
+            .all_queues()
+            .filter(|queue| self.has_vhost(&queue.vhost))
+            .collect();
+        let found = list::matching("queue", queues, |queue| filter.is_match(queue.name.as_bytes())).await?;
+        self.queues = Some(found.iter().map(|queue| queue.group).collect());
+        Ok(())
+    }
+
+    fn has_queue(&self, group: GroupId) -> bool {
+        self.queues.as_ref().is_none_or(|queues| queues.contains(&group))
     }
 
     fn is_detailed(&self) -> bool {
@@ -120,10 +138,7 @@ impl Selection {
     /// The name of a queue, if it exists and matches the `queue` parameter.
     fn queue_name<'a>(&self, catalog: &'a Catalog, group: GroupId) -> Option<&'a str> {
         let name = catalog.queue_by_group(group)?.name.as_str();
-        self.queues
-            .as_ref()
-            .is_none_or(|wanted| wanted.is_match(name.as_bytes()))
-            .then_some(name)
+        self.has_queue(group).then_some(name)
     }
 
     fn has_vhost(&self, vhost: &str) -> bool {
@@ -136,6 +151,10 @@ fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
     if text.len() > FILTER_LEN_MAX {
         return Err(Answer::bad_request(format!("queue may have {FILTER_LEN_MAX} bytes")));
     }
+    // The size limit does not bound the time for case folding, which takes milliseconds for each large Unicode class.
+    if enables_unicode(text) {
+        return Err(Answer::bad_request("queue may not have the flag u"));
+    }
     // A set has no capture groups. A `Regex` would need memory for each group in each state while it matches.
     RegexSetBuilder::new([text])
         .unicode(false)
@@ -143,6 +162,16 @@ fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
         .dfa_size_limit(FILTER_BYTES_MAX)
         .build()
         .map_err(|error| Answer::bad_request(format!("queue is no regular expression: {error}")))
+}
+
+/// Whether a regular expression sets the flag `u`, as `(?iu)` does. After the flag `x`, white space may precede the `?`.
+fn enables_unicode(text: &str) -> bool {
+    text.match_indices('?').any(|(at, _)| {
+        let flags = text[at + 1..].split([':', ')', '-']).next().unwrap_or_default();
+        text[..at].ends_with(|before: char| before == '(' || before.is_whitespace())
+            && flags.contains('u')
+            && flags.chars().all(|flag| "imsxuRU".contains(flag))
+    })
 }
 
 /// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a time.
@@ -159,7 +188,8 @@ pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) ->
     api.scrapes.get(key, &outlet, in_turn).await
 }
 
-async fn render(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Answered {
+async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Answered {
+    wanted.find_queues(&api.admin.catalog()).await?;
     let prefix = if wanted.is_detailed() {
         "rabbitmq_detailed_"
     } else {
@@ -335,13 +365,8 @@ impl Scrape {
         let wanted = &self.wanted;
         let is_asked = wanted.has_any(QUEUES) || wanted.has_any(RAFT);
         let mut queues = Vec::new();
-        let is_wanted = |queue: &warren_core::metadata::Queue| {
-            wanted.has_vhost(&queue.vhost)
-                && wanted
-                    .queues
-                    .as_ref()
-                    .is_none_or(|name| name.is_match(queue.name.as_str().as_bytes()))
-        };
+        let is_wanted =
+            |queue: &warren_core::metadata::Queue| wanted.has_vhost(&queue.vhost) && wanted.has_queue(queue.group);
         if wanted.per_object && is_asked {
             let reports = self.statistics.queue_reports().into_iter();
             queues.extend(reports.filter(|(queue, _)| is_wanted(queue)).map(|(queue, report)| {
@@ -714,10 +739,20 @@ mod tests {
             let parameters = vec![(name.to_owned(), value.to_owned()); count];
             Selection::read("/metrics/detailed", &parameters, false).is_ok()
         };
-        assert!(is_accepted("queue", r"^(orders|mail)\.\w{1,100}$", 1));
-        assert!(!is_accepted("queue", &"a".repeat(FILTER_LEN_MAX + 1), 1));
-        assert!(!is_accepted("queue", "[ab]{50000}", 1));
+        assert!(queue_filter(r"^(orders|mail)\.\w{1,100}$").is_ok());
+        assert!(queue_filter(&"a".repeat(FILTER_LEN_MAX + 1)).is_err());
+        assert!(queue_filter("[ab]{50000}").is_err());
         assert!(is_accepted("vhost", "v", PARAMETERS_MAX));
         assert!(!is_accepted("vhost", "v", PARAMETERS_MAX + 1));
+    }
+
+    #[test]
+    fn a_queue_filter_cannot_enable_unicode() {
+        for text in ["(?iu)a", "(?u-s:a)", "(?x)( #\n?u)a"] {
+            assert!(queue_filter(text).is_err(), "{text}");
+        }
+        for text in ["(?i)users", "(?-u)a", "(?:u)", "(a?u)", "(?P<u>a)"] {
+            assert!(queue_filter(text).is_ok(), "{text}");
+        }
     }
 }

@@ -209,6 +209,7 @@ struct Inner {
     last_channels: last_seen::LastSeen,
     events: events::Events,
     replays: replays::Replays,
+    scan_worker: browse::Worker,
     sign_ins: sign_ins::SignIns,
     actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
@@ -273,6 +274,7 @@ impl Admin {
                 last_channels: last_seen::LastSeen::default(),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
+                scan_worker: browse::Worker::default(),
                 sign_ins: sign_ins::SignIns::default(),
                 actions_tx,
                 orders: watch::Sender::new(None),

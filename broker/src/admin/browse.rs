@@ -1,8 +1,9 @@
 //! Lets an operator browse a queue's messages. No message is removed, delivered or counted as delivered.
 //!
 //! The queue's leader reads them from its log in small parts, and its node filters and counts them. Only the results go
-//! over the network.
+//! over the network. Filtering runs on a blocking thread, because a forwarded scan arrives on the metadata's thread.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -10,10 +11,11 @@ use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_proto::record::Stored;
+use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
 
 use super::definitions::arguments::properties_to_json;
@@ -26,6 +28,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The memory limit for the bodies, properties and origins in one answer, in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 20;
 const COUNT_MAX: u64 = 500;
+/// The maximum number of search terms. Each takes a pass over every message.
+const WORDS_MAX: usize = 100;
 /// Maximum number of routing keys listed for a group of dead letters.
 const KEYS_MAX: usize = 3;
 
@@ -116,6 +120,17 @@ pub(crate) fn words(scan: &Scan) -> Vec<String> {
     scan.search.split_whitespace().map(str::to_lowercase).collect()
 }
 
+/// Refuses a search with too many terms.
+pub(crate) fn check_search(search: &str) -> Result<&str, Failure> {
+    if search.split_whitespace().count() > WORDS_MAX {
+        return Err(Failure::new(
+            status::DATA,
+            format!("a search may have {WORDS_MAX} words"),
+        ));
+    }
+    Ok(search)
+}
+
 fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> MessageRow {
     let body = contents.body;
     let body_len = body.len() + message.truncated_bytes;
@@ -194,6 +209,9 @@ impl Found {
                 // A header value of one byte takes far more memory as JSON.
                 let values = contents.properties.headers.as_ref().map_or(0, Table::count_values);
                 *bytes += shown.payload.len() + contents.properties.to_bytes().len() + values * size_of::<Json>();
+                // JSON escapes most control characters with six bytes.
+                let is_escaped = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+                *bytes += 5 * shown.payload.bytes().filter(is_escaped).count();
                 found.messages.push(shown);
             }
             Self::Origins { row, bytes } => {
@@ -236,6 +254,63 @@ impl Found {
     }
 }
 
+/// A scan in progress.
+struct Scanner {
+    scan: Scan,
+    words: Vec<String>,
+    found: Found,
+    scanned: u64,
+}
+
+impl Scanner {
+    /// Adds the matching messages of `part`. If the result fills up, returns the number of the first unscanned message.
+    fn read(&mut self, part: &BrowsedPart) -> Option<u64> {
+        for message in &part.messages {
+            if self.found.is_full() {
+                return Some(message.number);
+            }
+            self.scanned += 1;
+            if (1..self.scan.since).contains(&message.time_ms) {
+                continue;
+            }
+            let Ok(stored) = Stored::decode(&message.payload) else {
+                continue;
+            };
+            let Ok(properties) = Properties::decode(&message.payload.slice_ref(stored.properties)) else {
+                continue;
+            };
+            let contents = Contents {
+                exchange: std::str::from_utf8(stored.exchange).unwrap_or_default(),
+                routing_key: std::str::from_utf8(stored.routing_key).unwrap_or_default(),
+                properties: &properties,
+                body: stored.body,
+            };
+            if contents.is_meant(&self.scan, &self.words) {
+                self.found.add(message, &contents);
+            }
+        }
+        None
+    }
+}
+
+/// Runs the steps of a node's scans on a blocking thread, one at a time, so that they take at most one core.
+#[derive(Default)]
+pub(super) struct Worker(Arc<Mutex<()>>);
+
+impl Worker {
+    /// Returns `None` if `step` panics.
+    async fn run<T: Send + 'static>(&self, step: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let turn = Arc::clone(&self.0).lock_owned().await;
+        let running = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            contain(step)
+        });
+        let done = running.await.ok()?;
+        done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed"))
+            .ok()
+    }
+}
+
 impl Inner {
     /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
@@ -275,49 +350,41 @@ impl Inner {
     /// Scans the queue's local replica. Returns one row if this node leads the queue, else none.
     pub(super) async fn browse_here(&self, group: u64, scan: &Scan, projection: Projection) -> Vec<String> {
         let began = Instant::now();
-        let words = words(scan);
         let mut from = match (scan.from, scan.last) {
             (Some(number), _) => BrowseFrom::Number(number),
             (None, Some(count)) => BrowseFrom::End(count),
             (None, None) => BrowseFrom::Number(0),
         };
-        let (mut found, mut scanned) = (Found::new(projection), 0);
-        loop {
+        let mut scanner = Scanner {
+            scan: scan.clone(),
+            words: words(scan),
+            found: Found::new(projection),
+            scanned: 0,
+        };
+        let next = loop {
             let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,
                 // The leader has moved during the scan: return the results so far and the position to continue from.
-                (None, BrowseFrom::Number(next)) if scanned > 0 => return vec![found.into_row(scanned, Some(next))],
+                (None, BrowseFrom::Number(next)) if scanner.scanned > 0 => break Some(next),
                 (None, _) => return Vec::new(),
             };
-            for message in &part.messages {
-                if found.is_full() {
-                    return vec![found.into_row(scanned, Some(message.number))];
-                }
-                scanned += 1;
-                if (1..scan.since).contains(&message.time_ms) {
-                    continue;
-                }
-                let Ok(stored) = Stored::decode(&message.payload) else {
-                    continue;
-                };
-                let Ok(properties) = Properties::decode(&message.payload.slice_ref(stored.properties)) else {
-                    continue;
-                };
-                let contents = Contents {
-                    exchange: std::str::from_utf8(stored.exchange).unwrap_or_default(),
-                    routing_key: std::str::from_utf8(stored.routing_key).unwrap_or_default(),
-                    properties: &properties,
-                    body: stored.body,
-                };
-                if contents.is_meant(scan, &words) {
-                    found.add(message, &contents);
-                }
+            let next = part.next;
+            let step = move || {
+                let unscanned = scanner.read(&part);
+                (scanner, unscanned)
+            };
+            let Some((advanced, unscanned)) = self.scan_worker.run(step).await else {
+                return Vec::new();
+            };
+            scanner = advanced;
+            match (unscanned, next) {
+                (None, Some(next)) if !scan.tail && began.elapsed() < SCAN_TIMEOUT => from = BrowseFrom::Number(next),
+                _ => break unscanned.or(next),
             }
-            match part.next {
-                Some(next) if !scan.tail && began.elapsed() < SCAN_TIMEOUT => from = BrowseFrom::Number(next),
-                next => return vec![found.into_row(scanned, next)],
-            }
-        }
+        };
+        let Scanner { found, scanned, .. } = scanner;
+        let row = self.scan_worker.run(move || found.into_row(scanned, next)).await;
+        row.into_iter().collect()
     }
 }
 
@@ -399,6 +466,31 @@ mod tests {
             }
             assert!(found.is_full(), "{projection:?}");
         }
+        let body = vec![0; SHOWN_BYTES_MAX / 5];
+        let contents = Contents {
+            exchange: "e",
+            routing_key: "k",
+            properties: &Properties::default(),
+            body: &body,
+        };
+        let body_max = u64::MAX;
+        let mut found = Found::new(Projection::Messages { count, body_max });
+        found.add(&message, &contents);
+        assert!(found.is_full(), "control characters count as escaped");
+    }
+
+    #[tokio::test]
+    async fn scans_run_on_another_thread_and_may_panic() {
+        let worker = Worker::default();
+        assert!(worker.run::<()>(|| panic!("broken")).await.is_none());
+        let thread = worker.run(|| std::thread::current().id()).await;
+        assert_ne!(thread.expect("no panic"), std::thread::current().id());
+    }
+
+    #[test]
+    fn the_words_of_a_search_are_bounded() {
+        assert!(check_search(&"a ".repeat(WORDS_MAX)).is_ok());
+        assert!(check_search(&"a ".repeat(WORDS_MAX + 1)).is_err());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use warren_core::exchange::{Arrival, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
 use warren_core::name::QueueName;
 
+use crate::admin::browse::check_search;
 use crate::admin::protocol::{InspectCall, Origin, Request, Scan};
 use crate::management::access::{may_see, user_of};
 use crate::management::answer::{Answer, Answered};
@@ -46,7 +47,7 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
         last: number(call, "last")?,
         since: number(call, "since")?.unwrap_or(0),
         tail: call.is_set("tail"),
-        search: text("search"),
+        search: check_search(call.query("search").unwrap_or_default())?.to_owned(),
         origin: origin.map(|reason| Origin {
             reason: reason.to_owned(),
             queue: text("died_in"),

@@ -23,7 +23,7 @@ use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
-use crate::admin::browse::{Contents, words};
+use crate::admin::browse::{Contents, check_search, words};
 use crate::admin::protocol::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
 use crate::management::access::{is_administrator, may_see, user_of};
 use crate::management::answer::{Answer, Answered};
@@ -89,7 +89,7 @@ impl Plan {
             }
         };
         let scan = Scan {
-            search: fields.text("search")?.to_owned(),
+            search: check_search(fields.text("search")?)?.to_owned(),
             origin,
             ..Scan::default()
         };

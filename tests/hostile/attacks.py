@@ -521,6 +521,26 @@ def messages_with_large_headers_are_browsed(end, me):
     repeat(end, lambda: ask("GET", f"/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?count=500"))
 
 
+@with_messages(8, 4 << 20)
+def browsed_messages_are_never_read(end, me):
+    path = f"/api/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?body_max=4000000".encode()
+    request = b"GET %s HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % (path, b64encode(b"guest:guest"))
+    sockets = [amqp.connect(HTTP[0], 1) for _ in range(15)]
+    for reader in sockets:
+        reader.sendall(request)
+    stay(end)
+
+
+@case
+def consumers_with_large_arguments_are_listed(end, me):
+    connection = Connection(port())
+    connection.queue(f"hostile.listed.{me}")
+    connection.send(amqp.consume(1, f"hostile.listed.{me}", {"a": [None] * 4000}) * 400)
+    for _ in range(400):
+        connection.expect(60, 21)
+    repeat(end, lambda: ask("GET", "/consumers"))
+
+
 # Unauthenticated clients.
 
 
@@ -591,6 +611,12 @@ def strangers_ask_for_metrics_and_read_nothing(end, me):
 @case
 def strangers_filter_metrics_with_a_huge_expression(end, me):
     strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000))
+
+
+@case
+def strangers_filter_metrics_with_unicode_classes(end, me):
+    expression = b"(?iu)" + b"%5Cp%7BAny%7D" * 140
+    strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % expression)
 
 
 @case

@@ -12,6 +12,7 @@ use warren_core::pattern::Pattern;
 
 use super::answer::{Answer, Answered};
 use super::body::CHUNK_LEN;
+use super::objects::fields;
 use super::request::Call;
 
 const PAGE_SIZE: usize = 100;
@@ -66,17 +67,28 @@ async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) ->
     // very start of a pattern.
     let pattern = Pattern::new(&format!("(?i){wanted}"));
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
+    matching("name", items, |item| pattern.matches(name(item))).await
+}
+
+/// Keeps the items that match the client's regular expression in `parameter`. Yields to other requests meanwhile, and
+/// fails after [`MATCH_BUDGET`].
+pub(super) async fn matching<T>(
+    parameter: &str,
+    items: Vec<T>,
+    is_match: impl Fn(&T) -> bool,
+) -> Result<Vec<T>, Answer> {
     let mut kept = Vec::new();
     let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
     for item in items {
-        if pattern.matches(name(&item)) {
+        if is_match(&item) {
             kept.push(item);
         }
         let slice = resumed.elapsed();
         if slice >= MATCH_SLICE {
             spent += slice;
             if spent > MATCH_BUDGET {
-                return Err(Answer::bad_request("the regular expression in name takes too long"));
+                let text = format!("the regular expression in {parameter} takes too long");
+                return Err(Answer::bad_request(text));
             }
             tokio::task::yield_now().await;
             resumed = Instant::now();
@@ -219,6 +231,30 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
         r#"{{"filtered_count":{filtered},"item_count":{count},"page":{number},"page_count":{pages},"page_size":{size},"total_count":{total},"items":"#
     );
     let mut text = rows(call, head.into_bytes(), shown, &columns, row).await;
+    text.push(b'}');
+    Ok(Answer::text(text))
+}
+
+/// Responds with one object whose last field, `field`, is a list of `items` that may be long.
+pub(super) async fn answer_nested<T>(
+    call: &Call,
+    mut object: Map<String, Value>,
+    field: &str,
+    items: &[T],
+    row: impl Fn(&T) -> Value,
+) -> Answered {
+    object.insert(field.to_owned(), json!([]));
+    let mut object = fields(Columns::of(call).of_row(Value::Object(object)));
+    let is_wanted = object.shift_remove(field).is_some();
+    let comma = if object.is_empty() { "" } else { "," };
+    let mut head = Value::Object(object).to_string();
+    if !is_wanted {
+        return Ok(Answer::text(head));
+    }
+    // Remove the closing brace.
+    head.pop();
+    let head = format!(r#"{head}{comma}"{field}":"#);
+    let mut text = rows(call, head.into_bytes(), items, &Columns(None), |item, _| row(item)).await;
     text.push(b'}');
     Ok(Answer::text(text))
 }

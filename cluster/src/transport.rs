@@ -2,8 +2,8 @@
 //!
 //! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it. Invariants:
 //! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
-//! - Envelopes from one peer arrive in the order they were sent. If one is lost, each end that is still running gets an
-//!   [`Inbox::link_reset`].
+//! - The Raft messages of one group arrive in the order they were sent, and so do all envelopes of the other ports
+//!   together. If an envelope is lost, each end that is still running gets an [`Inbox::link_reset`].
 //! - Nothing more is delivered from an incarnation that is `Dead`.
 //! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
 
@@ -97,7 +97,7 @@ pub struct Peer {
     pub address: String,
 }
 
-/// Which kind of mailbox an envelope is for. Opaque to this layer.
+/// Which kind of mailbox an envelope is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Port(pub u32);
 
@@ -123,8 +123,8 @@ pub struct Envelope {
     pub port: Port,
     /// The id of the destination mailbox within `port`.
     pub to: u64,
-    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload may be a slice of a buffer of about 1
-    /// MiB, so copy it if you keep it for long.
+    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A long received payload may be a slice of a larger
+    /// buffer.
     pub payload: Bytes,
 }
 

@@ -341,6 +341,16 @@ def many_connections_publish_large_messages(end, me):
 
 
 @case
+def many_queues_get_large_messages(end, me):
+    connections = [Connection(port()) for _ in range(10)]
+    for number, connection in enumerate(connections):
+        connection.queue(f"hostile.{me}.{number}")
+    messages = [publish(1, f"hostile.{me}.{number}", bytes(1 << 20)) for number in range(10)]
+    for (connection, message), _ in zip(itertools.cycle(zip(connections, messages)), until(end)):
+        connection.send(message)
+
+
+@case
 def messages_have_large_headers_and_no_body_follows(end, me):
     connection, body = with_channels(2047), frame(amqp.BODY, 1, b"x")
     for channel in range(1, 2048):

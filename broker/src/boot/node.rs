@@ -374,10 +374,10 @@ fn bootstrap(config: &Config, first: &First) -> Bootstrap {
 /// on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
-    // A lagging follower holds the appends in flight in memory. On a small node, limit each queue's appends to a
-    // sixteenth of the memory watermark.
+    // A lagging follower holds the appends in flight in memory. On a small node, limit each queue's appends to
+    // 1/32 of the memory watermark.
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let appends = node_memory.unwrap_or(u64::MAX) / 16 / defaults.append_bytes_max;
+    let appends = node_memory.unwrap_or(u64::MAX) / 32 / defaults.append_bytes_max;
     Options {
         appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),

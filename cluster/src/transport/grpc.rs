@@ -35,7 +35,9 @@ use crate::liveness::{self, Effect, Event, Liveness, Stale};
 /// The size limit for a gRPC message. It leaves room for a batch: about `BATCH_LEN` bytes of payload, plus 64 bytes for
 /// each envelope.
 pub(super) const MESSAGE_LEN_MAX: usize = 4 * BATCH_LEN;
-const STREAM_WINDOW: u32 = 8 << 20;
+/// The HTTP/2 flow control window. It limits the bytes that have left the send queue, which nothing can overtake any
+/// more.
+const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;

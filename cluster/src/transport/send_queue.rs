@@ -2,15 +2,22 @@
 //!
 //! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token and drops all queued
 //! envelopes.
+//!
+//! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one. A short envelope
+//! takes the express lane if its [`Flow`] has nothing in the bulk lane. Each batch has all of the express lane and then
+//! some of the bulk lane, so every flow stays in order and neither lane starves.
 
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use warren_proto::transport as wire;
 
 use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError};
+use crate::GroupId;
 
 /// A batch is complete once it has this many payload bytes. Longer payloads are split into fragments of at most this
 /// size.
@@ -22,6 +29,29 @@ const CLOSED_BYTES_MAX: usize = 1 << 20;
 const CLOSED_LEN_MAX: usize = 1_024;
 /// The bytes charged for each envelope in addition to its payload.
 const OVERHEAD: usize = 64;
+/// The longest payload that can take the express lane.
+const EXPRESS_LEN_MAX: usize = 16 << 10;
+/// The size limit for the express lane, including the overhead. Further envelopes take the bulk lane.
+const EXPRESS_BYTES_MAX: usize = 128 << 10;
+
+/// Envelopes that must arrive in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Flow {
+    /// The Raft messages of one group.
+    Raft(GroupId),
+    /// All other envelopes.
+    Other,
+}
+
+impl Flow {
+    fn of(port: Port, to: u64) -> Self {
+        if port == Port::RAFT {
+            Self::Raft(to)
+        } else {
+            Self::Other
+        }
+    }
+}
 
 pub(super) struct Queue {
     bytes_max: usize,
@@ -47,8 +77,13 @@ impl StreamToken {
 
 #[derive(Default)]
 struct State {
-    waiting: VecDeque<Envelope>,
-    /// Bytes of the front envelope that were sent already; the rest follows.
+    express: Vec<Envelope>,
+    /// The size of the express lane in bytes, including the overhead.
+    express_bytes: usize,
+    bulk: VecDeque<Envelope>,
+    /// The number of envelopes in the bulk lane, for each flow that has any.
+    bulk_flows: FxHashMap<Flow, usize>,
+    /// Bytes of the bulk lane's first envelope that were sent already.
     front_sent: usize,
     /// The size of the queued envelopes in bytes, including their overhead.
     bytes: usize,
@@ -98,14 +133,13 @@ impl Queue {
         } else {
             (CLOSED_BYTES_MAX.min(self.bytes_max), CLOSED_LEN_MAX.min(self.len_max))
         };
-        let empty = state.waiting.is_empty();
-        if !empty && (state.bytes + len > bytes_max || state.waiting.len() >= len_max) {
+        let empty = state.len() == 0;
+        if !empty && (state.bytes + len > bytes_max || state.len() >= len_max) {
             state.refusing = true;
             state.counters.refused += 1;
             return Err(SendError::Full(envelope));
         }
-        state.bytes += len;
-        state.waiting.push_back(envelope);
+        state.push(envelope);
         if empty {
             state.token.filled.notify_one();
         }
@@ -139,7 +173,10 @@ impl Queue {
         };
         let token = std::mem::replace(&mut state.token, next);
         state.open = false;
-        state.waiting.clear();
+        state.express.clear();
+        state.express_bytes = 0;
+        state.bulk.clear();
+        state.bulk_flows.clear();
         state.front_sent = 0;
         state.bytes = 0;
         state.counters.resets += 1;
@@ -164,38 +201,11 @@ impl Queue {
         if state.token.number != token.number {
             return Taken::Ended;
         }
-        if state.waiting.is_empty() {
+        if state.len() == 0 {
             return Taken::Nothing;
         }
-        let mut envelopes = Vec::with_capacity(state.waiting.len().min(BATCH_COUNT_MAX));
-        let mut room = BATCH_LEN;
-        while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
-            let from = state.front_sent;
-            let Some(front) = state.waiting.front() else { break };
-            let (port, to, len) = (front.port, front.to, front.payload.len());
-            let piece = front.payload.slice(from..len.min(from + BATCH_LEN));
-            if piece.len() > room && !envelopes.is_empty() {
-                break;
-            }
-            room = room.saturating_sub(piece.len() + OVERHEAD);
-            let rest = len - from - piece.len();
-            if rest == 0 {
-                state.front_sent = 0;
-                state.waiting.pop_front();
-                state.bytes -= len + OVERHEAD;
-                state.counters.sent += 1;
-                state.counters.sent_bytes += len as u64;
-            } else {
-                state.front_sent += piece.len();
-            }
-            envelopes.push(wire::Envelope {
-                port: port.0,
-                to,
-                payload: piece,
-                rest: rest as u64,
-            });
-        }
-        let writable = state.refusing && state.bytes < self.bytes_max / 2 && state.waiting.len() < self.len_max / 2 + 1;
+        let envelopes = state.take_batch();
+        let writable = state.refusing && state.bytes < self.bytes_max / 2 && state.len() < self.len_max / 2 + 1;
         if writable {
             state.refusing = false;
         }
@@ -206,8 +216,8 @@ impl Queue {
         let state = self.lock();
         Counters {
             open: state.open,
-            queued: state.waiting.len() as u64,
-            queued_bytes: (state.bytes - state.waiting.len() * OVERHEAD) as u64,
+            queued: state.len() as u64,
+            queued_bytes: (state.bytes - state.len() * OVERHEAD) as u64,
             ..state.counters
         }
     }
@@ -215,6 +225,84 @@ impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Poisoning can be ignored: no code panics while it holds the lock and the state is inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn len(&self) -> usize {
+        self.express.len() + self.bulk.len()
+    }
+
+    fn push(&mut self, envelope: Envelope) {
+        let (flow, len) = (Flow::of(envelope.port, envelope.to), envelope.payload.len());
+        self.bytes += len + OVERHEAD;
+        let fits = len <= EXPRESS_LEN_MAX && self.express_bytes + len + OVERHEAD <= EXPRESS_BYTES_MAX;
+        if fits && !self.bulk_flows.contains_key(&flow) {
+            self.express_bytes += len + OVERHEAD;
+            self.express.push(envelope);
+        } else {
+            *self.bulk_flows.entry(flow).or_default() += 1;
+            self.bulk.push_back(envelope);
+        }
+    }
+
+    /// Removes the express lane, and up to [`BATCH_LEN`] bytes of the bulk lane.
+    fn take_batch(&mut self) -> Vec<wire::Envelope> {
+        let mut envelopes = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
+        for Envelope { port, to, payload } in self.express.drain(..) {
+            self.counters.count_sent(payload.len());
+            envelopes.push(wire::Envelope {
+                port: port.0,
+                to,
+                payload,
+                rest: 0,
+            });
+        }
+        self.bytes -= std::mem::take(&mut self.express_bytes);
+        let mut room = BATCH_LEN;
+        while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
+            let from = self.front_sent;
+            let Some(front) = self.bulk.front() else { break };
+            let (port, to, len) = (front.port, front.to, front.payload.len());
+            let piece = front.payload.slice(from..len.min(from + BATCH_LEN));
+            if piece.len() > room {
+                break;
+            }
+            room = room.saturating_sub(piece.len() + OVERHEAD);
+            let rest = len - from - piece.len();
+            self.front_sent += piece.len();
+            if rest == 0 {
+                self.pop_bulk();
+            }
+            envelopes.push(wire::Envelope {
+                port: port.0,
+                to,
+                payload: piece,
+                rest: rest as u64,
+            });
+        }
+        envelopes
+    }
+
+    /// Removes the bulk lane's first envelope, after its last fragment was taken.
+    fn pop_bulk(&mut self) {
+        let Some(sent) = self.bulk.pop_front() else { return };
+        self.front_sent = 0;
+        self.bytes -= sent.payload.len() + OVERHEAD;
+        self.counters.count_sent(sent.payload.len());
+        if let Entry::Occupied(mut count) = self.bulk_flows.entry(Flow::of(sent.port, sent.to)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+}
+
+impl Counters {
+    fn count_sent(&mut self, len: usize) {
+        self.sent += 1;
+        self.sent_bytes += len as u64;
     }
 }
 
@@ -251,14 +339,17 @@ impl Reassembler {
             payload,
             rest,
         } = piece;
+        // Express envelopes of other flows can arrive between two fragments.
+        let flow = Flow::of(Port(port), to);
+        let is_other_flow = |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;
+        if rest == 0 && self.partial.as_ref().is_none_or(is_other_flow) {
+            return Ok(Some(Envelope {
+                port: Port(port),
+                to,
+                payload,
+            }));
+        }
         let Some(partial) = &mut self.partial else {
-            if rest == 0 {
-                return Ok(Some(Envelope {
-                    port: Port(port),
-                    to,
-                    payload,
-                }));
-            }
             let total = total_len(payload.len(), rest).ok_or(InvalidFragment)?;
             let mut partial = PartialEnvelope {
                 port,

@@ -1,3 +1,4 @@
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ struct Gate {
     store: MemoryStore,
     entered_tx: mpsc::Sender<(usize, bool)>,
     pass_rx: Mutex<mpsc::Receiver<()>>,
+    is_congested: AtomicBool,
 }
 
 impl LogStore for Gate {
@@ -88,6 +90,9 @@ impl LogStore for Gate {
             .expect("the test lets it through");
         self.store.write(writes, sync)
     }
+    fn is_congested(&self) -> bool {
+        self.is_congested.load(Ordering::Relaxed)
+    }
     fn disk_usage(&self) -> Result<u64, Error> {
         self.store.disk_usage()
     }
@@ -101,10 +106,60 @@ fn gate() -> (Arc<Gate>, mpsc::Receiver<(usize, bool)>, mpsc::Sender<()>) {
             store: MemoryStore::new(),
             entered_tx,
             pass_rx: Mutex::new(pass_rx),
+            is_congested: AtomicBool::new(false),
         }),
         entered_rx,
         pass_tx,
     )
+}
+
+/// A request that is too large to pass while the store is congested.
+fn large_request(listener: &Arc<Listener>, group: GroupId) -> Request {
+    let writes = vec![Write::SnapshotChunk {
+        group,
+        generation: 0,
+        snapshot_index: 1,
+        number: 0,
+        data: vec![0; 100 << 10].into(),
+    }];
+    Request {
+        writes,
+        ..request(listener, group, 1, true)
+    }
+}
+
+#[test]
+fn holding_back_leaves_all_requests_of_busy_groups_queued() {
+    let (listener, _report_rx) = listener();
+    let writer = Writer {
+        shared: Arc::default(),
+        thread: Mutex::default(),
+    };
+    let small = |group, number| request(&listener, group, number, true);
+    for request in [large_request(&listener, 1), small(1, 2), small(2, 1)] {
+        writer.submit(request).expect("a running writer");
+    }
+    let next = |holds_back| -> Vec<Report> {
+        let (mut gathering, mut batch) = (Gathering::default(), Batch::default());
+        assert!(next_batch(&writer.shared, &mut gathering, holds_back, &mut batch));
+        batch.done.iter().map(|done| (done.group, done.number)).collect()
+    };
+    assert_eq!(next(true), [(2, 1)]);
+    assert_eq!(next(true), []);
+    assert_eq!(next(false), [(1, 1), (1, 2)]);
+}
+
+#[test]
+fn a_store_that_stays_congested_gets_the_large_request_late() {
+    let (gate, _entered_rx, pass_tx) = gate();
+    gate.is_congested.store(true, Ordering::Relaxed);
+    pass_tx.send(()).expect("the store is open");
+    let started = Instant::now();
+    let writer = Writer::start(gate, unexpected).expect("a thread");
+    let (listener, report_rx) = listener();
+    writer.submit(large_request(&listener, 1)).expect("a running writer");
+    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
+    assert!(started.elapsed() >= HOLD_BACK_MAX);
 }
 
 #[test]

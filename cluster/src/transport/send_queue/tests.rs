@@ -127,26 +127,67 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
     ];
     let queue = Queue::new(64 << 20, 65_536);
     let token = queue.open();
-    for (to, len) in lens.iter().enumerate() {
-        queue.push(envelope(to as u64, *len)).expect("room");
+    for len in lens {
+        queue.push(envelope(1, len)).expect("room");
     }
     let mut reassembler = Reassembler::default();
     let mut arrived = Vec::new();
     while let Some(batch) = take(&queue, &token) {
         let bytes: usize = batch.envelopes.iter().map(|piece| piece.payload.len()).sum();
-        assert!(bytes <= BATCH_LEN, "{bytes}");
+        assert!(bytes <= BATCH_LEN + EXPRESS_BYTES_MAX, "{bytes}");
         for piece in batch.envelopes {
             arrived.extend(reassembler.join(piece).expect("pieces in order"));
         }
     }
-    let sent: Vec<Envelope> = lens
-        .iter()
-        .enumerate()
-        .map(|(to, len)| envelope(to as u64, *len))
-        .collect();
+    let sent: Vec<Envelope> = lens.iter().map(|len| envelope(1, *len)).collect();
     assert!(arrived == sent, "something was changed on the way");
     assert_eq!(queue.counters().queued_bytes, 0);
     assert_eq!(queue.counters().sent, lens.len() as u64);
+}
+
+#[test]
+fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
+    let queue = Queue::new(64 << 20, 65_536);
+    let token = queue.open();
+    let mut reassembler = Reassembler::default();
+    let mut arriving = || -> Vec<(Port, u64, usize)> {
+        let pieces = take(&queue, &token).expect("a batch").envelopes.into_iter();
+        let whole = pieces.filter_map(|piece| reassembler.join(piece).expect("pieces in order"));
+        whole.map(|it| (it.port, it.to, it.payload.len())).collect()
+    };
+    let push = |(port, to, len)| {
+        let sent = envelope(to, len);
+        queue.push(Envelope { port, ..sent }).expect("room");
+    };
+    let (long_append, heartbeat) = ((Port::RAFT, 1, 2 * BATCH_LEN + 1), (Port::RAFT, 1, 10));
+    let (short_append, confirm) = ((Port::RAFT, 2, 10), (Port::SESSION, 1, 10));
+    let (long_batch, notice) = ((Port::QUEUE, 3, EXPRESS_LEN_MAX + 1), (Port::NODE, 0, 10));
+    push(long_append);
+    assert_eq!(arriving(), []);
+    for envelope in [heartbeat, confirm, long_batch, notice, short_append] {
+        push(envelope);
+    }
+    assert_eq!(arriving(), [confirm, short_append]);
+    assert_eq!(arriving(), [long_append, heartbeat, long_batch, notice]);
+    for envelope in [(Port::RAFT, 2, 2 * BATCH_LEN), heartbeat] {
+        push(envelope);
+    }
+    assert_eq!(arriving(), [heartbeat], "its flow has left the bulk lane");
+}
+
+#[test]
+fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
+    let queue = Queue::new(64 << 20, 65_536);
+    let token = queue.open();
+    queue.push(envelope(1, BATCH_LEN)).expect("room");
+    for len in 0..2_000 {
+        queue.push(envelope(2, len)).expect("room");
+    }
+    let batches: Vec<Batch> = std::iter::from_fn(|| take(&queue, &token)).collect();
+    assert!(batches[0].envelopes.iter().any(|piece| piece.to == 1));
+    let pieces = batches.iter().flat_map(|batch| &batch.envelopes);
+    let short = pieces.filter(|piece| piece.to == 2).map(|piece| piece.payload.len());
+    assert!(short.eq(0..2_000));
 }
 
 #[test]
@@ -168,7 +209,7 @@ fn pieces_that_do_not_fit_are_refused() {
     check(&[piece(1, 10, PAYLOAD_LEN_MAX as u64)]);
     check(&[piece(1, 10, u64::MAX)]);
     check(&[piece(1, 0, 10)]);
-    check(&[piece(1, 10, 10), piece(2, 10, 0)]);
+    check(&[piece(1, 10, 10), piece(2, 5, 5)]);
     check(&[piece(1, 10, 10), piece(1, 11, 0)]);
     check(&[piece(1, 10, 10), piece(1, 5, 4)]);
     check(&[piece(1, 10, 10), piece(1, 0, 10)]);

@@ -26,6 +26,7 @@ use bytes::Bytes;
 pub use self::admin::{AdminAnswer, AdminError, AdminHandler, AdminRowError, AdminRows, admin_call};
 pub use self::grpc::{Bound, GrpcTransport, Handle};
 pub use self::membership::{Introduction, Membership, MembershipView, Relation};
+pub use self::send_queue::Flow;
 pub use crate::liveness::PeerState;
 use crate::tls::Credentials;
 use crate::version::Versions;

@@ -36,7 +36,7 @@ const EXPRESS_BYTES_MAX: usize = 128 << 10;
 
 /// Envelopes that must arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Flow {
+pub enum Flow {
     /// The Raft messages of one group.
     Raft(GroupId),
     /// All other envelopes.
@@ -44,7 +44,8 @@ enum Flow {
 }
 
 impl Flow {
-    fn of(port: Port, to: u64) -> Self {
+    /// The flow of an envelope for mailbox `to` of `port`.
+    pub fn of(port: Port, to: u64) -> Self {
         if port == Port::RAFT {
             Self::Raft(to)
         } else {

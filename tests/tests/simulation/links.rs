@@ -3,7 +3,7 @@
 use warren_cluster::NodeId;
 use warren_cluster::liveness;
 use warren_cluster::transport::{
-    Envelope, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd, SnapshotError, SnapshotOffer,
+    Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd, SnapshotError, SnapshotOffer,
     SnapshotPart,
 };
 
@@ -30,9 +30,18 @@ impl World {
             }
             return;
         }
-        // Envelopes on one stream arrive in order.
-        let at_us = link.flying.back().map_or(at_us, |(last, ..)| at_us.max(*last));
-        link.flying.push_back((at_us, link.sender, envelope));
+        // An envelope can only overtake those of other flows on the same stream.
+        let flow = Flow::of(envelope.port, envelope.to);
+        let overtakes = |(other_us, stream, other): &&(u64, u64, Envelope)| {
+            self.options.overtakes
+                && *other_us > at_us
+                && *stream == link.sender
+                && Flow::of(other.port, other.to) != flow
+        };
+        let position = link.flying.len() - link.flying.iter().rev().take_while(overtakes).count();
+        let before = link.flying.range(..position).next_back();
+        let at_us = before.map_or(at_us, |(before_us, ..)| at_us.max(*before_us));
+        link.flying.insert(position, (at_us, link.sender, envelope));
         self.at(at_us, Event::Arrive(from, to));
     }
 

@@ -304,9 +304,9 @@ impl Invocation {
     }
 
     /// Builds the join request, once the data directory of the node in [`Invocation::joins`] has its id.
-    pub fn set_directory(&mut self, directory: u64) -> Result<(), crate::joining::Error> {
+    pub fn set_data_dir_id(&mut self, data_dir_id: u64) -> Result<(), crate::joining::Error> {
         if let Some(config) = self.joins() {
-            self.plan.request = crate::joining::request(config, directory)?;
+            self.plan.request = crate::joining::request(config, data_dir_id)?;
         }
         Ok(())
     }

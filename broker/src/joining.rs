@@ -97,7 +97,7 @@ pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
 }
 
 /// Builds the join request.
-pub fn request(config: &Config, directory: u64) -> Result<Request, Error> {
+pub fn request(config: &Config, data_dir_id: u64) -> Result<Request, Error> {
     let name = config.node.name.clone();
     let address = config.cluster.advertised_address(&name);
     if address.is_unspecified() {
@@ -110,7 +110,7 @@ pub fn request(config: &Config, directory: u64) -> Result<Request, Error> {
     Ok(Request::JoinCluster {
         name,
         address: address.to_string(),
-        directory,
+        directory: data_dir_id,
         seeds: seeds.collect(),
     })
 }
@@ -127,8 +127,8 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     if !joins || data_dir.join(LOG).exists() {
         return Ok(None);
     }
-    let directory = assign_data_dir_id(data_dir)?;
-    let request = request(config, directory)?;
+    let data_dir_id = assign_data_dir_id(data_dir)?;
+    let request = request(config, data_dir_id)?;
     let call = serde_json::to_string(&request).context("names and addresses are text")?;
     let mut said = String::new();
     loop {
@@ -137,7 +137,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
                     let joined = Joined {
-                        directory,
+                        directory: data_dir_id,
                         begun: false,
                         answer,
                     };

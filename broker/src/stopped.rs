@@ -201,14 +201,14 @@ impl StoppedNode {
             );
         }
         // The id of the new data directory. It tells the cluster that this node starts with empty data.
-        let directory = next_incarnation(&data_dir.join(INCARNATION))?;
-        let call = serde_json::to_string(&joining::request(&self.config, directory)?)?;
+        let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
+        let call = serde_json::to_string(&joining::request(&self.config, data_dir_id)?)?;
         let answer = joining::ask(&self.config, address, self.tls.clone(), call).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
-        store_number(&data_dir.join(DIRECTORY), directory)?;
+        store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
         let joined = Joined {
-            directory,
+            directory: data_dir_id,
             begun: false,
             answer,
         };

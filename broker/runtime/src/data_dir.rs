@@ -35,7 +35,7 @@ pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
 /// The data directory's id, which is the first incarnation that used it; 0 if its file is missing.
 ///
 /// A directory with an empty log counts as new, whatever other files it has.
-pub fn first_run(path: &Path, is_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
+pub fn first_incarnation(path: &Path, is_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
     if !is_empty {
         return stored_number(path);
     }

@@ -162,10 +162,10 @@ struct Group {
 
 impl Directory {
     /// An empty directory for an incarnation of this node.
-    pub fn new(run: NodeIncarnation, view: View, transport: Arc<dyn Transport>) -> Self {
+    pub fn new(node_incarnation: NodeIncarnation, view: View, transport: Arc<dyn Transport>) -> Self {
         Self {
-            node: run.node,
-            incarnation: run.incarnation,
+            node: node_incarnation.node,
+            incarnation: node_incarnation.incarnation,
             view,
             transport,
             next_session: AtomicU64::new(1),
@@ -228,7 +228,7 @@ impl Directory {
     }
 
     /// Records that the node's incarnations up to this one have certainly ended.
-    pub fn run_ended(&self, node: NodeId, incarnation: u64) {
+    pub fn incarnation_ended(&self, node: NodeId, incarnation: u64) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
         ended.certain = ended.certain.max(incarnation);
@@ -250,10 +250,10 @@ impl Directory {
     }
 
     /// Each node's latest incarnation that is known to have ended.
-    pub fn ended_runs(&self) -> Vec<(NodeId, u64)> {
+    pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        let run = |(node, ended): (&NodeId, &Ended)| (*node, ended.certain.max(ended.concluded));
-        ended.iter().map(run).collect()
+        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.certain.max(ended.concluded));
+        ended.iter().map(latest).collect()
     }
 
     /// Whether the session is known to have ended because its node went down. Nothing would clean up state that is
@@ -327,7 +327,7 @@ impl Directory {
 
     /// The home node of a transient queue, which acts as its leader.
     fn home(&self, group: GroupId) -> Option<NodeId> {
-        self.view.queue_by_group(group)?.home().map(|run| run.node)
+        self.view.queue_by_group(group)?.home().map(|home| home.node)
     }
 
     fn place(&self, group: &Group) -> Leader {

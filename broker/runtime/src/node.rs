@@ -205,14 +205,14 @@ impl Inbox for NodeInbox {
             self.directory.node_down(node);
         }
         if let PeerState::Dead { incarnation } = state {
-            self.directory.run_ended(node, incarnation);
+            self.directory.incarnation_ended(node, incarnation);
         }
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
             // The mailbox bound can be ignored: one message per group each time a peer's state changes.
             mailbox.always(Inbound::Group(event));
             if let PeerState::Dead { incarnation } = state {
-                mailbox.always(Inbound::RunEnded { node, incarnation });
+                mailbox.always(Inbound::IncarnationEnded { node, incarnation });
             }
         }
         self.news(News::Peer { node, state });

@@ -129,16 +129,16 @@ pub enum Effect {
 /// The core that decides when this node starts, moves, retires and deletes its queue replicas.
 #[derive(Debug)]
 pub struct Replicas {
-    run: NodeIncarnation,
+    node_incarnation: NodeIncarnation,
     groups: BTreeMap<GroupId, State>,
     has_joined: bool,
 }
 
 impl Replicas {
     /// The state at startup, without any replicas.
-    pub fn new(run: NodeIncarnation) -> Self {
+    pub fn new(node_incarnation: NodeIncarnation) -> Self {
         Self {
-            run,
+            node_incarnation,
             groups: BTreeMap::new(),
             has_joined: false,
         }
@@ -177,8 +177,8 @@ impl Replicas {
     fn placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         let group = queue.group;
         let is_here = match &queue.placement {
-            Placement::Replicated { replicas, .. } => replicas.contains(&self.run.node) && !queue.is_lost(),
-            Placement::Transient { home } => *home == self.run,
+            Placement::Replicated { replicas, .. } => replicas.contains(&self.node_incarnation.node) && !queue.is_lost(),
+            Placement::Transient { home } => *home == self.node_incarnation,
         };
         let is_given_up = self.is_given_up(&queue, stored);
         if is_given_up {
@@ -221,7 +221,7 @@ impl Replicas {
 
     /// Whether a forced recovery abandoned the replica that is stored here.
     fn is_given_up(&self, queue: &Queue, stored: Option<Stored>) -> bool {
-        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.run.node);
+        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
         !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
@@ -257,7 +257,7 @@ impl Replicas {
             match queue {
                 // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
-                Some(queue) if queue.replicas().contains(&self.run.node) => {}
+                Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}
                 // The replica was moved to another node while this one was away.
                 Some(_) => {
                     let next = Next::Nothing;

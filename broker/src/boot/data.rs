@@ -8,7 +8,7 @@ use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::Replicas;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::alarms::memory_bytes;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_run, next_incarnation};
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_incarnation, next_incarnation};
 use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 
@@ -62,7 +62,7 @@ impl Data {
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
         let is_empty = store.groups()?.is_empty() && !has_just_joined;
-        let data_dir_id = first_run(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
+        let data_dir_id = first_incarnation(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
         if let Some(joined) = &joined {
             let begun = Joined {
                 begun: true,

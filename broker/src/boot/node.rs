@@ -140,7 +140,7 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id(&name);
-        let run = NodeIncarnation {
+        let node_incarnation = NodeIncarnation {
             node,
             incarnation: data.incarnation,
         };
@@ -183,7 +183,7 @@ impl Node {
         let transport = links.transport();
 
         let view = View::new();
-        let directory = Arc::new(Directory::new(run, view.clone(), transport.clone()));
+        let directory = Arc::new(Directory::new(node_incarnation, view.clone(), transport.clone()));
         let writer = Arc::new(Writer::start(data.store.clone(), |error| fatal::stop(&error))?);
         let workers = match config.runtime.workers {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
@@ -216,7 +216,7 @@ impl Node {
             recovery: data.recovery,
             arbiters: handles.clone(),
             bootstrap: bootstrap(config, &first),
-            announce: (run, name.clone(), own),
+            announce: (node_incarnation, name.clone(), own),
             queue_options: queue_options(config),
             paging_files: PagingFiles::new(config.node.data_dir.clone()),
             ready: ready_tx,

@@ -618,14 +618,14 @@ fn nodes_join_and_leave() {
         assert_eq!(joins.banner(), Some(format!("Clustering this node with {existing}\n")));
         let own = joins.joins().expect("it joins").node.name.clone();
         let refused = joins
-            .set_directory(7)
+            .set_data_dir_id(7)
             .expect_err("it listens everywhere and does not say where it is");
         assert!(refused.to_string().contains("0.0.0.0:7109"), "{refused}");
         assert_eq!(own, "warren");
     }
     let env = [("WARREN_NODE_NAME", "a")];
     let mut joins = parse(&["--config", "file.toml", "join_cluster", "b"], &env).expect("legal");
-    joins.set_directory(7).expect("cluster.seeds says where it is");
+    joins.set_data_dir_id(7).expect("cluster.seeds says where it is");
     match joins.request() {
         Request::JoinCluster {
             name,

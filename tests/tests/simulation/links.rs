@@ -251,7 +251,7 @@ impl World {
         if says {
             caller.inbox.introduced(callee.net.says_to(id));
         }
-        if caller.net.is_forgotten(peer, self.nodes[&peer].directory) {
+        if caller.net.is_forgotten(peer, self.nodes[&peer].data_dir_id) {
             return false;
         }
         let said = caller.net.says_to(peer);
@@ -261,7 +261,7 @@ impl World {
         let side = callee.net.membership.view().relation_to(&said);
         let is_fenced = side == Relation::OlderEpoch && self.mutation != Some(Mutation::DoesNotFence);
         let is_known = callee.net.is_peer(id);
-        if callee.net.is_forgotten(id, self.nodes[&id].directory) || is_known && is_fenced {
+        if callee.net.is_forgotten(id, self.nodes[&id].data_dir_id) || is_known && is_fenced {
             self.expel(id, "is told that it is no part of the cluster any more");
             return false;
         }

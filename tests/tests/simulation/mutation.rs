@@ -125,7 +125,7 @@ impl Mutation {
         wall_ms: u64,
     ) {
         match (self, &message) {
-            (Self::KeepsDeadSessions, Inbound::RunEnded { .. } | Inbound::LinkReset(_)) => return,
+            (Self::KeepsDeadSessions, Inbound::IncarnationEnded { .. } | Inbound::LinkReset(_)) => return,
             (Self::PurgesTransient, Inbound::Batch { .. }) => {
                 // The queue ends this unknown session at once, so each purge needs another id.
                 let mut batch = BatchWriter::new(

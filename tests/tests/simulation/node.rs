@@ -64,7 +64,7 @@ pub(crate) struct Node {
     pub(crate) store: Arc<Store>,
     pub(crate) incarnation: u64,
     /// The first incarnation that used the current disk.
-    pub(crate) directory: u64,
+    pub(crate) data_dir_id: u64,
     pub(crate) run: Option<NodeRun>,
     /// Offset of the node's wall clock from simulated time.
     pub(crate) skew_ms: i64,
@@ -91,7 +91,7 @@ pub(crate) struct Node {
 /// The reply to a successful join.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Joined {
-    pub(crate) directory: u64,
+    pub(crate) data_dir_id: u64,
     pub(crate) placement_epoch: u64,
     pub(crate) recovery_epoch: u64,
 }
@@ -211,13 +211,13 @@ impl NodeRun {
         };
         let peers: Vec<Peer> = known.iter().filter(|other| **other != id).map(peer).collect();
         let first: Vec<Peer> = peers.iter().filter(|peer| is_left(&peer.node)).cloned().collect();
-        let net = Net::new(options.link, id, node.directory, &first);
+        let net = Net::new(options.link, id, node.data_dir_id, &first);
         let transport: Arc<dyn Transport> = net.clone();
         let directory = Arc::new(Directory::new(own, view.clone(), transport.clone()));
         let io = Io {
             node: id,
             incarnation,
-            data_dir_id: node.directory,
+            data_dir_id: node.data_dir_id,
             // Support the next version, so that the cluster raises its entry version while faults happen.
             versions: Versions::new(version::NEXT),
             store: node.store.clone(),
@@ -243,7 +243,7 @@ impl NodeRun {
             members: members.to_vec(),
             peers,
             placement_epoch: match node.joined {
-                Some(joined) if joined.directory == node.directory => joined.placement_epoch,
+                Some(joined) if joined.data_dir_id == node.data_dir_id => joined.placement_epoch,
                 _ => u64::MAX,
             },
             recovery_epoch: node.joined.map_or(0, |joined| joined.recovery_epoch),
@@ -436,21 +436,21 @@ impl NodeRun {
     /// The reply to a join request of `node`; `None` if this node does not know it as a member. The reply has the
     /// placement epoch at which `node` was added, or `u64::MAX` if it was a member already: as a founder, or with
     /// another data directory.
-    pub(crate) fn has_joined(&self, node: NodeId, directory: u64) -> Option<Joined> {
+    pub(crate) fn has_joined(&self, node: NodeId, data_dir_id: u64) -> Option<Joined> {
         let catalog = self.view.catalog();
         let known = catalog.node(node)?;
         if self.metadata.core().recovery_epoch() > recovery_epoch_of(catalog.cluster_id()) {
             // Do not answer yet: a forced recovery is about to change the membership.
             return None;
         }
-        let placement_epoch = match known.directory == directory {
+        let placement_epoch = match known.directory == data_dir_id {
             true if known.joined > 0 => known.joined,
             true => u64::MAX,
-            false if known.run.incarnation > 0 && !catalog.is_forgotten(node, directory) => u64::MAX,
+            false if known.run.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => u64::MAX,
             false => return None,
         };
         Some(Joined {
-            directory,
+            data_dir_id,
             placement_epoch,
             recovery_epoch: self.metadata.core().recovery_epoch(),
         })
@@ -479,12 +479,12 @@ impl NodeRun {
     }
 
     /// Requests that a new node be added to the cluster.
-    pub(crate) fn ask_to_join(&self, node: NodeId, directory: u64) {
+    pub(crate) fn ask_to_join(&self, node: NodeId, data_dir_id: u64) {
         self.client.submit_later(Change::JoinNode {
             node,
             name: format!("node-{node}"),
             address: format!("node-{node}:1"),
-            directory,
+            directory: data_dir_id,
         });
     }
 

@@ -465,7 +465,7 @@ impl World {
         let mutation = self.mutation;
         let node = self.nodes.get_mut(&id).expect("a known node");
         node.store = Store::new(mutation);
-        node.directory = 0;
+        node.data_dir_id = 0;
         node.joined = None;
         node.recovery = None;
         node.is_late = true;

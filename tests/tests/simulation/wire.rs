@@ -29,14 +29,14 @@ struct State {
 pub(crate) struct Net {
     len_max: usize,
     own: NodeId,
-    directory: u64,
+    data_dir_id: u64,
     /// The cluster membership that the node advertises to its peers.
     pub(crate) membership: Membership,
     state: Mutex<State>,
 }
 
 impl Net {
-    pub(crate) fn new(len_max: usize, own: NodeId, directory: u64, peers: &[Peer]) -> Arc<Self> {
+    pub(crate) fn new(len_max: usize, own: NodeId, data_dir_id: u64, peers: &[Peer]) -> Arc<Self> {
         let told = peers.iter().map(|peer| peer.node).collect();
         let state = State {
             told,
@@ -45,7 +45,7 @@ impl Net {
         Arc::new(Self {
             len_max,
             own,
-            directory,
+            data_dir_id,
             membership: Membership::default(),
             state: Mutex::new(state),
         })
@@ -59,9 +59,9 @@ impl Net {
         self.state.lock().expect("one thread").told.iter().copied().collect()
     }
 
-    pub(crate) fn is_forgotten(&self, node: NodeId, directory: u64) -> bool {
+    pub(crate) fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         let state = self.state.lock().expect("one thread");
-        state.forgotten.get(&node).is_some_and(|until| directory <= *until)
+        state.forgotten.get(&node).is_some_and(|until| data_dir_id <= *until)
     }
 
     /// Takes the added and removed peers.
@@ -77,7 +77,7 @@ impl Net {
             node: self.own,
             name: format!("node-{}", self.own),
             address: format!("node-{}:1", self.own),
-            data_dir_id: self.directory,
+            data_dir_id: self.data_dir_id,
             cluster_id: standing.cluster_id.clone(),
             recovery_epoch: is_of_one.then_some(standing.recovery_epoch),
             lists_us: standing.lists(node),

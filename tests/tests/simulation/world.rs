@@ -222,7 +222,7 @@ impl World {
                     id: *id,
                     store: Store::new(mutation),
                     incarnation: 0,
-                    directory: 0,
+                    data_dir_id: 0,
                     run: None,
                     skew_ms: skew as i64 - world.options.skew_ms as i64,
                     frozen_until_us: 0,
@@ -441,12 +441,12 @@ impl World {
         let is_empty = node.store.groups().expect("a healthy store").is_empty();
         let is_late = node.is_late;
         // A node keeps its data directory id while its join request is pending.
-        let asks = is_late && node.directory > 0 && node.joined.is_none_or(|joined| joined.directory != node.directory);
-        if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.directory == 0) {
-            node.directory = node.incarnation;
+        let asks = is_late && node.data_dir_id > 0 && node.joined.is_none_or(|joined| joined.data_dir_id != node.data_dir_id);
+        if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.data_dir_id == 0) {
+            node.data_dir_id = node.incarnation;
         }
-        let directory = node.directory;
-        if is_late && is_empty && !self.may_begin(id, directory) {
+        let data_dir_id = node.data_dir_id;
+        if is_late && is_empty && !self.may_begin(id, data_dir_id) {
             let after = self.pace.from(100_000, 1_000_000);
             return self.after(after, Event::Start(id));
         }
@@ -512,17 +512,17 @@ impl World {
     }
 
     /// Requests that a node with an empty disk join the cluster. Returns whether it was admitted.
-    fn may_begin(&mut self, id: NodeId, directory: u64) -> bool {
+    fn may_begin(&mut self, id: NodeId, data_dir_id: u64) -> bool {
         let asked = self.members.clone();
         let asked = *self.faults.pick(&asked);
         let Some(run) = self.nodes.get(&asked).and_then(|node| node.run.as_ref()) else {
             return false;
         };
-        if run.catalog().is_forgotten(id, directory) {
+        if run.catalog().is_forgotten(id, data_dir_id) {
             // Directory ids come from the clock. This node's clock is behind, so its new id is in the range that was
             // forgotten. The operator advances the clock and resets the data directory.
             if let Some(node) = self.nodes.get_mut(&id) {
-                node.directory = 0;
+                node.data_dir_id = 0;
                 node.skew_ms += 5_000;
             }
             return false;
@@ -533,7 +533,7 @@ impl World {
             // The member proposes the join, and answers once it is applied.
             return false;
         }
-        match run.has_joined(id, directory) {
+        match run.has_joined(id, data_dir_id) {
             Some(joined) => {
                 self.say(|| format!("node {id} has joined, says node {asked}"));
                 if let Some(node) = self.nodes.get_mut(&id) {
@@ -546,7 +546,7 @@ impl World {
                 true
             }
             None => {
-                run.ask_to_join(id, directory);
+                run.ask_to_join(id, data_dir_id);
                 self.after_step(asked, Ok(()));
                 false
             }

@@ -403,10 +403,10 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
 }
 
 /// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
-fn check_alive(catalog: &Catalog, run: NodeIncarnation) -> Result<(), Refusal> {
-    match catalog.nodes.get(&run.node) {
-        Some(node) if node.run.incarnation > run.incarnation => Err(Refusal::NodeDown),
-        Some(node) if node.run.incarnation == run.incarnation && !node.live => Err(Refusal::NodeDown),
+fn check_alive(catalog: &Catalog, node_incarnation: NodeIncarnation) -> Result<(), Refusal> {
+    match catalog.nodes.get(&node_incarnation.node) {
+        Some(node) if node.run.incarnation > node_incarnation.incarnation => Err(Refusal::NodeDown),
+        Some(node) if node.run.incarnation == node_incarnation.incarnation && !node.live => Err(Refusal::NodeDown),
         _ => Ok(()),
     }
 }
@@ -500,24 +500,24 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     }
 }
 
-pub(super) fn node_down(mut edit: Edit<'_>, run: NodeIncarnation) {
-    edit.remove_transient(run.node, run.incarnation);
-    if let Some(known) = edit.catalog.nodes.get(&run.node).cloned()
-        && known.run.incarnation <= run.incarnation
+pub(super) fn node_down(mut edit: Edit<'_>, node_incarnation: NodeIncarnation) {
+    edit.remove_transient(node_incarnation.node, node_incarnation.incarnation);
+    if let Some(known) = edit.catalog.nodes.get(&node_incarnation.node).cloned()
+        && known.run.incarnation <= node_incarnation.incarnation
     {
-        mark_down(&mut edit, run.node, &known, run);
+        mark_down(&mut edit, node_incarnation.node, &known, node_incarnation);
     }
     edit.remove_orphaned_exchanges();
 }
 
-fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, run: NodeIncarnation) {
+fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, node_incarnation: NodeIncarnation) {
     if known.live {
         edit.out.push(Effect::NodeDown(known.run));
     }
     edit.catalog.nodes.insert(
         id,
         Arc::new(Node {
-            run,
+            run: node_incarnation,
             live: false,
             ..known.clone()
         }),

@@ -54,11 +54,11 @@ pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
 }
 
 /// Adds a node to the cluster, or lets a known node rejoin. Idempotent.
-pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, directory: u64) -> Result<(), Refusal> {
+pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, data_dir_id: u64) -> Result<(), Refusal> {
     if node == 0 || name.is_empty() || address.is_empty() {
         return Err(Refusal::Malformed("a node without a name or an address"));
     }
-    if edit.catalog.is_forgotten(node, directory) {
+    if edit.catalog.is_forgotten(node, data_dir_id) {
         return Err(Refusal::NodeForgotten(name));
     }
     let others = || edit.catalog.nodes.iter().filter(|(id, _)| **id != node);
@@ -73,7 +73,7 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
             return Err(Refusal::NodeExists(name));
         }
         // A known node rejoins, with or without its old data directory, and will catch up.
-        if edit.catalog.is_rejoining(node, &name, directory) {
+        if edit.catalog.is_rejoining(node, &name, data_dir_id) {
             if known.address != address {
                 let moved = Node {
                     address,
@@ -92,7 +92,7 @@ pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, 
         name,
         address,
         draining: false,
-        directory,
+        directory: data_dir_id,
         first_group: edit.id,
         joined: edit.id,
         // The node announces its entry version only once it runs. Until then assume the agreed version, which every

@@ -518,9 +518,9 @@ impl Catalog {
     }
 
     /// Whether the node with that data directory was removed for good.
-    pub fn is_forgotten(&self, node: NodeId, directory: u64) -> bool {
+    pub fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         let forgotten = self.forgotten.get(&node);
-        forgotten.is_some_and(|forgotten| directory <= forgotten.until)
+        forgotten.is_some_and(|forgotten| data_dir_id <= forgotten.until)
     }
 
     /// Whether the node was forgotten and has not rejoined.
@@ -529,10 +529,10 @@ impl Catalog {
     }
 
     /// Whether a joining node is already a member, for example one that lost its disk.
-    pub fn is_rejoining(&self, node: NodeId, name: &str, directory: u64) -> bool {
+    pub fn is_rejoining(&self, node: NodeId, name: &str, data_dir_id: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.name == name);
-        let was_here = |known: &Arc<Node>| known.directory == directory || known.run.incarnation > 0;
-        known.is_some_and(was_here) && !self.is_forgotten(node, directory)
+        let was_here = |known: &Arc<Node>| known.directory == data_dir_id || known.run.incarnation > 0;
+        known.is_some_and(was_here) && !self.is_forgotten(node, data_dir_id)
     }
 
     pub fn node(&self, node: NodeId) -> Option<&Arc<Node>> {
@@ -626,17 +626,17 @@ impl Catalog {
     }
 
     /// The sessions of this incarnation that own exclusive queues, each once, in order.
-    pub fn exclusive_owners(&self, run: NodeIncarnation) -> impl Iterator<Item = SessionId> {
+    pub fn exclusive_owners(&self, node_incarnation: NodeIncarnation) -> impl Iterator<Item = SessionId> {
         let first = SessionId {
-            node: run.node,
-            incarnation: run.incarnation,
+            node: node_incarnation.node,
+            incarnation: node_incarnation.incarnation,
             id: 0,
         };
         let mut last = None;
         self.exclusive
             .range((first, 0)..)
             .map(|(owner, _)| *owner)
-            .take_while(move |owner| (owner.node, owner.incarnation) == (run.node, run.incarnation))
+            .take_while(move |owner| (owner.node, owner.incarnation) == (node_incarnation.node, node_incarnation.incarnation))
             .filter(move |owner| last.replace(*owner) != Some(*owner))
     }
 

@@ -44,7 +44,7 @@ pub enum Inbound {
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
     /// A node's incarnation has certainly ended.
-    RunEnded {
+    IncarnationEnded {
         /// The node whose incarnation has ended.
         node: NodeId,
         /// The node's latest ended incarnation. All earlier ones have ended too.

@@ -40,11 +40,11 @@ impl Transport for Unlinked {
 }
 
 fn alone() -> Directory {
-    let run = NodeIncarnation {
+    let node_incarnation = NodeIncarnation {
         node: 1,
         incarnation: 1,
     };
-    Directory::new(run, View::new(), Arc::new(Unlinked))
+    Directory::new(node_incarnation, View::new(), Arc::new(Unlinked))
 }
 
 fn session(node: NodeId, incarnation: u64) -> SessionId {
@@ -87,7 +87,7 @@ fn runs_end_for_good_or_until_they_are_back() {
     assert!(!directory.has_ended(session(2, 6)) && !directory.has_ended(session(3, 5)));
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
-    directory.run_ended(2, 5);
+    directory.incarnation_ended(2, 5);
     directory.marked_alive(2, 5, 0);
     assert!(directory.has_ended(session(2, 5)), "the word of its return was late");
 }

@@ -32,17 +32,17 @@ pub struct Submit {
 #[derive(Clone)]
 pub struct MetadataClient {
     view: View,
-    run: NodeIncarnation,
+    node_incarnation: NodeIncarnation,
     actor: Post<Submit>,
     next: Arc<AtomicU64>,
 }
 
 impl MetadataClient {
     /// Creates a handle on `actor` for this incarnation of the node.
-    pub fn new(view: View, run: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
+    pub fn new(view: View, node_incarnation: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
         Self {
             view,
-            run,
+            node_incarnation,
             actor: Arc::new(actor),
             next: Arc::new(AtomicU64::new(1)),
         }
@@ -55,8 +55,8 @@ impl MetadataClient {
 
     fn request(&self) -> Request {
         Request {
-            node: self.run.node,
-            incarnation: self.run.incarnation,
+            node: self.node_incarnation.node,
+            incarnation: self.node_incarnation.incarnation,
             id: self.next.fetch_add(1, Ordering::Relaxed),
         }
     }

@@ -15,16 +15,16 @@ const IN_FLIGHT_MAX: usize = 256;
 
 /// Finds and deletes exclusive queues whose connections have closed.
 pub(crate) struct Orphans {
-    run: NodeIncarnation,
+    node_incarnation: NodeIncarnation,
     /// Sessions whose end was submitted and has no outcome yet.
     asked: BTreeMap<SessionId, oneshot::Receiver<Outcome>>,
 }
 
 impl Orphans {
-    /// Watches the sessions of the incarnation `run`.
-    pub(crate) fn new(run: NodeIncarnation) -> Self {
+    /// Watches the sessions of the incarnation `node_incarnation`.
+    pub(crate) fn new(node_incarnation: NodeIncarnation) -> Self {
         Self {
-            run,
+            node_incarnation,
             asked: BTreeMap::new(),
         }
     }
@@ -39,7 +39,7 @@ impl Orphans {
     ) {
         self.asked
             .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
-        for owner in catalog.exclusive_owners(self.run) {
+        for owner in catalog.exclusive_owners(self.node_incarnation) {
             if self.asked.len() >= IN_FLIGHT_MAX {
                 return;
             }

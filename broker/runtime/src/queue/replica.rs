@@ -237,7 +237,7 @@ impl QueueReplica {
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
-            Inbound::RunEnded { node, incarnation } => {
+            Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
                 if self.role == Role::Leader {
                     self.end_sessions_of(node, incarnation);
@@ -636,7 +636,7 @@ impl QueueReplica {
             };
             self.end_sessions_of(node, incarnation);
         }
-        for (node, incarnation) in self.directory.ended_runs() {
+        for (node, incarnation) in self.directory.ended_incarnations() {
             self.end_sessions_of(node, incarnation);
         }
         let mut asked: std::collections::BTreeMap<(NodeId, u64), Vec<u64>> = std::collections::BTreeMap::new();

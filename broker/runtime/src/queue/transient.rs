@@ -131,7 +131,7 @@ impl TransientQueue {
                     self.outbox.add_redelivery(effect, TERM, |at| entries.payload(at));
                 }
             }
-            Inbound::RunEnded { node, incarnation } => {
+            Inbound::IncarnationEnded { node, incarnation } => {
                 let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
                 if self.machine.sessions().any(knows) {
                     self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);

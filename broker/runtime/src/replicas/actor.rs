@@ -153,7 +153,7 @@ impl ReplicasActor {
                 Ok(replica) => replica,
                 Err(error) => fatal::stop_group(&error),
             };
-            let run = env.announce.0;
+            let node_incarnation = env.announce.0;
             let threads = Threads {
                 arbiters: env.arbiters,
                 next: 0,
@@ -169,10 +169,10 @@ impl ReplicasActor {
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
-                queues: Owner::new(run, starter, env.directory.clone(), env.view, env.io, notices),
+                queues: Owner::new(node_incarnation, starter, env.directory.clone(), env.view, env.io, notices),
                 exchanges: FxHashMap::default(),
                 threads,
-                orphans: Orphans::new(run),
+                orphans: Orphans::new(node_incarnation),
                 client: handle,
                 directory: env.directory,
                 ready: env.ready,

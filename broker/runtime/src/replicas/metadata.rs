@@ -359,7 +359,7 @@ impl MetadataReplica {
                 Output::Restored => {
                     applied = true;
                     self.restored(&mut round);
-                    self.find_own_run();
+                    self.find_own_incarnation();
                 }
                 Output::Machine(effect) => {
                     applied = true;
@@ -460,24 +460,24 @@ impl MetadataReplica {
             Effect::QueueDeleted(queue) => self.decisions.push(Decision::Deleted(queue.group)),
             Effect::NodeDrains(node) => self.drains.push(node),
             Effect::NodesChanged => self.nodes_changed = true,
-            Effect::NodeUp(run) => {
-                if run == self.setup.announce.0 {
+            Effect::NodeUp(node_incarnation) => {
+                if node_incarnation == self.setup.announce.0 {
                     self.mark_joined();
                 }
                 let known = self.shell.core().machine().catalog();
-                let known = known.nodes().find(|(_, node)| node.run == run);
+                let known = known.nodes().find(|(_, node)| node.run == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.marked_alive(run.node, run.incarnation, from);
-                self.run_ended(NodeIncarnation {
-                    node: run.node,
-                    incarnation: run.incarnation.saturating_sub(1),
+                self.setup.directory.marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
+                self.incarnation_ended(NodeIncarnation {
+                    node: node_incarnation.node,
+                    incarnation: node_incarnation.incarnation.saturating_sub(1),
                 });
                 // The node may be the last one that had to be upgraded, so try to raise the entry version.
                 self.raise_version();
             }
-            Effect::NodeDown(run) => {
-                self.run_ended(run);
-                if run.node == self.setup.announce.0.node && run.incarnation >= self.setup.announce.0.incarnation {
+            Effect::NodeDown(node_incarnation) => {
+                self.incarnation_ended(node_incarnation);
+                if node_incarnation.node == self.setup.announce.0.node && node_incarnation.incarnation >= self.setup.announce.0.incarnation {
                     self.rejoin();
                 }
             }
@@ -511,9 +511,9 @@ impl MetadataReplica {
     }
 
     fn announce(&self) {
-        let (run, name, address) = self.setup.announce.clone();
+        let (node_incarnation, name, address) = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
-            run,
+            run: node_incarnation,
             name,
             address,
             directory: self.setup.io.data_dir_id,
@@ -535,7 +535,7 @@ impl MetadataReplica {
 
     /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
     /// it.
-    fn find_own_run(&mut self) {
+    fn find_own_incarnation(&mut self) {
         let own = self.setup.announce.0;
         let catalog = self.shell.core().machine().catalog();
         let known = catalog.nodes().find(|(id, _)| *id == own.node);
@@ -548,12 +548,12 @@ impl MetadataReplica {
         }
     }
 
-    fn run_ended(&self, run: NodeIncarnation) {
-        self.setup.directory.marked_down(run.node, run.incarnation);
+    fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
+        self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
-            mailbox.always(Inbound::RunEnded {
-                node: run.node,
-                incarnation: run.incarnation,
+            mailbox.always(Inbound::IncarnationEnded {
+                node: node_incarnation.node,
+                incarnation: node_incarnation.incarnation,
             });
         }
     }
@@ -734,13 +734,13 @@ impl MetadataReplica {
         let mut absent = std::mem::take(&mut self.unreachable_ticks);
         absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
         for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
-            let run = known.run;
+            let node_incarnation = known.run;
             let ended = match self.peers.get(&id) {
                 Some(PeerState::Up { .. }) => {
                     absent.remove(&id);
                     continue;
                 }
-                Some(PeerState::Dead { incarnation }) => *incarnation >= run.incarnation,
+                Some(PeerState::Dead { incarnation }) => *incarnation >= node_incarnation.incarnation,
                 Some(PeerState::Unreachable { .. }) | None => false,
             };
             let ticks = absent.entry(id).or_default();
@@ -753,7 +753,7 @@ impl MetadataReplica {
                 continue;
             };
             if since % REPEAT_END_TICKS == 0 {
-                self.end_run(run);
+                self.end_incarnation(node_incarnation);
             }
         }
         self.unreachable_ticks = absent;
@@ -795,7 +795,7 @@ impl MetadataReplica {
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
             | Inbound::Resync(_)
-            | Inbound::RunEnded { .. }
+            | Inbound::IncarnationEnded { .. }
             | Inbound::LinkReset(_)
             | Inbound::LinkWritable(_)
             | Inbound::LeaderQuery(_)
@@ -854,13 +854,13 @@ impl MetadataReplica {
             }
         }
         if let PeerState::Dead { incarnation } = state {
-            self.end_run(NodeIncarnation { node, incarnation });
+            self.end_incarnation(NodeIncarnation { node, incarnation });
         }
     }
 
-    fn end_run(&self, run: NodeIncarnation) {
+    fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
         if self.role == Role::Leader {
-            self.setup.client.submit_later(Change::NodeDown { run });
+            self.setup.client.submit_later(Change::NodeDown { run: node_incarnation });
         }
     }
 }

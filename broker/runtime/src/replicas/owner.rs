@@ -53,9 +53,9 @@ pub struct Owner<S> {
 }
 
 impl<S: Start> Owner<S> {
-    /// Creates the owner for the incarnation `run`. The caller must pass messages from `notices` to [`Owner::notice`].
+    /// Creates the owner for the incarnation `node_incarnation`. The caller must pass messages from `notices` to [`Owner::notice`].
     pub fn new(
-        run: NodeIncarnation,
+        node_incarnation: NodeIncarnation,
         starts: S,
         directory: Arc<Directory>,
         view: View,
@@ -63,7 +63,7 @@ impl<S: Start> Owner<S> {
         notices: Post<Notice>,
     ) -> Self {
         Self {
-            replicas: Replicas::new(run),
+            replicas: Replicas::new(node_incarnation),
             starts,
             directory,
             view,

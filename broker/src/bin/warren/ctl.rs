@@ -112,7 +112,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             return Err(refused("the node has joined a cluster already: start it".to_owned()));
         }
         invocation
-            .set_directory(directory)
+            .set_data_dir_id(directory)
             .map_err(|error| refused(error.to_string()))?;
     }
     let exit = match reached {

@@ -21,12 +21,12 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{NodeIncarnation, View};
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::ChannelId;
-use warren_proto::node::{LeaderIs, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind};
+use warren_proto::node::{LeaderAnnouncement, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{Events, SessionId};
 
 use crate::direct_reply::{AcceptedReply, Registry};
-use crate::mailbox::{Mailbox, Post, Refused};
+use crate::mailbox::{Mailbox, MailboxRef, Refused};
 use crate::statistics::Statistics;
 
 mod description;
@@ -36,7 +36,7 @@ mod session_ends;
 
 pub use description::{ConsumerDescription, Crash, Description, Details};
 use inbound::Bounded;
-pub use inbound::{Inbound, Room};
+pub use inbound::{Inbound, MailboxPermit};
 use session_ends::PendingEnds;
 
 /// Events for a connection's actor that do not come from its socket.
@@ -67,7 +67,7 @@ pub enum SessionEvent {
     /// A direct reply for one of the connection's channels.
     Reply(Box<AcceptedReply>),
     /// Another node's answer to a channel's query whether a direct reply-to requester exists.
-    ReplyQueueIs {
+    ReplyQueueStatus {
         /// The channel that asked.
         channel: ChannelId,
         /// The requester's generated reply-to name.
@@ -98,7 +98,7 @@ pub enum Leader {
     #[default]
     Unknown,
     /// The leader is on this node and has this mailbox.
-    Local(Post<Inbound>),
+    Local(MailboxRef<Inbound>),
     /// The leader is on the given other node.
     Remote(NodeId),
 }
@@ -124,7 +124,7 @@ pub struct Directory {
     groups: Mutex<FxHashMap<GroupId, Group>>,
     /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
-    sessions: Mutex<FxHashMap<u64, Post<SessionEvent>>>,
+    sessions: Mutex<FxHashMap<u64, MailboxRef<SessionEvent>>>,
     /// The "session ended" notices for this node's sessions that queues have not acknowledged yet.
     pending_ends: PendingEnds,
     /// Incarnations of other nodes that have ended.
@@ -152,7 +152,7 @@ pub type LeaderEpoch = (u64, u64);
 
 #[derive(Default)]
 struct Group {
-    mailbox: Option<Post<Inbound>>,
+    mailbox: Option<MailboxRef<Inbound>>,
     leader: Option<NodeId>,
     leader_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
@@ -199,7 +199,7 @@ impl Directory {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn sessions(&self) -> MutexGuard<'_, FxHashMap<u64, Post<SessionEvent>>> {
+    fn sessions(&self) -> MutexGuard<'_, FxHashMap<u64, MailboxRef<SessionEvent>>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -285,13 +285,13 @@ impl Directory {
         for node in before.symmetric_difference(nodes) {
             for mailbox in self.mailboxes() {
                 // The mailbox bound can be ignored: one message each time a node becomes or stops being skewed.
-                mailbox.always(Inbound::Drains(*node));
+                mailbox.force_send(Inbound::DrainChanged(*node));
             }
         }
     }
 
     /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.
-    pub fn session_mailboxes(&self) -> (Vec<Post<SessionEvent>>, u64) {
+    pub fn session_mailboxes(&self) -> (Vec<MailboxRef<SessionEvent>>, u64) {
         let sessions = self.sessions();
         let mailboxes = sessions.values().cloned().collect();
         (mailboxes, self.next_session.load(Ordering::Relaxed))
@@ -393,7 +393,7 @@ impl Directory {
     }
 
     /// Records the mailbox of the group's actor, which runs on this node or is about to.
-    pub fn register(&self, group: GroupId, mailbox: Post<Inbound>) {
+    pub fn register(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
         let mut groups = self.groups();
         let entry = groups.entry(group).or_default();
         entry.mailbox = Some(Arc::new(Bounded::new(mailbox)));
@@ -404,12 +404,12 @@ impl Directory {
     }
 
     /// The group's actor on this node.
-    pub fn mailbox(&self, group: GroupId) -> Option<Post<Inbound>> {
+    pub fn mailbox(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         self.groups().get(&group)?.mailbox.clone()
     }
 
     /// Every group actor of this node.
-    pub fn mailboxes(&self) -> Vec<Post<Inbound>> {
+    pub fn mailboxes(&self) -> Vec<MailboxRef<Inbound>> {
         self.groups()
             .values()
             .filter_map(|group| group.mailbox.clone())
@@ -429,7 +429,7 @@ impl Directory {
     /// of such messages.
     pub fn deliver_always(&self, group: GroupId, message: Inbound) {
         if let Some(mailbox) = self.mailbox(group) {
-            mailbox.always(message);
+            mailbox.force_send(message);
         }
     }
 
@@ -472,7 +472,7 @@ impl Directory {
             if let Some(mailbox) = sessions.get(&watcher.id) {
                 // The mailbox bound can be ignored: replicas only report a crash when it happens and when they are
                 // asked.
-                mailbox.always(SessionEvent::QueueCrashed { group });
+                mailbox.force_send(SessionEvent::QueueCrashed { group });
             }
         }
     }
@@ -515,12 +515,12 @@ impl Directory {
     }
 
     /// The queue was deleted on all nodes. Returns the mailbox of its actor, if this node has one.
-    pub fn queue_gone(&self, group: GroupId) -> Option<Post<Inbound>> {
+    pub fn queue_gone(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         let entry = self.groups().remove(&group)?;
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.always(SessionEvent::QueueGone { group });
+                mailbox.force_send(SessionEvent::QueueGone { group });
             }
         }
         entry.mailbox
@@ -528,7 +528,7 @@ impl Directory {
 
     /// Unregisters the group's actor because this node's replica is removed, while the queue continues on other nodes.
     /// Returns the actor's mailbox.
-    pub fn replica_removed(&self, group: GroupId) -> Option<Post<Inbound>> {
+    pub fn replica_removed(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         let mailbox = {
             let mut groups = self.groups();
             let entry = groups.get_mut(&group)?;
@@ -577,7 +577,7 @@ impl Directory {
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.always(SessionEvent::Leader {
+                mailbox.force_send(SessionEvent::Leader {
                     group,
                     leader: leader.clone(),
                 });
@@ -592,7 +592,7 @@ impl Directory {
             // The mailbox bound can be ignored: deliveries are limited by the consumers' credit, other events by the
             // session's window of unapplied commands.
             Some(mailbox) => {
-                mailbox.always(SessionEvent::Events(events));
+                mailbox.force_send(SessionEvent::Events(events));
                 true
             }
             None => false,
@@ -657,7 +657,7 @@ impl Directory {
 
 /// The message that announces a group's leader to another node.
 pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
-    Kind::LeaderIs(LeaderIs {
+    Kind::LeaderAnnouncement(LeaderAnnouncement {
         group,
         term,
         leader,

@@ -1,6 +1,6 @@
 //! Actors' mailboxes, with a way to bypass their capacity for messages whose loss would stall something forever.
 //!
-//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of [`Mailbox::always`] says what else
+//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of [`Mailbox::force_send`] says what else
 //! bounds its messages. Senders do not depend on actors, so a simulation can substitute its own queues.
 
 use std::fmt::Debug;
@@ -10,7 +10,7 @@ use actix::dev::{MessageResponse, ToEnvelope, channel};
 use actix::prelude::*;
 
 /// A shared handle to a mailbox.
-pub type Post<M> = Arc<dyn Mailbox<M>>;
+pub type MailboxRef<M> = Arc<dyn Mailbox<M>>;
 
 /// Why a mailbox did not take a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub trait Mailbox<M>: Debug + Send + Sync {
     fn offer(&self, message: M) -> Result<(), Refused>;
 
     /// Enqueues `message` even if the mailbox is full. It is dropped if the receiver has stopped.
-    fn always(&self, message: M);
+    fn force_send(&self, message: M);
 }
 
 impl<M> Mailbox<M> for Recipient<M>
@@ -48,27 +48,27 @@ where
         clippy::disallowed_methods,
         reason = "the callers bound what they send, each says by what"
     )]
-    fn always(&self, message: M) {
+    fn force_send(&self, message: M) {
         self.do_send(message);
     }
 }
 
-impl<M> Mailbox<M> for Post<M> {
+impl<M> Mailbox<M> for MailboxRef<M> {
     fn offer(&self, message: M) -> Result<(), Refused> {
         self.as_ref().offer(message)
     }
 
-    fn always(&self, message: M) {
-        self.as_ref().always(message);
+    fn force_send(&self, message: M) {
+        self.as_ref().force_send(message);
     }
 }
 
-/// Sends a message to an actor's address even if its mailbox is full, like [`Mailbox::always`].
+/// Sends a message to an actor's address even if its mailbox is full, like [`Mailbox::force_send`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the callers bound what they send, each says by what"
 )]
-pub(crate) fn always_to<A, M>(actor: &Addr<A>, message: M)
+pub(crate) fn force_send_to<A, M>(actor: &Addr<A>, message: M)
 where
     A: Actor + Handler<M>,
     A::Context: ToEnvelope<A, M>,

@@ -12,7 +12,7 @@ use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::log::writer::Persisted;
 use warren_cluster::transport::{Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink};
 use warren_cluster::{GroupId, NodeId};
-use warren_proto::node::{AdminForward, AdminRows, ClockIs, NoReplica, NodeMessage, node_message::Kind};
+use warren_proto::node::{AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
 use warren_proto::{queue, record};
 
@@ -20,14 +20,14 @@ use crate::alarms::Alarms;
 use crate::clock;
 use crate::directory::{Directory, Inbound};
 use crate::fatal;
-use crate::mailbox::Post;
-use crate::replicas::metadata::News;
+use crate::mailbox::MailboxRef;
+use crate::replicas::metadata::PeerEvent;
 
 /// Dispatches messages from the links to the actors' mailboxes.
 pub struct NodeInbox {
     pub directory: Arc<Directory>,
     /// The mailbox of the actor that runs the metadata replica and manages this node's queue replicas.
-    pub metadata: Post<News>,
+    pub metadata: MailboxRef<PeerEvent>,
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
     pub alarms: Arc<Alarms>,
@@ -46,14 +46,14 @@ pub trait Forwarded: Send + Sync {
 impl NodeInbox {
     fn node_message(&self, from: NodeId, kind: Kind) {
         match kind {
-            Kind::LeaderIs(is) => {
+            Kind::LeaderAnnouncement(is) => {
                 let leader = (is.leader != 0).then_some(is.leader);
                 self.directory.leader_is(is.group, (is.recovery_epoch, is.term), leader);
             }
             Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
             Kind::ReplicaQuery(query) => self.directory.deliver(query.group, Inbound::ReplicaQuery(from)),
-            Kind::ReplicaIs(is) => {
-                let message = Inbound::ReplicaIs {
+            Kind::ReplicaStatus(is) => {
+                let message = Inbound::ReplicaStatus {
                     node: from,
                     placement_epoch: is.placement_epoch,
                 };
@@ -109,20 +109,20 @@ impl NodeInbox {
             }
             Kind::DirectReply(reply) => self.directory.reply_arrived(&reply),
             Kind::DirectReplyQuery(query) => self.directory.reply_asked(from, query),
-            Kind::DirectReplyIs(answer) => self.directory.reply_queue_is(answer),
-            Kind::Barrier(barrier) => self.news(News::BarrierAsked(from, barrier)),
-            Kind::BarrierPassed(passed) => self.news(News::BarrierPassed(from, passed)),
+            Kind::DirectReplyStatus(answer) => self.directory.on_direct_reply_status(answer),
+            Kind::Barrier(barrier) => self.send_peer_event(PeerEvent::BarrierAsked(from, barrier)),
+            Kind::BarrierPassed(passed) => self.send_peer_event(PeerEvent::BarrierPassed(from, passed)),
             Kind::Alarms(alarms) => {
                 self.alarms.report(from, alarms);
             }
             Kind::ClockQuery(query) => {
-                let answer = ClockIs {
+                let answer = ClockReading {
                     asked_ms: query.asked_ms,
                     time_ms: clock::own_ms(),
                 };
-                self.directory.tell(from, Kind::ClockIs(answer));
+                self.directory.tell(from, Kind::ClockReading(answer));
             }
-            Kind::ClockIs(answer) => {
+            Kind::ClockReading(answer) => {
                 if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, clock::own_ms()) {
                     self.compare_clocks(from, off_ms);
                 }
@@ -145,8 +145,8 @@ impl NodeInbox {
 
     /// Sends an event to the metadata replica, even if its mailbox is full. This is safe because such events are few:
     /// each stems from a change that a client waits for, or from a change in a node's state.
-    fn news(&self, news: News) {
-        self.metadata.always(news);
+    fn send_peer_event(&self, event: PeerEvent) {
+        self.metadata.force_send(event);
     }
 
     fn session_events(&self, from: NodeId, session: u64, mut payload: Bytes) {
@@ -210,19 +210,19 @@ impl Inbox for NodeInbox {
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
             // The mailbox bound can be ignored: one message per group each time a peer's state changes.
-            mailbox.always(Inbound::Group(event));
+            mailbox.force_send(Inbound::Group(event));
             if let PeerState::Dead { incarnation } = state {
-                mailbox.always(Inbound::IncarnationEnded { node, incarnation });
+                mailbox.force_send(Inbound::IncarnationEnded { node, incarnation });
             }
         }
-        self.news(News::Peer { node, state });
+        self.send_peer_event(PeerEvent::Peer { node, state });
     }
 
     fn link_reset(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
             // Bypassing the mailbox's limit is safe: each link reset sends only two messages per group.
-            mailbox.always(Inbound::Group(Event::LinkReset(node)));
-            mailbox.always(Inbound::LinkReset(node));
+            mailbox.force_send(Inbound::Group(Event::LinkReset(node)));
+            mailbox.force_send(Inbound::LinkReset(node));
         }
         self.directory.link_reset(node);
     }
@@ -230,7 +230,7 @@ impl Inbox for NodeInbox {
     fn link_writable(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
             // The mailbox bound can be ignored: at most one message per send that the link refused.
-            mailbox.always(Inbound::LinkWritable(node));
+            mailbox.force_send(Inbound::LinkWritable(node));
         }
     }
 
@@ -244,7 +244,7 @@ impl Inbox for NodeInbox {
             self.compare_clocks(peer.node, off_ms);
         }
         // The mailbox bound can be ignored: one message per stream that a peer opens.
-        self.news(News::Introduced(peer));
+        self.send_peer_event(PeerEvent::Introduced(peer));
     }
 
     fn snapshot_begin(&self, from: NodeId, offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
@@ -254,7 +254,7 @@ impl Inbox for NodeInbox {
         };
         // The mailbox bound can be ignored: at most one snapshot of a group is received at a time.
         self.stager
-            .begin(from, offer, move |event| replica.always(Inbound::Group(event)))
+            .begin(from, offer, move |event| replica.force_send(Inbound::Group(event)))
     }
 }
 

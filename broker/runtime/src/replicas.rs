@@ -123,7 +123,7 @@ pub enum Effect {
     DeleteStored(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the other replicas, because only this one may have known
     /// that some sessions ended.
-    TellGivenUp(Arc<Queue>),
+    AnnounceAbandoned(Arc<Queue>),
 }
 
 /// The core that decides when this node starts, moves, retires and deletes its queue replicas.
@@ -180,20 +180,20 @@ impl Replicas {
             Placement::Replicated { replicas, .. } => replicas.contains(&self.node_incarnation.node) && !queue.is_lost(),
             Placement::Transient { home } => *home == self.node_incarnation,
         };
-        let is_given_up = self.is_given_up(&queue, stored);
-        if is_given_up {
-            out.push(Effect::TellGivenUp(queue.clone()));
+        let is_abandoned = self.is_abandoned(&queue, stored);
+        if is_abandoned {
+            out.push(Effect::AnnounceAbandoned(queue.clone()));
         }
         match self.groups.get_mut(&group) {
             // A later placement must not revive an abandoned replica, so a new one replaces it.
-            None if is_here && is_given_up => {
+            None if is_here && is_abandoned => {
                 let next = Next::Start(queue);
                 self.groups.insert(group, State::Retiring { next });
                 out.push(Effect::RetireStored(group));
             }
             None if is_here => self.start(queue, stored, out),
             None => {}
-            Some(state @ State::Running { .. }) if is_here && is_given_up => {
+            Some(state @ State::Running { .. }) if is_here && is_abandoned => {
                 let next = Next::Start(queue);
                 *state = State::Retiring { next };
                 out.push(Effect::Retire(group));
@@ -220,7 +220,7 @@ impl Replicas {
     }
 
     /// Whether a forced recovery abandoned the replica that is stored here.
-    fn is_given_up(&self, queue: &Queue, stored: Option<Stored>) -> bool {
+    fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
         let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
         !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }

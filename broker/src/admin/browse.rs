@@ -334,7 +334,7 @@ impl Inner {
     async fn part(&self, group: u64, scan: &Scan, from: BrowseFrom) -> Option<BrowsedPart> {
         let (answer_tx, answer) = oneshot::channel();
         let mailbox = self.directory.mailbox(group)?;
-        mailbox.always(match scan.tail {
+        mailbox.force_send(match scan.tail {
             true => Inbound::Tail {
                 from: scan.from.unwrap_or(u64::MAX),
                 answer: answer_tx,

@@ -57,7 +57,7 @@ impl Inner {
     pub(super) fn note_leaving(&self, node: NodeId) {
         if let Some(metadata) = self.directory.mailbox(GROUP) {
             // Bypassing the mailbox's limit is safe: each reminder that the node leaves sends one message.
-            metadata.always(Inbound::Leaves(node));
+            metadata.force_send(Inbound::NodeLeaving(node));
         }
     }
 }

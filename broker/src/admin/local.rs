@@ -9,7 +9,7 @@ use warren_proto::record::SessionId;
 use warren_runtime::clock;
 use warren_runtime::connection::{Certificate, Description as Connection, TlsInfo};
 use warren_runtime::directory::{Description, Inbound};
-use warren_runtime::mailbox::Post;
+use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::statistics::Ask;
 
 use super::browse::Projection;
@@ -314,7 +314,7 @@ impl Inner {
     }
 
     pub(super) async fn replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
-        let mailboxes: Vec<Post<Inbound>> = if groups.is_empty() {
+        let mailboxes: Vec<MailboxRef<Inbound>> = if groups.is_empty() {
             self.directory.mailboxes()
         } else {
             groups
@@ -326,7 +326,7 @@ impl Inner {
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
             // The mailbox bound can be ignored: one message per group and admin call, and few calls run concurrently.
-            mailbox.always(Inbound::Describe {
+            mailbox.force_send(Inbound::Describe {
                 in_detail,
                 answer: answer_tx,
             });

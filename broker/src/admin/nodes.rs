@@ -109,7 +109,7 @@ impl Inner {
     /// Describes the local metadata replica.
     pub(super) async fn describe_group(&self) -> Option<Description> {
         let (answer_tx, answer) = oneshot::channel();
-        self.directory.mailbox(GROUP)?.always(Inbound::Describe {
+        self.directory.mailbox(GROUP)?.force_send(Inbound::Describe {
             in_detail: false,
             answer: answer_tx,
         });

@@ -106,7 +106,7 @@ impl Handler<SessionEvent> for Question {
                 ctx.stop()
             }
             // Direct reply-to events are ignored: this session has no channels.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
         }
     }
 }

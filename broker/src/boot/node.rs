@@ -24,7 +24,7 @@ use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::{NodeInbox, Reports};
 use warren_runtime::queue::transient::PagingFiles;
 use warren_runtime::replicas::actor::{Environment, ReplicasActor};
-use warren_runtime::replicas::metadata::News;
+use warren_runtime::replicas::metadata::PeerEvent;
 use warren_runtime::session::counts::ConnectionCounts;
 use warren_runtime::stage::Stage;
 use warren_runtime::statistics;
@@ -244,7 +244,7 @@ impl Node {
         let admin = Admin::new(config, parts);
         let inbox = NodeInbox {
             directory: directory.clone(),
-            metadata: Arc::new(replicas.recipient::<News>()),
+            metadata: Arc::new(replicas.recipient::<PeerEvent>()),
             admin: Arc::new(admin.clone()),
             alarms: alarms.clone(),
             stager: SnapshotStager::new(data.store, writer.clone(), data.incarnation),

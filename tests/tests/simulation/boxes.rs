@@ -9,8 +9,8 @@ use warren_core::metadata::Queue;
 use warren_runtime::directory::{Inbound, SessionEvent};
 use warren_runtime::mailbox::{Mailbox, Refused};
 use warren_runtime::metadata::client::Submit;
-use warren_runtime::replicas::metadata::News;
-use warren_runtime::replicas::owner::Notice;
+use warren_runtime::replicas::metadata::PeerEvent;
+use warren_runtime::replicas::owner::OwnerEvent;
 
 /// The actor that owns a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,8 +25,8 @@ pub(crate) enum Target {
 pub(crate) enum Letter {
     Inbound(Inbound),
     Submit(Submit),
-    News(News),
-    Notice(Notice),
+    PeerEvent(PeerEvent),
+    OwnerEvent(OwnerEvent),
     Session(SessionEvent),
     /// Starts the queue's actor.
     Begin(Arc<Queue>),
@@ -133,7 +133,7 @@ macro_rules! takes {
                 self.boxes.put(self.target, $letter(message), true)
             }
 
-            fn always(&self, message: $message) {
+            fn force_send(&self, message: $message) {
                 // The message is dropped if the actor has stopped.
                 let _ = self.boxes.put(self.target, $letter(message), false);
             }
@@ -144,7 +144,7 @@ macro_rules! takes {
 takes!(
     Inbound => Letter::Inbound,
     Submit => Letter::Submit,
-    News => Letter::News,
-    Notice => Letter::Notice,
+    PeerEvent => Letter::PeerEvent,
+    OwnerEvent => Letter::OwnerEvent,
     SessionEvent => Letter::Session
 );

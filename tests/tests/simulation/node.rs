@@ -28,7 +28,7 @@ use warren_runtime::connection::counts::LimitUsage;
 use warren_runtime::connection::shell::Shell;
 use warren_runtime::connection::{Addresses, Connection, Effect, Limits};
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
-use warren_runtime::mailbox::Post;
+use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
 use warren_runtime::node::{NodeInbox, Reports};
@@ -137,7 +137,7 @@ pub(crate) struct Turned {
 struct Starter(Arc<Boxes>);
 
 impl Start for Starter {
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>)) {
+    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>)) {
         register(Arc::new(self.0.slot(Target::Queue(queue.group))));
         self.0.begin(queue);
     }
@@ -325,8 +325,8 @@ impl NodeRun {
         while let Some(round) = next {
             self.update_exchanges(round.exchanges, round.updates);
             let decisions = self.metadata.publish(round.applied);
-            self.owner.obey(decisions);
-            self.metadata.conclude();
+            self.owner.reconcile(decisions);
+            self.metadata.finish_round();
             next = self.metadata.drive(wall_ms)?;
         }
         Ok(())
@@ -510,8 +510,8 @@ impl NodeRun {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
             (Target::Metadata, Letter::Submit(message)) => self.metadata.submit(message),
-            (Target::Metadata, Letter::News(news)) => self.metadata.news(news),
-            (Target::Metadata, Letter::Notice(notice)) => self.owner.notice(notice),
+            (Target::Metadata, Letter::PeerEvent(event)) => self.metadata.on_peer_event(event),
+            (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
             (Target::Queue(_), Letter::Begin(queue)) => return self.begin(queue, wall_ms),
             (Target::Queue(group), Letter::Inbound(message)) => {
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));

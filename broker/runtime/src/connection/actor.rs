@@ -542,7 +542,7 @@ impl ConnectionActor {
         if matches!(event, SessionEvent::Events(_)) && self.core.is_output_filling() {
             self.write(context);
         }
-        if let SessionEvent::ReplyQueueIs { channel, .. } = &event
+        if let SessionEvent::ReplyQueueStatus { channel, .. } = &event
             && let Some(timer) = self.reply_timers.remove(channel)
         {
             context.cancel_future(timer);

@@ -92,7 +92,7 @@ impl Registry {
         let Some(connection) = self.connections().get(&session).cloned() else {
             return false;
         };
-        mailbox::always_to(&connection, SessionEvent::Close { reason: reason.into() });
+        mailbox::force_send_to(&connection, SessionEvent::Close { reason: reason.into() });
         true
     }
 
@@ -101,7 +101,7 @@ impl Registry {
         let connections: Vec<_> = self.connections().values().cloned().collect();
         for connection in connections {
             // The mailbox bound can be ignored: alarms change at most once a second.
-            mailbox::always_to(&connection, AlarmsChanged(active));
+            mailbox::force_send_to(&connection, AlarmsChanged(active));
         }
     }
 
@@ -110,7 +110,7 @@ impl Registry {
         let connections: Vec<_> = self.connections().values().cloned().collect();
         for connection in connections {
             // The mailbox bound can be ignored: each connection gets this message once.
-            mailbox::always_to(&connection, SessionEvent::Close { reason: reason.into() });
+            mailbox::force_send_to(&connection, SessionEvent::Close { reason: reason.into() });
         }
     }
 }

@@ -38,7 +38,7 @@ pub trait Shell {
             SessionEvent::QueueCrashed { group } => core.on_queue_crashed(group),
             SessionEvent::Deleted(deleted) => core.on_deleted(&deleted),
             SessionEvent::Reply(accepted) => core.on_reply(*accepted),
-            SessionEvent::ReplyQueueIs { channel, queue, exists } => core.on_reply_queue(channel, &queue, exists),
+            SessionEvent::ReplyQueueStatus { channel, queue, exists } => core.on_reply_queue(channel, &queue, exists),
             SessionEvent::Close { reason } => core.on_close(ReplyCode::ConnectionForced, &reason),
         }
     }

@@ -32,14 +32,14 @@ pub enum Inbound {
         /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata group.
         bytes: Bytes,
         /// This message's reservation in the mailbox's byte budget.
-        room: Room,
+        room: MailboxPermit,
     },
     /// A Raft message for the actor's group.
     Raft {
         /// The encoded Raft message, which the broker does not interpret.
         bytes: Bytes,
         /// This message's reservation in the mailbox's byte budget.
-        room: Room,
+        room: MailboxPermit,
     },
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
@@ -61,14 +61,14 @@ pub enum Inbound {
     /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
     /// A node started or stopped handing its queues over, because of maintenance or clock skew.
-    Drains(NodeId),
+    DrainChanged(NodeId),
     /// A node is about to leave the cluster. The metadata's leader removes it from the group. This notice expires
     /// unless it is repeated.
-    Leaves(NodeId),
+    NodeLeaving(NodeId),
     /// The queue's leader asks which placement epoch this replica knows.
     ReplicaQuery(NodeId),
     /// A node reports that it has a replica.
-    ReplicaIs {
+    ReplicaStatus {
         /// The node that has the replica.
         node: NodeId,
         /// The placement epoch that the replica knows.
@@ -113,22 +113,22 @@ pub enum Inbound {
 impl Inbound {
     /// Wraps commands for the actor's state machine.
     pub fn batch(from: NodeId, bytes: Bytes) -> Self {
-        let room = Room::default();
+        let room = MailboxPermit::default();
         Self::Batch { from, bytes, room }
     }
 
     /// Wraps a Raft message for the actor's group.
     pub fn raft(bytes: Bytes) -> Self {
-        let room = Room::default();
+        let room = MailboxPermit::default();
         Self::Raft { bytes, room }
     }
 }
 
 /// A reservation in a mailbox's byte budget, released when the message is dropped.
 #[derive(Debug, Default)]
-pub struct Room(Option<(Arc<AtomicUsize>, usize)>);
+pub struct MailboxPermit(Option<(Arc<AtomicUsize>, usize)>);
 
-impl Room {
+impl MailboxPermit {
     /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
     fn take(waiting: &Arc<AtomicUsize>, bytes: usize, most: usize) -> Option<Self> {
         let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
@@ -137,7 +137,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for MailboxPermit {
     fn drop(&mut self) {
         if let Some((waiting, bytes)) = self.0.take() {
             waiting.fetch_sub(bytes, Ordering::Relaxed);
@@ -170,11 +170,11 @@ impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
             Inbound::Raft { bytes, room } => (room, bytes, &self.raft),
             _ => return self.mailbox.offer(message),
         };
-        *room = Room::take(waiting, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
+        *room = MailboxPermit::take(waiting, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
         self.mailbox.offer(message)
     }
 
-    fn always(&self, message: Inbound) {
-        self.mailbox.always(message);
+    fn force_send(&self, message: Inbound) {
+        self.mailbox.force_send(message);
     }
 }

@@ -7,7 +7,7 @@ use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::transport::Port;
 use warren_core::queue::client::ChannelId;
-use warren_proto::node::{DirectReply, DirectReplyIs, DirectReplyQuery, NodeMessage, node_message::Kind};
+use warren_proto::node::{DirectReply, DirectReplyStatus, DirectReplyQuery, NodeMessage, node_message::Kind};
 use warren_proto::record::SessionId;
 
 use super::{Directory, SessionEvent};
@@ -67,7 +67,7 @@ impl Directory {
         if let Some(mailbox) = mailbox
             && let Some(accepted) = self.replies.accept(reply)
         {
-            mailbox.always(SessionEvent::Reply(Box::new(accepted)));
+            mailbox.force_send(SessionEvent::Reply(Box::new(accepted)));
         }
     }
 
@@ -87,7 +87,7 @@ impl Directory {
     }
 
     /// Asks a requester's node whether the requester is still there; the answer, if one comes, is
-    /// [`SessionEvent::ReplyQueueIs`].
+    /// [`SessionEvent::ReplyQueueStatus`].
     pub fn ask_reply(&self, asker: SessionId, channel: ChannelId, vhost: &str, token: &Token) {
         let query = DirectReplyQuery {
             vhost: vhost.to_owned(),
@@ -104,7 +104,7 @@ impl Directory {
     pub fn reply_asked(&self, from: NodeId, query: DirectReplyQuery) {
         let exists = Token::parse(&query.queue)
             .is_some_and(|token| self.is_here(token.session) && self.replies.contains(&token, &query.vhost));
-        let answer = DirectReplyIs {
+        let answer = DirectReplyStatus {
             queue: query.queue,
             exists,
             incarnation: query.incarnation,
@@ -112,11 +112,11 @@ impl Directory {
             channel: query.channel,
             opening: query.opening,
         };
-        self.tell(from, Kind::DirectReplyIs(answer));
+        self.tell(from, Kind::DirectReplyStatus(answer));
     }
 
     /// Passes another node's answer to [`Self::ask_reply`] on to the session that asked.
-    pub fn reply_queue_is(&self, answer: DirectReplyIs) {
+    pub fn on_direct_reply_status(&self, answer: DirectReplyStatus) {
         let Ok(number) = u16::try_from(answer.channel) else {
             return;
         };
@@ -125,7 +125,7 @@ impl Directory {
             && let Some(mailbox) = mailbox
         {
             // The mailbox bound can be ignored: there is one answer per query, and a channel has one query at a time.
-            mailbox.always(SessionEvent::ReplyQueueIs {
+            mailbox.force_send(SessionEvent::ReplyQueueStatus {
                 channel: ChannelId {
                     number,
                     opening: answer.opening,

@@ -153,7 +153,7 @@ impl Directory {
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
                 // The mailbox bound can be ignored: this message ends the session.
-                mailbox.always(SessionEvent::Close { reason: reason.into() });
+                mailbox.force_send(SessionEvent::Close { reason: reason.into() });
             }
         }
     }

@@ -15,11 +15,11 @@ impl std::fmt::Debug for Inbound {
 
 impl Mailbox<Inbound> for Kept {
     fn offer(&self, message: Inbound) -> Result<(), Refused> {
-        self.always(message);
+        self.force_send(message);
         Ok(())
     }
 
-    fn always(&self, message: Inbound) {
+    fn force_send(&self, message: Inbound) {
         self.0.lock().expect("one thread").push(message);
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Request, View};
 
-use crate::mailbox::{Mailbox, Post};
+use crate::mailbox::{Mailbox, MailboxRef};
 
 /// The change may or may not take effect: no majority answered in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,7 @@ pub struct Submit {
 pub struct MetadataClient {
     view: View,
     node_incarnation: NodeIncarnation,
-    actor: Post<Submit>,
+    actor: MailboxRef<Submit>,
     next: Arc<AtomicU64>,
 }
 
@@ -74,7 +74,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: each channel and each admin call waits for its answer.
-        self.actor.always(Submit {
+        self.actor.force_send(Submit {
             request,
             command,
             answer: Some(answer),
@@ -87,7 +87,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
-        self.actor.always(Submit {
+        self.actor.force_send(Submit {
             request,
             command,
             answer: None,

@@ -30,7 +30,7 @@ use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_st
 
 use self::outgoing::OutgoingMessage;
 use crate::directory::{Directory, SessionEvent};
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 use crate::session::fanout::OwnedPublish;
 use crate::session::leaders::Leaders;
 use crate::session::{Queues, Unwritten};
@@ -169,7 +169,7 @@ impl DeadLetterPublisher {
         &mut self,
         source: &mut impl MessageSource,
         now_ms: u64,
-        mailbox: &Post<SessionEvent>,
+        mailbox: &MailboxRef<SessionEvent>,
     ) -> Option<Bytes> {
         if self.session.is_none() {
             if !source.machine().has_dead_letters() {
@@ -388,7 +388,7 @@ impl DeadLetterPublisher {
             // The cluster has marked this node as down and ended its sessions.
             SessionEvent::Close { .. } => session.is_lost = true,
             // Only sessions with channels get direct replies.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
         }
         self.replace_lost_session();
     }

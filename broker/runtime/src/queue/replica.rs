@@ -14,7 +14,7 @@ use warren_cluster::transport::PeerState;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
-use warren_proto::node::{ReplicaIs, SessionCheck, node_message::Kind};
+use warren_proto::node::{ReplicaStatus, SessionCheck, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, SessionId, batches, system};
 
@@ -31,7 +31,7 @@ use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
 use crate::directory::{Directory, Inbound, LeaderEpoch, SessionEvent, leader_is};
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 use crate::statistics::Reporter;
 
@@ -72,7 +72,7 @@ pub struct QueueReplica {
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
     /// The mailbox for events to the session through which the queue sends its dead letters.
-    dead_letter_events: Post<SessionEvent>,
+    dead_letter_events: MailboxRef<SessionEvent>,
     pending: PendingBatches,
     /// The consumers of a stream, with their positions.
     readers: Readers,
@@ -108,7 +108,7 @@ impl QueueReplica {
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
-        dead_letter_events: Post<SessionEvent>,
+        dead_letter_events: MailboxRef<SessionEvent>,
         io: Io,
         options: Options,
     ) -> Result<Self, Error> {
@@ -215,20 +215,20 @@ impl QueueReplica {
             Inbound::ReplicaQuery(from) => {
                 let (group, placement_epoch) = (self.group(), self.queue.placement_epoch());
                 self.directory
-                    .tell(from, Kind::ReplicaIs(ReplicaIs { group, placement_epoch }));
+                    .tell(from, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch }));
             }
             // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned, and it has only now
             // learned of the recovery. Sessions on its node may have ended in the meantime.
-            Inbound::ReplicaIs { placement_epoch: 0, .. } if self.queue.recovery_epoch() > 0 => {
+            Inbound::ReplicaStatus { placement_epoch: 0, .. } if self.queue.recovery_epoch() > 0 => {
                 if self.role == Role::Leader {
                     self.check_sessions(None);
                     self.schedule_session_checks(now_ms);
                 }
             }
-            Inbound::ReplicaIs { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
-            Inbound::Drains(_) => self.check_placement(TransferReason::Requested, now_ms),
-            // `Leaves` is only for the metadata group, `Restart` and `Resume` only for crashed replicas.
-            Inbound::Leaves(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
+            Inbound::ReplicaStatus { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
+            Inbound::DrainChanged(_) => self.check_placement(TransferReason::Requested, now_ms),
+            // `NodeLeaving` is only for the metadata group, `Restart` and `Resume` only for crashed replicas.
+            Inbound::NodeLeaving(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
             Inbound::Retire(listener) => {
                 self.dead_letters.stop();
                 self.reporter.step_down(self.queue.group);

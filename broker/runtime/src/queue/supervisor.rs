@@ -25,7 +25,7 @@ use super::Deadline;
 use super::replica::QueueReplica;
 use crate::contain::{Panic, contain};
 use crate::directory::{Crash, Description, Directory, Inbound, SessionEvent};
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
@@ -42,9 +42,9 @@ pub struct Environment {
     pub metadata: MetadataClient,
     /// Gets events for the session through which the queue sends its dead letters. They must be passed to
     /// [`SupervisedReplica::handle_dead_letter_event`].
-    pub dead_letter_events: Post<SessionEvent>,
+    pub dead_letter_events: MailboxRef<SessionEvent>,
     /// Gets [`Inbound::Restart`], which must be passed to [`SupervisedReplica::handle`].
-    pub mailbox: Post<Inbound>,
+    pub mailbox: MailboxRef<Inbound>,
     /// The log and the links.
     pub io: Io,
     /// Options of the Raft group.
@@ -73,12 +73,12 @@ pub struct SupervisedReplica {
 }
 
 /// Asks the replica to restart, once everything that it had submitted to the log is written.
-struct RestartAfterWrites(Post<Inbound>);
+struct RestartAfterWrites(MailboxRef<Inbound>);
 
 impl Persisted for RestartAfterWrites {
     fn persisted(&self, _: GroupId, number: u64) {
         // The mailbox bound can be ignored: one message per crash, and crashes are few.
-        self.0.always(Inbound::Restart(number));
+        self.0.force_send(Inbound::Restart(number));
     }
 }
 

@@ -29,7 +29,7 @@ use super::tail::Tail;
 use super::utilisation::Utilisation;
 use crate::contain::Panic;
 use crate::directory::{Description, Details, Directory, Inbound, SessionEvent};
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 use crate::statistics::Reporter;
 
@@ -54,7 +54,7 @@ pub struct TransientQueue {
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
     /// The mailbox for events to the session through which the queue sends its dead letters.
-    dead_letter_events: Post<SessionEvent>,
+    dead_letter_events: MailboxRef<SessionEvent>,
     utilisation: Utilisation,
     reporter: Reporter,
     head_timestamp: HeadTimestamp,
@@ -68,7 +68,7 @@ impl TransientQueue {
         directory: Arc<Directory>,
         metadata: MetadataClient,
         files: Arc<PagingFiles>,
-        dead_letter_events: Post<SessionEvent>,
+        dead_letter_events: MailboxRef<SessionEvent>,
         now_ms: u64,
     ) -> Self {
         let machine = QueueMachine::new(super::declared(&queue));
@@ -162,9 +162,9 @@ impl TransientQueue {
             | Inbound::LeaderQuery(_)
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)
-            | Inbound::ReplicaIs { .. }
-            | Inbound::Drains(_)
-            | Inbound::Leaves(_)
+            | Inbound::ReplicaStatus { .. }
+            | Inbound::DrainChanged(_)
+            | Inbound::NodeLeaving(_)
             | Inbound::Restart(_)
             | Inbound::Resume
             | Inbound::Retire(_) => {}

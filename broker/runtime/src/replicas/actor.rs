@@ -15,12 +15,12 @@ use warren_cluster::transport::{Membership, Peer};
 use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
 
 use super::exchange::ExchangeActor;
-use super::metadata::{ExchangeStep, MetadataReplica, News, Recovery, Round, Setup, Updates};
-use super::owner::{Notice, Owner, Start};
+use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Round, Setup, Updates};
+use super::owner::{OwnerEvent, Owner, Start};
 use crate::clock::now_ms;
 use crate::directory::{Directory, Inbound};
 use crate::fatal;
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::orphans::Orphans;
 use crate::queue::actor::QueueActor;
@@ -97,7 +97,7 @@ struct Starter {
 }
 
 impl Start for Starter {
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>)) {
+    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>)) {
         let arbiter = self.threads.next();
         let (directory, client) = (self.directory.clone(), self.client.clone());
         if queue.is_transient() {
@@ -221,8 +221,8 @@ impl ReplicasActor {
         let updates = self.send(updates, applied.catalog());
         ctx.wait(join_all(updates).into_actor(self).map(move |_, actor, ctx| {
             let decisions = actor.metadata.publish(applied);
-            actor.queues.obey(decisions);
-            actor.metadata.conclude();
+            actor.queues.reconcile(decisions);
+            actor.metadata.finish_round();
             actor.check();
             if actor.metadata.is_forgotten() {
                 fatal::forgotten("the metadata say that the node was removed from its cluster");
@@ -296,20 +296,20 @@ impl Handler<Submit> for ReplicasActor {
     }
 }
 
-impl Handler<News> for ReplicasActor {
+impl Handler<PeerEvent> for ReplicasActor {
     type Result = ();
 
-    fn handle(&mut self, message: News, ctx: &mut Self::Context) {
-        self.metadata.news(message);
+    fn handle(&mut self, message: PeerEvent, ctx: &mut Self::Context) {
+        self.metadata.on_peer_event(message);
         self.check();
         self.drive(ctx);
     }
 }
 
-impl Handler<Notice> for ReplicasActor {
+impl Handler<OwnerEvent> for ReplicasActor {
     type Result = ();
 
-    fn handle(&mut self, notice: Notice, _: &mut Self::Context) {
+    fn handle(&mut self, notice: OwnerEvent, _: &mut Self::Context) {
         self.queues.notice(notice);
     }
 }

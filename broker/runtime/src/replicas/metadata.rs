@@ -47,7 +47,7 @@ const BARRIER_TICKS: u32 = 50;
 const REPEAT_END_TICKS: u32 = 50;
 /// The interval in ticks at which the node reminds queues that have not confirmed the end of a session.
 const ENDS_TICKS: u32 = 10;
-/// Ticks after which [`Inbound::Leaves`] expires.
+/// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
 /// The leader checks whether the entry version can be raised once in this many periods of [`ENDS_TICKS`].
 const RAISE_ROUNDS: u32 = 3;
@@ -115,7 +115,7 @@ pub enum Decision {
 /// Events from other nodes, apart from Raft messages.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
-pub enum News {
+pub enum PeerEvent {
     /// The links report a peer's state.
     Peer {
         /// The node whose state is reported.
@@ -227,7 +227,7 @@ pub struct MetadataReplica {
     unlisted_ticks: u32,
     /// The membership conflict with the existing cluster that forces this node to stop, if any.
     conflict: Option<Conflict>,
-    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::Leaves`].
+    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
     ticks: u32,
     /// The number of periods of [`ENDS_TICKS`] that have passed.
@@ -377,7 +377,7 @@ impl MetadataReplica {
     }
 
     /// Publishes the catalog of a round. Returns the decisions about queues, which the owner of this node's replicas
-    /// must apply before [`MetadataReplica::conclude`].
+    /// must apply before [`MetadataReplica::finish_round`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished {
             catalog,
@@ -403,7 +403,7 @@ impl MetadataReplica {
     }
 
     /// Ends a round after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
-    pub fn conclude(&mut self) {
+    pub fn finish_round(&mut self) {
         // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
         if self.joined {
             self.setup.directory.caught_up();
@@ -411,7 +411,7 @@ impl MetadataReplica {
         for drained in std::mem::take(&mut self.drains) {
             for mailbox in self.setup.directory.mailboxes() {
                 // The mailbox bound can be ignored: one message each time a node starts or stops draining.
-                mailbox.always(Inbound::Drains(drained));
+                mailbox.force_send(Inbound::DrainChanged(drained));
             }
         }
         if let Some((index, answers)) = self.answers.take() {
@@ -491,7 +491,7 @@ impl MetadataReplica {
         for session in self.setup.directory.session_mailboxes().0 {
             // The mailbox bound can be ignored: only operators delete users and vhosts. Most connections ignore the
             // event.
-            session.always(SessionEvent::Deleted(deleted.clone()));
+            session.force_send(SessionEvent::Deleted(deleted.clone()));
         }
     }
 
@@ -505,7 +505,7 @@ impl MetadataReplica {
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
             let reason = "the node was cut off from its cluster".into();
-            session.always(SessionEvent::Close { reason });
+            session.force_send(SessionEvent::Close { reason });
         }
         self.announce();
     }
@@ -551,7 +551,7 @@ impl MetadataReplica {
     fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
         self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
-            mailbox.always(Inbound::IncarnationEnded {
+            mailbox.force_send(Inbound::IncarnationEnded {
                 node: node_incarnation.node,
                 incarnation: node_incarnation.incarnation,
             });
@@ -764,7 +764,7 @@ impl MetadataReplica {
         match message {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Leaves(node) => drop(self.leaving.insert(node, 0)),
+            Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {
                     self.pending.push(bytes);
@@ -802,8 +802,8 @@ impl MetadataReplica {
             | Inbound::Configured(_)
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)
-            | Inbound::ReplicaIs { .. }
-            | Inbound::Drains(_)
+            | Inbound::ReplicaStatus { .. }
+            | Inbound::DrainChanged(_)
             | Inbound::Restart(_)
             | Inbound::Resume
             | Inbound::Retire(_) => {}
@@ -833,15 +833,15 @@ impl MetadataReplica {
     }
 
     /// Handles an event from another node. [`MetadataReplica::drive`] must follow.
-    pub fn news(&mut self, news: News) {
-        match news {
-            News::Peer { node, state } => self.peer_changed(node, state),
-            News::Introduced(other) => self.introduced(other),
-            News::BarrierAsked(node, barrier) => {
+    pub fn on_peer_event(&mut self, event: PeerEvent) {
+        match event {
+            PeerEvent::Peer { node, state } => self.peer_changed(node, state),
+            PeerEvent::Introduced(other) => self.introduced(other),
+            PeerEvent::BarrierAsked(node, barrier) => {
                 self.foreign_barriers.push((node, barrier));
                 self.answer_barriers();
             }
-            News::BarrierPassed(node, passed) => self.passed(node, passed.request),
+            PeerEvent::BarrierPassed(node, passed) => self.passed(node, passed.request),
         }
     }
 

@@ -9,36 +9,36 @@ use warren_cluster::GroupId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::log::writer::Persisted;
 use warren_core::metadata::{NodeIncarnation, Queue, View};
-use warren_proto::node::{ReplicaIs, node_message::Kind};
+use warren_proto::node::{ReplicaStatus, node_message::Kind};
 
 use super::metadata::Decision;
 use super::{Effect, Event, Replicas, Stored};
 use crate::directory::{Directory, Inbound};
-use crate::mailbox::Post;
+use crate::mailbox::MailboxRef;
 
 /// Starts the actors of queues: on this node's threads, or in a simulation.
 pub trait Start {
     /// Starts the actor. Its mailbox is passed to `register` first, because the log writer may acknowledge the actor's
     /// first write before this returns. If that acknowledgement were lost, a group with a single replica would wait
     /// forever.
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(Post<Inbound>));
+    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>));
 }
 
 /// What other threads report about replicas.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
-pub enum Notice {
+pub enum OwnerEvent {
     /// The data of a removed replica is deleted.
     Retired(GroupId),
 }
 
 /// Tells the owner when the log writer has deleted a removed replica's data.
-struct Retired(Post<Notice>);
+struct Retired(MailboxRef<OwnerEvent>);
 
 impl Persisted for Retired {
     fn persisted(&self, group: GroupId, _: u64) {
         // The mailbox bound can be ignored: one message per removed replica.
-        self.0.always(Notice::Retired(group));
+        self.0.force_send(OwnerEvent::Retired(group));
     }
 }
 
@@ -60,7 +60,7 @@ impl<S: Start> Owner<S> {
         directory: Arc<Directory>,
         view: View,
         io: Io,
-        notices: Post<Notice>,
+        notices: MailboxRef<OwnerEvent>,
     ) -> Self {
         Self {
             replicas: Replicas::new(node_incarnation),
@@ -78,7 +78,7 @@ impl<S: Start> Owner<S> {
     }
 
     /// Applies the metadata's decisions to this node's queue replicas. The published view must show them already.
-    pub fn obey(&mut self, decisions: Vec<Decision>) {
+    pub fn reconcile(&mut self, decisions: Vec<Decision>) {
         let deleted = decisions.iter().filter_map(|decision| match decision {
             Decision::Deleted(group) => Some(*group),
             Decision::Placed(_) | Decision::Configured(_) | Decision::Joined => None,
@@ -101,9 +101,9 @@ impl<S: Start> Owner<S> {
     }
 
     /// Handles a notice from another thread, such as the log writer's.
-    pub fn notice(&mut self, notice: Notice) {
+    pub fn notice(&mut self, notice: OwnerEvent) {
         match notice {
-            Notice::Retired(group) => self.handle(Event::Retired(group)),
+            OwnerEvent::Retired(group) => self.handle(Event::Retired(group)),
         }
     }
 
@@ -132,7 +132,7 @@ impl<S: Start> Owner<S> {
             Effect::Configure(queue) => self.directory.deliver_always(queue.group, Inbound::Configured(queue)),
             Effect::Retire(group) => {
                 if let Some(mailbox) = self.directory.replica_removed(group) {
-                    mailbox.always(Inbound::Retire(self.retired.clone()));
+                    mailbox.force_send(Inbound::Retire(self.retired.clone()));
                 }
             }
             Effect::RetireStored(group) => {
@@ -143,7 +143,7 @@ impl<S: Start> Owner<S> {
             }
             Effect::Delete(group) => {
                 if let Some(mailbox) = self.directory.queue_gone(group) {
-                    mailbox.always(Inbound::Stop { delete: true });
+                    mailbox.force_send(Inbound::Stop { delete: true });
                 }
             }
             Effect::DeleteStored(group) => {
@@ -152,13 +152,13 @@ impl<S: Start> Owner<S> {
                     self.io.delete_stored(group);
                 }
             }
-            Effect::TellGivenUp(queue) => {
+            Effect::AnnounceAbandoned(queue) => {
                 let others = queue.replicas().iter().filter(|other| **other != self.io.node);
                 for other in others {
                     let group = queue.group;
                     self.directory.tell(
                         *other,
-                        Kind::ReplicaIs(ReplicaIs {
+                        Kind::ReplicaStatus(ReplicaStatus {
                             group,
                             placement_epoch: 0,
                         }),

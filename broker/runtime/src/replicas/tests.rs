@@ -81,7 +81,7 @@ fn name(effect: &Effect) -> &'static str {
         Effect::RetireStored(_) => "retire stored",
         Effect::Delete(_) => "delete",
         Effect::DeleteStored(_) => "delete stored",
-        Effect::TellGivenUp(_) => "tell given up",
+        Effect::AnnounceAbandoned(_) => "tell given up",
     }
 }
 

@@ -254,7 +254,7 @@ impl State {
             }
             SessionEvent::Close { reason } => self.fail(unavailable(reason)),
             // The HTTP API neither consumes direct replies nor checks whether a reply-to name is still in use.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
         }
         self.dispatch(&mut notices);
     }

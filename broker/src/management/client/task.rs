@@ -84,7 +84,7 @@ impl Mailbox<SessionEvent> for EventSender {
         self.0.send(Event::Session(event)).map_err(|_| Refused::Closed)
     }
 
-    fn always(&self, event: SessionEvent) {
+    fn force_send(&self, event: SessionEvent) {
         self.send(Event::Session(event));
     }
 }
@@ -185,7 +185,7 @@ impl Task {
             self.perform(effect);
         }
         for group in self.leaders.end_turn() {
-            self.events_tx.always(SessionEvent::QueueGone { group });
+            self.events_tx.force_send(SessionEvent::QueueGone { group });
         }
         if let Some(report) = state.take_report() {
             self.shared.directory.statistics().report(self.id, report);

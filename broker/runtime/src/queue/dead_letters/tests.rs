@@ -49,7 +49,7 @@ impl Mailbox<SessionEvent> for Discard {
         Ok(())
     }
 
-    fn always(&self, _: SessionEvent) {}
+    fn force_send(&self, _: SessionEvent) {}
 }
 
 /// A queue whose messages are all in one log entry.
@@ -197,7 +197,7 @@ impl World {
 
     /// Calls the publisher once, and checks its memory.
     fn work(&mut self) {
-        let mailbox: Post<SessionEvent> = Arc::new(Discard);
+        let mailbox: MailboxRef<SessionEvent> = Arc::new(Discard);
         if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms, &mailbox) {
             let meta = self.next_meta();
             self.source.machine.apply(&meta, &delivered, &mut Vec::new());

@@ -168,7 +168,7 @@ fn announced_terms(link: &Link) -> Vec<u64> {
     });
     kinds
         .map(|kind| match kind {
-            Some(Kind::LeaderIs(is)) => {
+            Some(Kind::LeaderAnnouncement(is)) => {
                 assert_eq!((is.group, is.leader), (7, 1));
                 is.term
             }

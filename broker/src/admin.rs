@@ -132,7 +132,7 @@ pub struct Parts {
 }
 
 /// This node's identity and settings.
-struct Facts {
+struct NodeInfo {
     name: String,
     cluster: String,
     data_dir: String,
@@ -188,7 +188,7 @@ struct Inner {
     /// The arbiter that runs the calls.
     arbiter: ArbiterHandle,
     view: View,
-    facts: Facts,
+    info: NodeInfo,
     cluster_listen: String,
     alarms: Arc<Alarms>,
     certificates: Vec<Credentials>,
@@ -235,7 +235,7 @@ impl Admin {
             .map(|member| (warren_core::name::node_id(&member.name), member.name.clone()))
             .collect();
         names.insert(directory.node(), config.node.name.clone());
-        let facts = Facts {
+        let info = NodeInfo {
             name: config.node.name.clone(),
             cluster: config.cluster.name.clone(),
             data_dir: config.node.data_dir.display().to_string(),
@@ -258,7 +258,7 @@ impl Admin {
                 metadata,
                 transport,
                 arbiter: Arbiter::current(),
-                facts,
+                info,
                 cluster_listen,
                 alarms,
                 certificates,
@@ -284,7 +284,7 @@ impl Admin {
 
     /// The virtual hosts that this node traces.
     pub fn traces(&self) -> Traces {
-        self.inner.facts.traces.clone()
+        self.inner.info.traces.clone()
     }
 
     /// The password checker for all logins on this node.
@@ -299,7 +299,7 @@ impl Admin {
 
     /// This node's current consumer timeout. It applies unless the queue or the consumer sets its own.
     pub fn consumer_timeout_ms(&self) -> Arc<AtomicU64> {
-        self.inner.facts.consumer_timeout_ms.clone()
+        self.inner.info.consumer_timeout_ms.clone()
     }
 
     /// Waits for an operator's order to this process.
@@ -341,7 +341,7 @@ impl Inner {
         let catalog = self.view.catalog();
         let known = catalog.node(node).map(|known| known.name.clone());
         known
-            .or_else(|| self.facts.names.get(&node).cloned())
+            .or_else(|| self.info.names.get(&node).cloned())
             .or_else(|| {
                 catalog
                     .forgotten()
@@ -354,7 +354,7 @@ impl Inner {
     /// The cluster's members, plus the configured seeds that have not been removed from it.
     fn names(&self) -> BTreeMap<NodeId, String> {
         let catalog = self.view.catalog();
-        let mut names = self.facts.names.clone();
+        let mut names = self.info.names.clone();
         names.retain(|node, _| !catalog.is_gone(*node));
         names.extend(catalog.nodes().map(|(node, known)| (node, known.name.clone())));
         names
@@ -371,7 +371,7 @@ impl Inner {
 
     fn listeners(&self) -> Vec<Listener> {
         let row = |protocol: &str, interface: String, port: u16, purpose: &str| Listener {
-            node: self.facts.name.clone(),
+            node: self.info.name.clone(),
             protocol: protocol.into(),
             interface,
             port,

@@ -5,7 +5,7 @@
 //! ```text
 //! socket bytes -> frame::decode -> Frame { kind, channel, payload }
 //!                                    | Kind::Method -> method::Method::decode
-//!                                    | Kind::Header -> content::Header::decode -> model::glance
+//!                                    | Kind::Header -> content::Header::decode -> model::peek_properties
 //!                                    | Kind::Body   -> the payload is part of the message's body
 //! Method, Deliver ... -> output::Output -> slices for one vectored write
 //! ```

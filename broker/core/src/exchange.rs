@@ -2,7 +2,7 @@
 //!
 //! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor changes a copy and
 //! then publishes it, while connections continue to route with an older one. This module knows no vhosts and no
-//! connections, and only those parts of a message that matter for routing: see [`Arrival`].
+//! connections, and only those parts of a message that matter for routing: see [`RoutingInput`].
 //!
 //! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The delay itself is
 //! implemented elsewhere: a delayed message first goes to a hidden queue. An `x-recent-history` exchange also stores
@@ -159,7 +159,7 @@ pub enum Target {
 
 /// The parts of a message that routing needs.
 #[derive(Clone, Debug)]
-pub struct Arrival<'a> {
+pub struct RoutingInput<'a> {
     /// The routing key, followed by those from the CC and BCC headers. Never empty.
     pub routing_keys: &'a [&'a str],
     /// The headers property, if there is one.
@@ -174,7 +174,7 @@ pub struct Arrival<'a> {
     pub node: NodeId,
 }
 
-impl<'a> Arrival<'a> {
+impl<'a> RoutingInput<'a> {
     /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
     /// that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
@@ -270,7 +270,7 @@ impl Matcher {
 
     /// Appends the targets of all matching bindings. The same target can appear several times. Stops early, with an
     /// incomplete result, when [`Work::is_too_much`].
-    pub fn matches(&self, arrival: &Arrival<'_>, out: &mut Vec<Target>) {
+    pub fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         match self {
             Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
             Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.matches(out),
@@ -297,7 +297,7 @@ impl Matcher {
 
 /// Finds the targets for each routing key. From the second key on, the targets that are found count towards the work
 /// limit, because a message can have thousands of keys that all match the same bindings.
-fn by_each_key(arrival: &Arrival<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
+fn by_each_key(arrival: &RoutingInput<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
     for (number, key) in arrival.routing_keys.iter().enumerate() {
         let found = out.len();
         matches(key, out);

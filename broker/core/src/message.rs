@@ -5,7 +5,7 @@ use sha2::{Digest as _, Sha256};
 use warren_proto::record::{Stored, put_short_string};
 
 use crate::model::short_str::LEN_MAX;
-use crate::model::{Glance, Properties, Table, Value, encoding, with_headers};
+use crate::model::{PropertySummary, Properties, Table, Value, encoding, with_headers};
 
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;
@@ -28,7 +28,7 @@ impl From<encoding::Error> for Invalid {
 
 /// Everything in a message's properties that affects how the broker handles it. Read when the message is published.
 #[derive(Debug, Default)]
-pub struct Facts {
+pub struct MessageAttributes {
     pub persistent: bool,
     pub priority: Option<u8>,
     pub ttl_ms: Option<u64>,
@@ -36,24 +36,24 @@ pub struct Facts {
     pub copies: Option<Copies>,
 }
 
-impl Facts {
+impl MessageAttributes {
     /// Reads a message's properties. Fails if the expiration is not a number, or CC or BCC is not a list of routing
     /// keys.
     #[inline]
-    pub fn read(properties: &Bytes, glance: &Glance) -> Result<Self, Invalid> {
-        let copies = match &glance.headers {
+    pub fn read(properties: &Bytes, summary: &PropertySummary) -> Result<Self, Invalid> {
+        let copies = match &summary.headers {
             Some(headers) => copies(properties, headers)?,
             None => None,
         };
         Ok(Self {
-            persistent: glance.delivery_mode == Some(PERSISTENT),
-            priority: glance.priority,
-            ttl_ms: glance.expiration.as_deref().map(expiration_ms).transpose()?,
+            persistent: summary.delivery_mode == Some(PERSISTENT),
+            priority: summary.priority,
+            ttl_ms: summary.expiration.as_deref().map(expiration_ms).transpose()?,
             copies,
         })
     }
 
-    /// Copies what is a slice of the message's properties, so that the facts do not keep their buffer in memory.
+    /// Copies what is a slice of the message's properties, so that the attributes do not keep their buffer in memory.
     pub fn detach(mut self) -> Self {
         if let Some(copies) = &mut self.copies {
             copies.properties = Bytes::copy_from_slice(&copies.properties);

@@ -35,7 +35,7 @@ pub use self::checks::{
     check_server_named, fill_in_type,
 };
 pub use self::edit::predeclared;
-pub use self::facts::{
+pub use self::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource, User, Vhost,
 };
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
@@ -53,7 +53,7 @@ mod change;
 mod checks;
 mod codec;
 mod edit;
-mod facts;
+mod objects;
 mod limits;
 mod memory;
 mod moves;

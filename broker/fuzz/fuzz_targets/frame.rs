@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use codec::content::{Header, put_content};
 use codec::frame::{self, Kind};
 use codec::method::{Method, put_method};
-use codec::model::properties::{Properties, glance, with_headers};
+use codec::model::properties::{Properties, peek_properties, with_headers};
 use codec::model::table::Table;
 use codec::reply_code::Fault;
 use libfuzzer_sys::fuzz_target;
@@ -73,19 +73,19 @@ fn check_header(payload: &Bytes) {
 
 fn check_properties(bytes: &Bytes) {
     let decoded = Properties::decode(bytes);
-    let glanced = glance(bytes);
-    assert_eq!(glanced.as_ref().err(), decoded.as_ref().err());
-    let (Ok(properties), Ok(glanced)) = (decoded, glanced) else {
+    let summary = peek_properties(bytes);
+    assert_eq!(summary.as_ref().err(), decoded.as_ref().err());
+    let (Ok(properties), Ok(summary)) = (decoded, summary) else {
         return;
     };
     assert_eq!(Properties::decode(&properties.to_bytes()).as_ref(), Ok(&properties));
-    let headers = glanced
+    let headers = summary
         .headers
-        .map(|bytes| Table::decode(&bytes).expect("glance has checked it"));
+        .map(|bytes| Table::decode(&bytes).expect("peek_properties has checked it"));
     assert_eq!(headers, properties.headers);
 
     // Replacing the headers with themselves may change their encoding, but not the decoded properties.
-    let replaced = with_headers(bytes, headers.as_ref(), true).expect("glance has checked it");
+    let replaced = with_headers(bytes, headers.as_ref(), true).expect("peek_properties has checked it");
     assert_eq!(Properties::decode(&replaced), Ok(properties));
 
     // The content header of a relayed message carries the original property bytes.

@@ -57,11 +57,11 @@ impl Inner {
         let active = active.map(|(_, active)| *active).unwrap_or_default();
         let load = host::load();
         let catalog = self.view.catalog();
-        let connections_max = &self.facts.environment["rabbit"]["connection_max"];
+        let connections_max = &self.info.environment["rabbit"]["connection_max"];
         NodeFacts {
-            name: self.facts.name.clone(),
+            name: self.info.name.clone(),
             pid: u64::from(std::process::id()),
-            uptime_ms: u64::try_from(self.facts.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            uptime_ms: u64::try_from(self.info.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             has_started: self.started.load(Ordering::Acquire),
             is_draining: catalog.node(own).is_some_and(|node| node.draining),
             processors: std::thread::available_parallelism().map_or(1, usize::from) as u64,
@@ -83,7 +83,7 @@ impl Inner {
                 .sum(),
             connections_max: connections_max.as_u64().unwrap_or(0),
             channels: self.counts.channels(),
-            data_dir: self.facts.data_dir.clone(),
+            data_dir: self.info.data_dir.clone(),
             listeners: self.listeners(),
         }
     }
@@ -120,7 +120,7 @@ impl Admin {
 
     /// This node's name.
     pub(crate) fn own_name(&self) -> &str {
-        &self.inner.facts.name
+        &self.inner.info.name
     }
 
     pub(crate) fn name_of(&self, node: NodeId) -> String {
@@ -150,7 +150,7 @@ impl Admin {
 
     /// The queue type to use if neither the declaration nor the virtual host specifies one.
     pub(crate) fn default_queue_type(&self) -> &'static str {
-        self.inner.facts.default_queue_type.name()
+        self.inner.info.default_queue_type.name()
     }
 
     /// This node's status.
@@ -216,7 +216,7 @@ impl Admin {
 
     /// Whether messages of clients in that virtual host are traced, as far as this node knows.
     pub(crate) fn is_traced(&self, vhost: &VhostName) -> bool {
-        self.inner.facts.traces.contains(vhost)
+        self.inner.info.traces.contains(vhost)
     }
 
     /// Starts or stops tracing of a virtual host on every running node.
@@ -228,7 +228,7 @@ impl Admin {
     /// Registers a listener for a protocol other than AMQP and the cluster's links, such as `http`.
     pub(crate) fn serves(&self, protocol: &str, address: SocketAddr, purpose: &str) {
         let listener = Listener {
-            node: self.inner.facts.name.clone(),
+            node: self.inner.info.name.clone(),
             protocol: protocol.to_owned(),
             interface: address.ip().to_string(),
             port: address.port(),

@@ -65,7 +65,7 @@ impl Inner {
                 ..
             } => {
                 check_queue_type(default_queue_type)?;
-                let room = self.view.catalog().check_vhosts_max(vhost, self.facts.vhosts_max);
+                let room = self.view.catalog().check_vhosts_max(vhost, self.info.vhosts_max);
                 room.map_err(|refusal| Failure::new(status::USAGE, refusal.to_string()))?;
                 self.carry_out(request).await
             }
@@ -130,7 +130,7 @@ impl Inner {
 
     /// The hash of a new password.
     pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
-        Passwords::hash(self.facts.password_hashing, password.as_bytes().to_vec()).await
+        Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await
     }
 
     /// Converts the request to a metadata change and submits it.

@@ -52,7 +52,7 @@ impl Inner {
     /// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for this node.
     pub(super) fn find_member(&self, wanted: &str) -> Option<MemberRow> {
         let catalog = self.view.catalog();
-        let own = self.facts.name.as_str();
+        let own = self.info.name.as_str();
         let members: Vec<(&str, &str)> = catalog
             .nodes()
             .map(|(_, node)| (node.name.as_str(), node.address.as_str()))
@@ -130,7 +130,7 @@ impl Inner {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let (node, count) = (&self.facts.name, names.len());
+        let (node, count) = (&self.info.name, names.len());
         let some: Vec<&str> = names.iter().take(NAMED_MAX).map(String::as_str).collect();
         let text = format!("Node {node} reported {count} {what}: {}", some.join(", "));
         Err(Failure::new(status::UNAVAILABLE, text))

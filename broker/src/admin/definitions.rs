@@ -80,7 +80,7 @@ impl Inner {
         }
         let document = match vhost {
             Some(vhost) => export::vhost(&catalog, vhost),
-            None => export::cluster(&catalog, &self.facts.cluster),
+            None => export::cluster(&catalog, &self.info.cluster),
         };
         let text = document.to_string();
         let characters: Vec<char> = text.chars().collect();
@@ -115,8 +115,8 @@ impl Inner {
             incarnation: self.directory.incarnation(),
         };
         let members: Vec<_> = self.names().into_keys().collect();
-        let (group_size, default_queue_type) = (self.facts.group_size, self.facts.default_queue_type);
-        let password_hashing = self.facts.password_hashing;
+        let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
+        let password_hashing = self.info.password_hashing;
         // Planning hashes and verifies plaintext passwords, which would block a worker for too long.
         let planning = tokio::task::spawn_blocking(move || {
             let target = Target {

@@ -234,7 +234,7 @@ impl Inner {
                 .difference(&leads)
                 .filter_map(|group| settled.queue_by_group(*group));
             let taken = taken.map(|queue| queue.resource().to_string()).collect();
-            if let Some(text) = took_over(&self.facts.name, taken) {
+            if let Some(text) = took_over(&self.info.name, taken) {
                 self.events.note("leader", text);
             }
             let consumed_now: FxHashSet<GroupId> = self.directory.statistics().consumed().into_iter().collect();

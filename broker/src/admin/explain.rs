@@ -29,7 +29,7 @@ struct ConsumerFacts {
 
 /// The state of a queue that may affect its throughput.
 #[derive(Clone, Debug, Default)]
-struct Facts {
+struct QueueDiagnostics {
     is_stream: bool,
     has_leader: bool,
     /// Nodes with a replica that do not answer.
@@ -88,7 +88,7 @@ fn duration(seconds: f64) -> String {
 }
 
 /// The findings for a queue, the most serious first.
-fn findings(facts: &Facts) -> Vec<FindingRow> {
+fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     let mut findings = Vec::new();
     let mut add = |severity, finding: String, advice: &str| {
         findings.push(FindingRow {
@@ -97,17 +97,17 @@ fn findings(facts: &Facts) -> Vec<FindingRow> {
             advice: advice.to_owned(),
         });
     };
-    if !facts.has_leader {
-        let missing = facts.missing.join(", ");
-        let (finding, advice) = match facts.missing.len() {
+    if !diagnostics.has_leader {
+        let missing = diagnostics.missing.join(", ");
+        let (finding, advice) = match diagnostics.missing.len() {
             0 => (
                 "The queue has no leader at the moment".to_owned(),
                 "Its replicas elect one within seconds".to_owned(),
             ),
-            down if down * 2 >= facts.replicas => (
+            down if down * 2 >= diagnostics.replicas => (
                 format!(
                     "The queue has lost its majority: {missing} of {} replicas do not answer",
-                    facts.replicas
+                    diagnostics.replicas
                 ),
                 format!("Start {missing}. Nothing is lost, and the queue goes on as soon as a majority is back"),
             ),
@@ -119,36 +119,36 @@ fn findings(facts: &Facts) -> Vec<FindingRow> {
         add(Severity::Problem, finding, &advice);
         return findings;
     }
-    if !facts.alarms.is_empty() {
+    if !diagnostics.alarms.is_empty() {
         add(
             Severity::Problem,
-            format!("Publishers are blocked, because {}", facts.alarms.join(" and ")),
+            format!("Publishers are blocked, because {}", diagnostics.alarms.join(" and ")),
             "Consume or delete messages, or give the node more room. Consumers go on meanwhile",
         );
     }
-    if facts.dead > 0 {
-        let exchange = facts.settings.dead_letter_exchange.as_deref().unwrap_or_default();
+    if diagnostics.dead > 0 {
+        let exchange = diagnostics.settings.dead_letter_exchange.as_deref().unwrap_or_default();
         add(
             Severity::Warning,
             format!(
                 "{} for the dead-letter exchange '{exchange}'",
-                messages(facts.dead, "wait")
+                messages(diagnostics.dead, "wait")
             ),
             "Look whether that exchange exists and leads to a queue that has room",
         );
     }
     let limits = [
-        (facts.settings.len_max, facts.ready, "max-length"),
-        (facts.settings.bytes_max, facts.ready_bytes, "max-length-bytes"),
+        (diagnostics.settings.len_max, diagnostics.ready, "max-length"),
+        (diagnostics.settings.bytes_max, diagnostics.ready_bytes, "max-length-bytes"),
     ];
     let full = limits
         .into_iter()
         .find(|(max, now, _)| max.is_some_and(|max| *now >= max && max > 0));
     if let Some((Some(max), _, limit)) = full
-        && !facts.is_stream
+        && !diagnostics.is_stream
     {
         let max = grouped(max);
-        match facts.settings.overflow {
+        match diagnostics.settings.overflow {
             Overflow::DropHead => add(
                 Severity::Warning,
                 format!("The queue is full ({limit} {max}): each new message pushes out the oldest one"),
@@ -161,8 +161,8 @@ fn findings(facts: &Facts) -> Vec<FindingRow> {
             ),
         }
     }
-    if facts.is_stream {
-        let readers = facts.consumers.len();
+    if diagnostics.is_stream {
+        let readers = diagnostics.consumers.len();
         add(
             Severity::Info,
             format!("A stream keeps its messages when they are read; it has {readers} readers"),
@@ -170,30 +170,30 @@ fn findings(facts: &Facts) -> Vec<FindingRow> {
         );
         return sorted(findings);
     }
-    if !facts.missing.is_empty() {
-        let missing = facts.missing.join(", ");
+    if !diagnostics.missing.is_empty() {
+        let missing = diagnostics.missing.join(", ");
         add(
             Severity::Warning,
             format!("{missing} has a replica and does not answer; the others go on without it"),
             "",
         );
     }
-    if facts.delayed > 0 {
+    if diagnostics.delayed > 0 {
         add(
             Severity::Info,
             format!(
                 "{} to be delivered again after a delay",
-                messages(facts.delayed, "wait")
+                messages(diagnostics.delayed, "wait")
             ),
             "The setting delayed-retry-min says for how long",
         );
     }
-    add_pace(facts, &mut findings);
+    add_pace(diagnostics, &mut findings);
     sorted(findings)
 }
 
 /// Adds the findings about consumers and the delivery rate.
-fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
+fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     let mut add = |severity, finding: String, advice: &str| {
         findings.push(FindingRow {
             severity,
@@ -201,12 +201,12 @@ fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
             advice: advice.to_owned(),
         });
     };
-    let active: Vec<&ConsumerFacts> = facts.consumers.iter().filter(|consumer| !consumer.waits).collect();
+    let active: Vec<&ConsumerFacts> = diagnostics.consumers.iter().filter(|consumer| !consumer.waits).collect();
     let is_full = |consumer: &&&ConsumerFacts| consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch;
     let full: Vec<&&ConsumerFacts> = active.iter().filter(is_full).collect();
     let most = active.iter().max_by_key(|consumer| consumer.unsettled);
-    let is_moving = facts.rate_out > 0.0;
-    match (facts.ready, facts.unacked) {
+    let is_moving = diagnostics.rate_out > 0.0;
+    match (diagnostics.ready, diagnostics.unacked) {
         (0, 0) => add(Severity::Info, "The queue is empty: nothing waits".to_owned(), ""),
         (0, unacked) => {
             let whose = most.filter(|consumer| consumer.unsettled > 0);
@@ -219,7 +219,7 @@ fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
             );
             add(Severity::Info, finding, "");
         }
-        (ready, _) if facts.consumers.is_empty() => add(
+        (ready, _) if diagnostics.consumers.is_empty() => add(
             Severity::Problem,
             format!(
                 "Nobody consumes: {} and the queue has no consumer",
@@ -243,7 +243,7 @@ fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
             );
         }
         (ready, _) if is_moving => {
-            let left = facts.rate_out - facts.rate_in;
+            let left = diagnostics.rate_out - diagnostics.rate_in;
             #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
             let when = match left > 0.0 {
                 true => format!("at this pace the queue is empty in {}", duration(ready as f64 / left)),
@@ -258,8 +258,8 @@ fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
             let finding = format!(
                 "{}; {:.0}/s arrive, {:.0}/s are delivered: {when}",
                 messages(ready, "wait"),
-                facts.rate_in,
-                facts.rate_out
+                diagnostics.rate_in,
+                diagnostics.rate_out
             );
             add(severity, finding, advice);
         }
@@ -285,8 +285,8 @@ fn add_pace(facts: &Facts, findings: &mut Vec<FindingRow>) {
             add(Severity::Warning, finding, advice);
         }
     }
-    let waiting = facts.consumers.len() - active.len();
-    if facts.settings.single_active_consumer && waiting > 0 {
+    let waiting = diagnostics.consumers.len() - active.len();
+    if diagnostics.settings.single_active_consumer && waiting > 0 {
         let who = active.first().map_or("none", |consumer| consumer.name.as_str());
         add(
             Severity::Info,
@@ -393,8 +393,8 @@ impl Inner {
             InspectCall::Events => self.list_events().await,
             InspectCall::Queue { vhost, queue } => {
                 let queue = self.queue(&vhost, &queue, status::DATA)?;
-                let facts = self.facts_of(&queue).await;
-                Ok(findings(&facts).iter().map(json).collect())
+                let diagnostics = self.diagnostics_of(&queue).await;
+                Ok(findings(&diagnostics).iter().map(json).collect())
             }
             InspectCall::Settings { vhost, queue } => {
                 let queue = self.queue(&vhost, &queue, status::DATA)?;
@@ -425,7 +425,7 @@ impl Inner {
         }
     }
 
-    async fn facts_of(&self, queue: &Queue) -> Facts {
+    async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
         let what = What::Queues(vec![queue.group]);
         let spans = Spans::default();
         let (replicas, counted) = futures_util::future::join(
@@ -442,16 +442,16 @@ impl Inner {
         let missing = nodes.iter().filter(|node| !answers(node));
         let alarms = self.alarms.nodes().into_iter();
         let alarms = alarms.map(|(node, active)| format!("node {} is {}", self.name_of(node), active.reason()));
-        let mut facts = Facts {
+        let mut diagnostics = QueueDiagnostics {
             is_stream: queue.kind == Kind::Stream,
             missing: missing.map(|node| self.name_of(*node)).collect(),
             replicas: nodes.len(),
             settings: queue.settings.clone(),
             alarms: alarms.collect(),
-            ..Facts::default()
+            ..QueueDiagnostics::default()
         };
         let Some(leader) = leader_of(replicas) else {
-            return facts;
+            return diagnostics;
         };
         let rate = |name: &str| {
             let place = Messages::NAMES.iter().position(|known| *known == name);
@@ -459,16 +459,16 @@ impl Inner {
             let rates = rows.filter_map(|row| row.messages.rates.get(place?));
             rates.sum::<f64>()
         };
-        facts.has_leader = true;
-        facts.ready = leader.ready;
-        facts.ready_bytes = leader.bytes.saturating_sub(leader.unacked_bytes);
-        facts.unacked = leader.unacked;
-        facts.delayed = leader.resting;
-        facts.dead = leader.dead;
-        facts.rate_in = rate("publish");
-        facts.rate_out = rate("deliver_get");
-        facts.consumers = self.consumers_of(leader).await;
-        facts
+        diagnostics.has_leader = true;
+        diagnostics.ready = leader.ready;
+        diagnostics.ready_bytes = leader.bytes.saturating_sub(leader.unacked_bytes);
+        diagnostics.unacked = leader.unacked;
+        diagnostics.delayed = leader.resting;
+        diagnostics.dead = leader.dead;
+        diagnostics.rate_in = rate("publish");
+        diagnostics.rate_out = rate("deliver_get");
+        diagnostics.consumers = self.consumers_of(leader).await;
+        diagnostics
     }
 
     async fn consumers_of(&self, leader: &Replica) -> Vec<ConsumerFacts> {
@@ -510,12 +510,12 @@ mod tests {
 
     #[test]
     fn the_reason_comes_first() {
-        let moving = Facts {
+        let moving = QueueDiagnostics {
             has_leader: true,
             replicas: 3,
             ready: 1_200,
             consumers: vec![consumer(10, 10)],
-            ..Facts::default()
+            ..QueueDiagnostics::default()
         };
         let full = Arguments {
             len_max: Some(1_000),
@@ -524,7 +524,7 @@ mod tests {
         };
         let cases = [
             (
-                Facts {
+                QueueDiagnostics {
                     has_leader: false,
                     missing: vec!["b".to_owned(), "c".to_owned()],
                     ..moving.clone()
@@ -533,7 +533,7 @@ mod tests {
                 "The queue has lost its majority: b, c of 3 replicas do not answer",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     consumers: Vec::new(),
                     ..moving.clone()
                 },
@@ -547,7 +547,7 @@ mod tests {
                  messages wait",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     rate_in: 10.0,
                     rate_out: 30.0,
                     ..moving.clone()
@@ -556,7 +556,7 @@ mod tests {
                 "1,200 messages wait; 10/s arrive, 30/s are delivered: at this pace the queue is empty in 60 seconds",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     rate_in: 30.0,
                     rate_out: 10.0,
                     ..moving.clone()
@@ -565,7 +565,7 @@ mod tests {
                 "1,200 messages wait; 30/s arrive, 10/s are delivered: more arrive than leave",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     settings: full,
                     rate_out: 1.0,
                     ..moving.clone()
@@ -574,7 +574,7 @@ mod tests {
                 "The queue is full (max-length 1,000) and refuses new messages",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     ready: 0,
                     unacked: 1,
                     ..moving.clone()
@@ -583,7 +583,7 @@ mod tests {
                 "1 message is with consumers and not acknowledged yet; c holds 10",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     ready: 0,
                     ..moving.clone()
                 },
@@ -591,7 +591,7 @@ mod tests {
                 "The queue is empty: nothing waits",
             ),
             (
-                Facts {
+                QueueDiagnostics {
                     alarms: vec!["node a is low on memory".to_owned()],
                     ready: 0,
                     ..moving
@@ -600,8 +600,8 @@ mod tests {
                 "Publishers are blocked, because node a is low on memory",
             ),
         ];
-        for (facts, severity, finding) in cases {
-            let first = findings(&facts).into_iter().next().unwrap_or_default();
+        for (diagnostics, severity, finding) in cases {
+            let first = findings(&diagnostics).into_iter().next().unwrap_or_default();
             assert_eq!((first.severity, first.finding.as_str()), (severity, finding));
         }
     }

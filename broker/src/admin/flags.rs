@@ -150,7 +150,7 @@ impl Inner {
             .filter(|flag| name == "all" || flag.name == name)
             .peekable();
         if wanted.peek().is_none() {
-            let own = &self.facts.name;
+            let own = &self.info.name;
             let text = format!("This feature flag is not supported by node {own}");
             return Err(Failure::new(status::USAGE, text));
         }

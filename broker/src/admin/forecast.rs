@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
-use warren_core::exchange::{Arrival, Work};
+use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Purpose, Queue, Unroutable};
 use warren_core::model::Properties;
 
@@ -74,7 +74,7 @@ impl Inner {
             ..Properties::default()
         };
         let keys = [routing_key];
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&headers),
             properties: &properties.to_bytes(),

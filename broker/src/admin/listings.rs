@@ -228,7 +228,7 @@ impl Inner {
         let cluster_state: Vec<(String, String)> = running.iter().map(runs).collect();
         let rows = catalog.vhosts().map(|vhost| {
             let default_queue_type = match vhost.default_queue_type.as_str() {
-                "" => self.facts.default_queue_type.name(),
+                "" => self.info.default_queue_type.name(),
                 named => named,
             };
             let metadata = VhostMetadata {
@@ -242,7 +242,7 @@ impl Inner {
                 tags: metadata.tags.clone(),
                 default_queue_type: metadata.default_queue_type.clone(),
                 protected_from_deletion: vhost.is_protected,
-                tracing: self.facts.traces.contains(&vhost.name),
+                tracing: self.info.traces.contains(&vhost.name),
                 cluster_state: cluster_state.clone(),
                 metadata,
             }
@@ -288,7 +288,7 @@ impl Inner {
         let load = host::load();
         let is_running = self.started.load(Ordering::Acquire);
         Ok(vec![json(&StatusRow {
-            node: self.facts.name.clone(),
+            node: self.info.name.clone(),
             product_name: PRODUCT.to_owned(),
             product_version: env!("CARGO_PKG_VERSION").to_owned(),
             rabbitmq_version: warren_runtime::RABBITMQ_VERSION.to_owned(),
@@ -298,7 +298,7 @@ impl Inner {
             is_booting: !is_running,
             is_under_maintenance: own.is_some_and(|node| node.draining),
             erlang_version: "none".to_owned(),
-            net_ticktime: self.facts.silence_s,
+            net_ticktime: self.info.silence_s,
             tags: Vec::new(),
             away: away.map(|(_, name)| name).collect(),
             processes: Processes {
@@ -317,8 +317,8 @@ impl Inner {
                 },
                 strategy: "rss".to_owned(),
             },
-            uptime: self.facts.started.elapsed().as_secs(),
-            data_directory: self.facts.data_dir.clone(),
+            uptime: self.info.started.elapsed().as_secs(),
+            data_directory: self.info.data_dir.clone(),
             listeners: self.listeners(),
             alarms: self.alarm_lines(),
             memory_used,
@@ -361,7 +361,7 @@ impl Inner {
         let mut members: Vec<String> = self.names().into_values().collect();
         members.sort();
         let unheard: Vec<String> = members.iter().filter(|name| !running.contains(name)).cloned().collect();
-        let name = self.facts.name.clone();
+        let name = self.info.name.clone();
         let version = Version {
             product_name: PRODUCT.to_owned(),
             product_version: env!("CARGO_PKG_VERSION").to_owned(),

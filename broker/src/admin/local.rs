@@ -265,13 +265,13 @@ impl Inner {
                 .collect(),
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
-                self.facts.traces.set(vhost.as_str().into(), *on);
+                self.info.traces.set(vhost.as_str().into(), *on);
                 Vec::new()
             }
             Question::Events => self.events.rows(),
             Question::Replays => self.replays.rows(),
             Question::ReplayProgress { row } => {
-                if row.node != self.facts.name {
+                if row.node != self.info.name {
                     self.replays.insert_copy((**row).clone());
                 }
                 Vec::new()

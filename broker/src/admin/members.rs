@@ -329,7 +329,7 @@ impl Inner {
         let named = named.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
         let text = format!(
             "Node {} is critical: {} queue(s) would lose their quorum without it: {}",
-            self.facts.name,
+            self.info.name,
             critical.len(),
             named.collect::<Vec<_>>().join(", ")
         );

@@ -18,9 +18,9 @@ impl Inner {
             NodeCall::Stop => {
                 tracing::warn!("an operator stops the node");
                 self.give(Order::End);
-                Ok(vec![json(&ProcessRow::own(&self.facts.name))])
+                Ok(vec![json(&ProcessRow::own(&self.info.name))])
             }
-            NodeCall::Process => Ok(vec![json(&ProcessRow::own(&self.facts.name))]),
+            NodeCall::Process => Ok(vec![json(&ProcessRow::own(&self.info.name))]),
             NodeCall::StopApp => {
                 tracing::warn!("an operator stops the node, but keeps its process running");
                 self.give(Order::Stop);
@@ -38,9 +38,9 @@ impl Inner {
                 Err(Failure::new(status::USAGE, text))
             }
             NodeCall::Environment => {
-                let mut environment = self.facts.environment.clone();
+                let mut environment = self.info.environment.clone();
                 environment["rabbit"]["consumer_timeout"] =
-                    self.facts.consumer_timeout_ms.load(Ordering::Relaxed).into();
+                    self.info.consumer_timeout_ms.load(Ordering::Relaxed).into();
                 Ok(vec![environment.to_string()])
             }
             NodeCall::Report => self.report().await,
@@ -76,14 +76,14 @@ impl Inner {
             }
             NodeCall::SetConsumerTimeout { timeout_ms } => {
                 tracing::warn!(timeout_ms, "an operator has set the consumer timeout");
-                self.facts.consumer_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+                self.info.consumer_timeout_ms.store(timeout_ms, Ordering::Relaxed);
                 Ok(Vec::new())
             }
             NodeCall::SuspendListeners => self.suspend_listeners(true).await,
             NodeCall::ResumeListeners => self.suspend_listeners(false).await,
             NodeCall::Trace { vhost, on } => {
                 tracing::warn!(vhost, on, "an operator has set whether messages are traced");
-                self.facts.traces.set(vhost.into(), on);
+                self.info.traces.set(vhost.into(), on);
                 Ok(Vec::new())
             }
             NodeCall::ListUnresponsiveQueues {
@@ -119,7 +119,7 @@ impl Inner {
     /// The name that was set with `set_cluster_name`, or else the configured one.
     pub(super) fn cluster_name(&self) -> String {
         let catalog = self.view.catalog();
-        catalog.cluster_name().unwrap_or_else(|| self.facts.cluster.clone())
+        catalog.cluster_name().unwrap_or_else(|| self.info.cluster.clone())
     }
 
     /// The global parameter `cluster_tags`.

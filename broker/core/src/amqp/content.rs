@@ -21,7 +21,7 @@ pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
 pub struct Header {
     pub class: u16,
     pub body_size: u64,
-    /// The property flags and values exactly as on the wire; [`crate::model::glance`] validates them.
+    /// The property flags and values exactly as on the wire; [`crate::model::peek_properties`] validates them.
     pub properties: Bytes,
 }
 

@@ -4,7 +4,7 @@
 //! property (`hash-property`). Messages without that header or property all go to the same target.
 
 use super::weighted_targets::WeightedTargets;
-use super::{Arrival, InvalidArguments, InvalidBinding, Target, term};
+use super::{RoutingInput, InvalidArguments, InvalidBinding, Target, term};
 use crate::model::{Properties, Table, Value};
 
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.
@@ -131,7 +131,7 @@ impl ConsistentHash {
         self.weighted_targets.remove(target, weight(routing_key));
     }
 
-    pub(super) fn matches(&self, arrival: &Arrival<'_>, out: &mut Vec<Target>) {
+    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         let len = self.weighted_targets.total_weight();
         if len > 0 {
             let number = jump(self.hash_on.hash(arrival), len);
@@ -149,7 +149,7 @@ impl ModulusHash {
         self.weighted_targets.remove(target, 1);
     }
 
-    pub(super) fn matches(&self, arrival: &Arrival<'_>, out: &mut Vec<Target>) {
+    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         let count = self.weighted_targets.count();
         if count > 0 {
             let number = HashOn::RoutingKey.hash(arrival) % count;
@@ -159,7 +159,7 @@ impl ModulusHash {
 }
 
 impl HashOn {
-    fn hash(&self, arrival: &Arrival<'_>) -> u64 {
+    fn hash(&self, arrival: &RoutingInput<'_>) -> u64 {
         match self {
             Self::RoutingKey => hash(arrival.routing_keys.first().unwrap_or(&"").as_bytes()),
             Self::Header(name) => match arrival.headers.and_then(|headers| headers.get(name)) {
@@ -239,7 +239,7 @@ mod tests {
         let mut counts = [0; 4];
         for key in 0..8_000 {
             let mut out = Vec::new();
-            exchange.matches(&Arrival::by_key(&[&key.to_string()]), &mut out);
+            exchange.matches(&RoutingInput::by_key(&[&key.to_string()]), &mut out);
             let [Target::Queue(number)] = out[..] else {
                 panic!("one queue, not {out:?}")
             };

@@ -2,7 +2,7 @@
 //! message.
 
 use super::weighted_targets::WeightedTargets;
-use super::{Arrival, Target};
+use super::{RoutingInput, Target};
 
 /// `x-random`. All targets have the same probability, even if several bindings lead to one of them.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +19,7 @@ impl Random {
         self.targets.remove(target, 1);
     }
 
-    pub(super) fn matches(&self, arrival: &Arrival<'_>, out: &mut Vec<Target>) {
+    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         let count = self.targets.count();
         if count > 0 {
             out.extend(self.targets.nth(arrival.draw % count).cloned());

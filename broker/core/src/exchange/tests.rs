@@ -78,9 +78,9 @@ fn matchers() {
 fn routed(matcher: &Matcher, key: &str, headers: Option<&Table>) -> BTreeSet<Target> {
     let mut out = Vec::new();
     let keys = [key];
-    let arrival = Arrival {
+    let arrival = RoutingInput {
         headers,
-        ..Arrival::by_key(&keys)
+        ..RoutingInput::by_key(&keys)
     };
     matcher.matches(&arrival, &mut out);
     out.into_iter().collect()
@@ -311,7 +311,7 @@ proptest! {
         for key in &keys {
             let found = |matcher: &Matcher| {
                 let mut out = Vec::new();
-                matcher.matches(&Arrival { draw, ..Arrival::by_key(&[key, "further"]) }, &mut out);
+                matcher.matches(&RoutingInput { draw, ..RoutingInput::by_key(&[key, "further"]) }, &mut out);
                 out
             };
             let out = found(&matcher);
@@ -334,10 +334,10 @@ fn the_hash_uses_the_declared_header_or_property() {
         (0..64).for_each(|number| matcher.bind("1", &Table::new(), &queue(number)));
         let mut encoded = bytes::BytesMut::new();
         properties.encode(&mut encoded);
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             headers: properties.headers.as_ref(),
             properties: &encoded.freeze(),
-            ..Arrival::by_key(&["a key"])
+            ..RoutingInput::by_key(&["a key"])
         };
         let mut out = Vec::new();
         matcher.matches(&arrival, &mut out);
@@ -382,7 +382,7 @@ fn an_expensive_search_is_stopped() {
     }
     matcher.bind("#", &Table::new(), &queue(1_000));
     let work = |keys: &[&str]| {
-        let (arrival, mut out) = (Arrival::by_key(keys), Vec::new());
+        let (arrival, mut out) = (RoutingInput::by_key(keys), Vec::new());
         matcher.matches(&arrival, &mut out);
         (arrival.work.is_too_much(), arrival.work.steps(), out.len())
     };

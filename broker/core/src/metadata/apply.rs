@@ -7,7 +7,7 @@ use warren_proto::machine::Meta;
 
 use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
-use super::facts::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
+use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::limits::Limits;
 use super::permission::Permission;
 use super::policy::Policy;

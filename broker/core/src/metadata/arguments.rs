@@ -4,7 +4,7 @@
 //! absent, so that all builds apply a log in the same way. `arguments/keys.rs` has the table of queue arguments.
 
 use self::keys::KEYS;
-use super::facts::Resource;
+use super::objects::Resource;
 use super::refusal::Refusal;
 use crate::exchange::term;
 use crate::model::short_str::LEN_MAX;

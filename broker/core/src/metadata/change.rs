@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
-use super::facts::{Destination, NodeIncarnation, Placement};
+use super::objects::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
 use super::policy::SetPolicy;
 use crate::auth::PasswordHash;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use super::arguments::{self, Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, DeleteExchange};
-use super::facts::{Binding, Destination, Exchange, Queue, Resource};
+use super::objects::{Binding, Destination, Exchange, Queue, Resource};
 use super::refusal::Refusal;
-use super::view::{BindingKey, Catalog, Space};
+use super::view::{BindingKey, Catalog, VhostContents};
 use crate::exchange;
 use crate::model::Value;
 
@@ -119,7 +119,7 @@ fn check_len(name: &str) -> Result<(), Refusal> {
 }
 
 impl Catalog {
-    pub(super) fn space(&self, vhost: &str) -> Result<&Space, Refusal> {
+    pub(super) fn space(&self, vhost: &str) -> Result<&VhostContents, Refusal> {
         self.vhosts.get(vhost).ok_or_else(|| Refusal::NoVhost(vhost.into()))
     }
 

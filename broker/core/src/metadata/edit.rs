@@ -7,10 +7,10 @@ use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
-use super::facts::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
+use super::objects::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::Policy;
-use super::view::{BindingKey, Catalog, Load, Space};
+use super::view::{BindingKey, Catalog, Load, VhostContents};
 use super::{Effect, memory};
 use crate::exchange::{self, Target};
 use crate::model::table::PackedTable;
@@ -52,7 +52,7 @@ impl Edit<'_> {
 
     pub(super) fn add_vhost(&mut self, vhost: Vhost) {
         let name = vhost.name.clone();
-        let mut space = Space::new(Arc::new(vhost));
+        let mut space = VhostContents::new(Arc::new(vhost));
         for (id, (exchange, kind, internal)) in (self.id..).zip(PREDECLARED) {
             let exchange = Arc::new(Exchange::new(
                 id,
@@ -562,7 +562,7 @@ impl Catalog {
     }
 }
 
-impl Space {
+impl VhostContents {
     pub(super) fn new(vhost: Arc<Vhost>) -> Self {
         Self {
             vhost,

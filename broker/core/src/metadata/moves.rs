@@ -15,7 +15,7 @@ use warren_proto::{GroupId, NodeId};
 
 use super::Effect;
 use super::edit::Edit;
-use super::facts::{Node, Placement};
+use super::objects::{Node, Placement};
 use super::refusal::Refusal;
 
 /// The hard limit for a group's size. It is more than any queue needs.

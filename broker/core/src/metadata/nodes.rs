@@ -18,7 +18,7 @@ use warren_proto::{GroupId, NodeId};
 use super::apply::node_down;
 use super::change::{Change, DeclareExchange, DeclareQueue};
 use super::edit::Edit;
-use super::facts::{Forgotten, Node, NodeIncarnation, Placement, Queue};
+use super::objects::{Forgotten, Node, NodeIncarnation, Placement, Queue};
 use super::refusal::Refusal;
 use super::view::Catalog;
 use super::{Effect, moves};

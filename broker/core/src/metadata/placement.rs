@@ -6,7 +6,7 @@ use warren_proto::NodeId;
 
 use super::arguments::{Kind, LeaderLocator};
 use super::change::DeclareQueue;
-use super::facts::Placement;
+use super::objects::Placement;
 use super::view::Catalog;
 
 /// Chooses a new queue's replicas, preferred leader first. The local node comes first, then live nodes before others,

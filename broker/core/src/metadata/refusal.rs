@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::arguments::Kind;
-use super::facts::{Destination, Resource};
+use super::objects::{Destination, Resource};
 use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 
 /// The category of a refusal. Each protocol maps it to its own error code.

@@ -11,12 +11,12 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::edit::Edit;
-use super::facts::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
+use super::objects::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
-use super::view::{Catalog, Space};
+use super::view::{Catalog, VhostContents};
 use super::{Effect, codec};
 
 /// The size limit for a chunk that has more than one row.
@@ -294,7 +294,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::Vhost(vhost) => {
             let name = vhost.name.clone();
-            edit.catalog.vhosts.insert(name, Space::new(Arc::new(vhost)));
+            edit.catalog.vhosts.insert(name, VhostContents::new(Arc::new(vhost)));
         }
         Row::User(user) => edit.put_user(user),
         Row::Permissions(set) => {

@@ -10,7 +10,7 @@ use super::*;
 use crate::amqp::{Table, Value};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange::tests::table;
-use crate::exchange::{Arrival, Matcher, Target};
+use crate::exchange::{RoutingInput, Matcher, Target};
 
 mod cases;
 mod delays;
@@ -551,7 +551,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     assert_eq!(restored.machine.snapshot(), chunks);
     let queues = restored
         .catalog()
-        .route("/", "amq.topic", &Arrival::by_key(&["a.b"]))
+        .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
         .expect("an exchange");
     assert_eq!(queues.len(), 400);
     for missing in 0..chunks.len() {
@@ -591,7 +591,7 @@ fn long_chains_end_without_recursion() {
     node.apply(&last);
     assert_eq!(
         node.catalog()
-            .route("/", "x0", &Arrival::by_key(&["k"]))
+            .route("/", "x0", &RoutingInput::by_key(&["k"]))
             .map(|queues| queues.len()),
         Ok(1)
     );
@@ -713,7 +713,7 @@ fn readers_keep_the_catalog_they_took() {
     node.apply(&Change::DeclareQueue(declare("q")));
     assert!(view.queue("/", "q").is_none(), "not published yet");
     view.publish(node.catalog().clone());
-    let route = |vhost, exchange| view.catalog().route(vhost, exchange, &Arrival::by_key(&["q"]));
+    let route = |vhost, exchange| view.catalog().route(vhost, exchange, &RoutingInput::by_key(&["q"]));
     assert_eq!(route("/", "").map(|queues| queues.len()), Ok(1));
     assert!(kept.queue("/", "q").is_none());
     assert_eq!(route("/", "nope").err(), Some(Unroutable::NoExchange));
@@ -731,7 +731,7 @@ fn several_keys_name_a_queue_once() {
     let route = |exchange, keys: &[&str]| {
         let queues = node
             .catalog()
-            .route("/", exchange, &Arrival::by_key(keys))
+            .route("/", exchange, &RoutingInput::by_key(keys))
             .expect("an exchange");
         queues
             .iter()

@@ -15,13 +15,13 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::Effect;
 use super::arguments::Kind;
-use super::facts::{Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, User, Vhost};
+use super::objects::{Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, User, Vhost};
 use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
 use crate::auth::LoginAttempt;
-use crate::exchange::{Arrival, Matcher, Target};
+use crate::exchange::{RoutingInput, Matcher, Target};
 use crate::model::{Table, Value};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -119,7 +119,7 @@ pub struct Catalog {
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<str>>,
-    pub(super) vhosts: OrdMap<VhostName, Space>,
+    pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// Exclusive queues by owner.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
@@ -141,7 +141,7 @@ pub struct Load {
 
 /// What one vhost holds.
 #[derive(Clone)]
-pub(super) struct Space {
+pub(super) struct VhostContents {
     pub(super) vhost: Arc<Vhost>,
     /// The vhost's policies, keyed by (is an operator policy, name).
     pub(super) policies: OrdMap<(bool, String), Arc<Policy>>,
@@ -226,7 +226,7 @@ fn canonical(table: &Table) -> Vec<u8> {
     sorted(table).to_bytes().to_vec()
 }
 
-impl Space {
+impl VhostContents {
     pub(super) fn policies_of_queue(&self, kind: Kind, name: &str) -> EffectivePolicies {
         EffectivePolicies::for_queue(self.policies.values(), kind, name)
     }
@@ -362,7 +362,7 @@ impl Catalog {
         &'a self,
         vhost: &str,
         exchange: &str,
-        arrival: &Arrival<'_>,
+        arrival: &RoutingInput<'_>,
     ) -> Result<Vec<Arc<Queue>>, Unroutable> {
         let space = self.vhosts.get(vhost).ok_or(Unroutable::NoExchange)?;
         if exchange.is_empty() {
@@ -445,7 +445,7 @@ impl Catalog {
     }
 
     /// Keeps one random queue among those that are local to the routing node, if there are any.
-    fn choose_local(&self, arrival: &Arrival<'_>, targets: &mut Vec<Target>) {
+    fn choose_local(&self, arrival: &RoutingInput<'_>, targets: &mut Vec<Target>) {
         let is_local = |target: &Target| match target {
             Target::Queue(group) => self.groups.get(group).is_some_and(|queue| queue.is_local(arrival.node)),
             Target::Exchange(_) => false,

@@ -36,7 +36,7 @@ mod flag {
 /// These strings must be UTF-8. For a message's other short strings only the length is checked: they matter only to
 /// clients, some of which put raw bytes into a correlation id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Glance {
+pub struct PropertySummary {
     pub delivery_mode: Option<u8>,
     pub priority: Option<u8>,
     /// The message's TTL in milliseconds as a decimal number; not validated here.
@@ -48,21 +48,21 @@ pub struct Glance {
 }
 
 /// Validates a message's properties and extracts those that the broker uses, in one pass without decoding tables.
-pub fn glance(properties: &Bytes) -> Result<Glance, Error> {
-    let mut glance = Glance::default();
+pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
+    let mut summary = PropertySummary::default();
     walk(properties, |flag, at| {
         match flag {
-            flag::HEADERS => glance.headers = Some(properties.slice(at)),
-            flag::DELIVERY_MODE => glance.delivery_mode = properties.get(at.start).copied(),
-            flag::PRIORITY => glance.priority = properties.get(at.start).copied(),
-            flag::EXPIRATION => glance.expiration = Some(short_str(properties, at)?),
-            flag::REPLY_TO => glance.reply_to = Some(short_str(properties, at)?),
-            flag::USER_ID => glance.user_id = Some(short_str(properties, at)?),
+            flag::HEADERS => summary.headers = Some(properties.slice(at)),
+            flag::DELIVERY_MODE => summary.delivery_mode = properties.get(at.start).copied(),
+            flag::PRIORITY => summary.priority = properties.get(at.start).copied(),
+            flag::EXPIRATION => summary.expiration = Some(short_str(properties, at)?),
+            flag::REPLY_TO => summary.reply_to = Some(short_str(properties, at)?),
+            flag::USER_ID => summary.user_id = Some(short_str(properties, at)?),
             _ => {}
         }
         Ok(())
     })?;
-    Ok(glance)
+    Ok(summary)
 }
 
 /// Replaces the headers (`None` removes them) and, unless `keep_expiration`, removes the expiration, as dead-lettering
@@ -148,7 +148,7 @@ fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
 
 /// All properties of a message, decoded: for display, and for the few callers that need all of them.
 ///
-/// Decoding accepts exactly what [`glance`] accepts; in the strings that `glance` does not check, bytes that are not
+/// Decoding accepts exactly what [`peek_properties`] accepts; in the strings that `peek_properties` does not check, bytes that are not
 /// UTF-8 become U+FFFD. So a message is relayed with its original bytes and never by re-encoding this struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties {

@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use warren_core::amqp::{Fault, ReplyCode, output};
-use warren_core::message::Facts;
-use warren_core::model::glance;
+use warren_core::message::MessageAttributes;
+use warren_core::model::peek_properties;
 
 use super::client::Client;
 use super::{Address, Channel, Message};
@@ -15,7 +15,7 @@ use crate::session::replies::wants_reply;
 #[derive(Debug)]
 pub(super) struct Routed {
     pub(super) message: Message,
-    pub(super) facts: Facts,
+    pub(super) attributes: MessageAttributes,
     pub(super) targets: Targets,
 }
 
@@ -23,33 +23,33 @@ impl Channel {
     /// Checks, routes and sends a message, or adds it to the open transaction. Leaves the buffer in `message.parts` for
     /// reuse.
     pub(super) fn publish(&mut self, client: &mut Client, message: &mut Message) -> Result<(), Fault> {
-        let glance = glance(&message.properties)?;
-        if wants_reply(&glance) {
+        let summary = peek_properties(&message.properties)?;
+        if wants_reply(&summary) {
             message.properties = self.with_own_reply_to(&message.properties)?;
         }
-        let facts = Facts::read(&message.properties, &glance).map_err(Refusal::from)?;
-        let targets = client.session.route(&message.as_published(&facts), &glance)?;
+        let attributes = MessageAttributes::read(&message.properties, &summary).map_err(Refusal::from)?;
+        let targets = client.session.route(&message.as_published(&attributes), &summary)?;
         if let Some(transaction) = &mut self.transaction {
             let routed = Routed {
                 message: message.detach(),
-                facts: facts.detach(),
+                attributes: attributes.detach(),
                 targets,
             };
             return transaction.publish(client, routed);
         }
-        self.send(client, message, &facts, &targets);
+        self.send(client, message, &attributes, &targets);
         Ok(())
     }
 
     /// Sends a message to its queues, with a sequence number if confirms are on. Returns it to the client if it is
     /// mandatory and has no queue.
-    pub(super) fn send(&mut self, client: &mut Client, message: &Message, facts: &Facts, targets: &Targets) {
+    pub(super) fn send(&mut self, client: &mut Client, message: &Message, attributes: &MessageAttributes, targets: &Targets) {
         let (queues, mandatory) = (targets.queue_count(), message.address.mandatory);
         let number = self
             .transaction
             .as_mut()
             .map(|transaction| transaction.expect_answers(queues));
-        let published = message.as_published(facts);
+        let published = message.as_published(attributes);
         let sent = self
             .ledger
             .publish(&mut client.session, &published, targets, mandatory, number);
@@ -83,12 +83,12 @@ impl Channel {
 }
 
 impl Message {
-    fn as_published<'a>(&'a self, facts: &'a Facts) -> publish::Message<'a> {
+    fn as_published<'a>(&'a self, attributes: &'a MessageAttributes) -> publish::Message<'a> {
         publish::Message {
             exchange: &self.address.exchange,
             routing_key: &self.address.routing_key,
             properties: &self.properties,
-            facts,
+            attributes,
             body: &self.parts,
         }
     }

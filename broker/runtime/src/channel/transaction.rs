@@ -56,7 +56,7 @@ impl Transaction {
     pub(super) fn publish(&mut self, client: &mut Client, routed: Routed) -> Result<(), Fault> {
         let message = &routed.message;
         let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
-        let copies = routed.facts.copies.as_ref().map_or(0, Copies::bytes);
+        let copies = routed.attributes.copies.as_ref().map_or(0, Copies::bytes);
         // A direct reply counts once per requester, because the commit copies it for all of them at once.
         let cost = len * routed.targets.requesters.len().max(1) + copies + size_of_val(&*routed.targets.groups);
         let (size, max) = (
@@ -162,7 +162,7 @@ impl Channel {
         }
         transaction.commit = Some(commit);
         for routed in &messages {
-            self.send(client, &routed.message, &routed.facts, &routed.targets);
+            self.send(client, &routed.message, &routed.attributes, &routed.targets);
         }
         let mut groups = Vec::new();
         for (outcome, _, message) in settlements {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_core::exchange::{Arrival, TURN_STEPS_MAX, Work};
+use warren_core::exchange::{RoutingInput, TURN_STEPS_MAX, Work};
 use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Purpose, Queue, Unroutable, View};
 use warren_core::queue::client::{ChannelId, Notice};
@@ -267,7 +267,7 @@ impl DeadLetterPublisher {
         };
         let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
         let catalog = self.view.catalog();
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
             properties: &outgoing.properties,

@@ -197,7 +197,7 @@ mod tests {
     use std::sync::Arc;
 
     use actix::Actor as _;
-    use warren_core::exchange::Arrival;
+    use warren_core::exchange::RoutingInput;
     use warren_core::metadata::{Bind, Change, Destination, Effect, Unroutable};
     use warren_core::model::Table;
 
@@ -235,7 +235,7 @@ mod tests {
     #[actix::test]
     async fn an_exchange_that_panics_is_rebuilt_or_refuses_messages() {
         let routed = |node: &Node, key: &str| {
-            let queues = node.catalog().route("/", "amq.topic", &Arrival::by_key(&[key]));
+            let queues = node.catalog().route("/", "amq.topic", &RoutingInput::by_key(&[key]));
             queues.map(|queues| queues.len())
         };
         for (panics, expected) in [(1, Ok(1)), (2, Err(Unroutable::ExchangeFailed))] {
@@ -269,7 +269,7 @@ mod tests {
             ExchangeActor::apply(actor.clone(), round, Arc::new(node.catalog().clone())).await;
             let routed = node
                 .catalog()
-                .route("/", "amq.topic", &Arrival::by_key(&["a.b"]))
+                .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
                 .expect("an exchange");
             assert_eq!(routed.len(), bindings);
             let description = actor.send(Describe).await.expect("the actor runs");

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::exchange::{Arrival, Work};
-use warren_core::message::Facts;
+use warren_core::exchange::{RoutingInput, Work};
+use warren_core::message::MessageAttributes;
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_core::model::{Glance, Table};
+use warren_core::model::{PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
@@ -22,14 +22,14 @@ pub struct Message<'a> {
     /// The message's encoded properties, see [`warren_core::model::properties`].
     pub properties: &'a Bytes,
     /// The properties that the broker interprets.
-    pub facts: &'a Facts,
+    pub attributes: &'a MessageAttributes,
     pub body: &'a [Bytes],
 }
 
 impl Message<'_> {
     /// The properties to store: without the BCC header, which consumers must not see.
     fn stored_properties(&self) -> &Bytes {
-        match &self.facts.copies {
+        match &self.attributes.copies {
             Some(copies) => &copies.properties,
             None => self.properties,
         }
@@ -78,15 +78,15 @@ impl Session {
     }
 
     /// Checks the user's permissions and finds the message's queues.
-    pub fn route(&mut self, message: &Message<'_>, glance: &Glance) -> Result<Targets, Refusal> {
+    pub fn route(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<Targets, Refusal> {
         let exchange = message.exchange;
         self.allow(Access::Write, "exchange", exchange)?;
-        if let Some(user_id) = &glance.user_id {
+        if let Some(user_id) = &summary.user_id {
             self.allow_user_id(user_id)?;
         }
         self.allow_topic(Access::Write, exchange, message.routing_key)?;
-        let headers = glance.headers.as_ref();
-        let Some(copies) = &message.facts.copies else {
+        let headers = summary.headers.as_ref();
+        let Some(copies) = &message.attributes.copies else {
             let requesters = super::replies::requesters(exchange, message.routing_key, &[]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
                 return Ok(Targets {
@@ -149,7 +149,7 @@ impl Session {
         }
         // Malformed headers were refused when the properties were read.
         let headers = headers.and_then(|headers| Table::decode(headers).ok());
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys,
             headers: headers.as_ref(),
             properties: message.properties,
@@ -205,13 +205,13 @@ impl Session {
         if groups.is_empty() {
             return sent;
         }
-        let facts = message.facts;
+        let attributes = message.attributes;
         let mut publish = Publish {
-            persistent: facts.persistent,
-            priority: facts.priority,
-            ttl_ms: facts.ttl_ms,
+            persistent: attributes.persistent,
+            priority: attributes.priority,
+            ttl_ms: attributes.ttl_ms,
             origin: None,
-            bcc: facts.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
             properties: message.stored_properties(),
@@ -240,7 +240,7 @@ impl Session {
         let now_ms = self.now_ms;
         self.work += u32::try_from(groups.len()).unwrap_or(u32::MAX);
         for group in groups.iter() {
-            publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, facts.ttl_ms);
+            publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, attributes.ttl_ms);
             self.queues.client(*group).publish(&publish, confirm, now_ms);
         }
         sent
@@ -287,7 +287,7 @@ impl Session {
 
     #[cold]
     fn trace_message(&mut self, channel: ChannelId, message: &Message<'_>, targets: &Targets) {
-        let copies = message.facts.copies.as_ref();
+        let copies = message.attributes.copies.as_ref();
         let mut keys = vec![message.routing_key];
         keys.extend(
             copies

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use warren_core::model::Glance;
+use warren_core::model::PropertySummary;
 
 use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
 use super::{Effect, Reason, Refusal, Session};
@@ -61,8 +61,8 @@ pub(crate) enum Requester {
 
 /// Whether a message asks for a direct reply.
 #[inline]
-pub fn wants_reply(glance: &Glance) -> bool {
-    let reply_to = glance.reply_to.as_ref();
+pub fn wants_reply(summary: &PropertySummary) -> bool {
+    let reply_to = summary.reply_to.as_ref();
     reply_to.is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
 }
 

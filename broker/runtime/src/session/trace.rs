@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use warren_core::exchange::Arrival;
+use warren_core::exchange::RoutingInput;
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
@@ -150,11 +150,11 @@ impl Session {
         };
         let properties = properties.to_bytes();
         let routing_keys = [&*routing_key];
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             properties: &properties,
             draw: self.random_number(),
             node: self.id.node,
-            ..Arrival::by_key(&routing_keys)
+            ..RoutingInput::by_key(&routing_keys)
         };
         let catalog = self.catalog();
         let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &arrival) else {

@@ -5,9 +5,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_core::message::{Facts, Invalid};
+use warren_core::message::{MessageAttributes, Invalid};
 use warren_core::metadata::Outcome;
-use warren_core::model::{Properties, glance};
+use warren_core::model::{Properties, peek_properties};
 use warren_core::queue::client::{Accepted, ChannelId, Notice};
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
 use warren_runtime::directory::SessionEvent;
@@ -147,19 +147,19 @@ impl State {
     ) -> Result<bool, Refusal> {
         self.announced = None;
         check_encoded_len("properties", properties.len(), &self.session.limits)?;
-        let glance = glance(properties).map_err(Invalid::from)?;
-        if wants_reply(&glance) {
+        let summary = peek_properties(properties).map_err(Invalid::from)?;
+        if wants_reply(&summary) {
             return Err(no_reply_consumer());
         }
-        let facts = Facts::read(properties, &glance)?;
+        let attributes = MessageAttributes::read(properties, &summary)?;
         let message = Message {
             exchange,
             routing_key,
             properties,
-            facts: &facts,
+            attributes: &attributes,
             body: std::slice::from_ref(body),
         };
-        let targets = self.session.route(&message, &glance)?;
+        let targets = self.session.route(&message, &summary)?;
         self.unflushed_bytes += properties.len() + body.len();
         let sent = self.ledger.publish(&mut self.session, &message, &targets, true, None);
         Ok(sent.is_routed)

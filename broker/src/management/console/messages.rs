@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::json;
-use warren_core::exchange::{Arrival, Work};
+use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
 use warren_core::name::QueueName;
 
@@ -92,7 +92,7 @@ pub(in crate::management) async fn origins(api: Rc<Api>, call: Call) -> Answered
 fn targets(catalog: &Catalog, vhost: &str, exchange: &str, key: Option<&str>) -> BTreeSet<QueueName> {
     if let Some(key) = key {
         let keys = [key];
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys: &keys,
             headers: None,
             properties: &Bytes::new(),

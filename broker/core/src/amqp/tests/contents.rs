@@ -1,4 +1,4 @@
-//! Content headers and properties: round trips, `glance`, replaced headers, garbage input.
+//! Content headers and properties: round trips, `peek_properties`, replaced headers, garbage input.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use crate::amqp::content::Header;
 use crate::amqp::{ShortStr, Table, Value};
 use crate::model::encoding::Error;
 use crate::model::table::DEPTH_MAX;
-use crate::model::{Glance, Properties, glance, with_headers};
+use crate::model::{PropertySummary, Properties, peek_properties, with_headers};
 
 proptest! {
     #[test]
@@ -19,7 +19,7 @@ proptest! {
 
     #[test]
     fn a_glance_sees_what_decoding_sees(properties in Properties::strategy()) {
-        let expected = Glance {
+        let expected = PropertySummary {
             delivery_mode: properties.delivery_mode,
             priority: properties.priority,
             expiration: properties.expiration.clone(),
@@ -27,18 +27,18 @@ proptest! {
             user_id: properties.user_id.clone(),
             headers: properties.headers.as_ref().map(Table::to_bytes),
         };
-        prop_assert_eq!(glance(&properties.to_bytes()), Ok(expected));
+        prop_assert_eq!(peek_properties(&properties.to_bytes()), Ok(expected));
     }
 
     #[test]
     fn properties_cut_anywhere_or_with_more_after_them_are_refused(properties in Properties::strategy()) {
         let bytes = properties.to_bytes();
         for len in 0..bytes.len() {
-            prop_assert_eq!(glance(&bytes.slice(..len)), Err(Error::Truncated));
+            prop_assert_eq!(peek_properties(&bytes.slice(..len)), Err(Error::Truncated));
             prop_assert_eq!(Properties::decode(&bytes.slice(..len)), Err(Error::Truncated));
         }
         let longer = Bytes::from([&bytes[..], b"\0"].concat());
-        prop_assert_eq!(glance(&longer), Err(Error::Trailing));
+        prop_assert_eq!(peek_properties(&longer), Err(Error::Trailing));
         prop_assert_eq!(Properties::decode(&longer), Err(Error::Trailing));
     }
 
@@ -91,7 +91,7 @@ proptest! {
 
 fn check_agreement(bytes: &Bytes) -> Result<(), TestCaseError> {
     let decoded = Properties::decode(bytes);
-    prop_assert_eq!(glance(bytes).err(), decoded.clone().err());
+    prop_assert_eq!(peek_properties(bytes).err(), decoded.clone().err());
     if let Ok(properties) = decoded {
         prop_assert_eq!(Properties::decode(&properties.to_bytes()), Ok(properties));
     }
@@ -117,26 +117,26 @@ fn known_properties_have_known_bytes() {
 #[test]
 fn a_second_word_of_flags_is_refused() {
     for flags in [1, 3] {
-        assert_eq!(glance(&Bytes::from(vec![0, flags])), Err(Error::UnknownFlags));
+        assert_eq!(peek_properties(&Bytes::from(vec![0, flags])), Err(Error::UnknownFlags));
     }
 }
 
 #[test]
 fn the_unused_flag_means_nothing() {
-    assert_eq!(glance(&Bytes::from_static(b"\0\x02")), Ok(Glance::default()));
-    let glance = glance(&Bytes::from_static(b"\x10\x02\x02")).expect("a delivery mode");
-    assert_eq!(glance.delivery_mode, Some(2));
+    assert_eq!(peek_properties(&Bytes::from_static(b"\0\x02")), Ok(PropertySummary::default()));
+    let summary = peek_properties(&Bytes::from_static(b"\x10\x02\x02")).expect("a delivery mode");
+    assert_eq!(summary.delivery_mode, Some(2));
 }
 
 /// Some publishers put the raw bytes of a UUID into a correlation id, which RabbitMQ passes on as they are.
 #[test]
 fn strings_that_only_clients_read_need_not_be_text() {
     let bytes = Bytes::from_static(b"\x04\x00\x03a\xff\xfe");
-    assert_eq!(glance(&bytes), Ok(Glance::default()));
-    let properties = Properties::decode(&bytes).expect("as glance says");
+    assert_eq!(peek_properties(&bytes), Ok(PropertySummary::default()));
+    let properties = Properties::decode(&bytes).expect("as peek_properties says");
     assert_eq!(properties.correlation_id, ShortStr::new("a\u{fffd}\u{fffd}").ok());
     let headers = Table(vec![("k".into(), Value::Void)]);
-    let changed = with_headers(&bytes, Some(&headers), false).expect("as glance says");
+    let changed = with_headers(&bytes, Some(&headers), false).expect("as peek_properties says");
     assert_eq!(changed, &b"\x24\x00\x00\x00\x00\x03\x01kV\x03a\xff\xfe"[..]);
 }
 
@@ -144,7 +144,7 @@ fn strings_that_only_clients_read_need_not_be_text() {
 fn strings_that_the_broker_reads_must_be_text() {
     for flag in [0x0200_u16, 0x0100, 0x0010] {
         let bytes = Bytes::from([&flag.to_be_bytes()[..], b"\x01\xff"].concat());
-        assert_eq!(glance(&bytes), Err(Error::MalformedUtf8));
+        assert_eq!(peek_properties(&bytes), Err(Error::MalformedUtf8));
         assert_eq!(Properties::decode(&bytes), Err(Error::MalformedUtf8));
     }
 }
@@ -152,7 +152,7 @@ fn strings_that_the_broker_reads_must_be_text() {
 #[test]
 fn headers_must_be_a_table() {
     let bytes = Bytes::from_static(b"\x20\x00\x00\x00\x00\x03\x01kz");
-    assert_eq!(glance(&bytes), Err(Error::UnknownFieldType(b'z')));
+    assert_eq!(peek_properties(&bytes), Err(Error::UnknownFieldType(b'z')));
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn headers_are_bounded_in_depth_as_tables_are() {
                 ..Properties::default()
             }
             .to_bytes();
-            assert_eq!(glance(&bytes).err(), expected);
+            assert_eq!(peek_properties(&bytes).err(), expected);
             assert_eq!(Properties::decode(&bytes).err(), expected);
         }
     }

@@ -28,7 +28,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
         ["route", exchange, word] => {
             let queues = node
                 .catalog()
-                .route("/", &key(exchange), &Arrival::by_key(&[&key(word)]));
+                .route("/", &key(exchange), &RoutingInput::by_key(&[&key(word)]));
             let names: Vec<_> = match &queues {
                 Ok(queues) => queues.iter().map(|queue| &*queue.name).collect(),
                 Err(error) => return error.to_string(),

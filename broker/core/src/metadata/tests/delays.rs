@@ -16,9 +16,9 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
     if let Some(delay) = delay {
         headers.insert("x-delay", delay);
     }
-    let arrival = Arrival {
+    let arrival = RoutingInput {
         headers: Some(&headers),
-        ..Arrival::by_key(&["k"])
+        ..RoutingInput::by_key(&["k"])
     };
     let queues = node.catalog().route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_delay() {

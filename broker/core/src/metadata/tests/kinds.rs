@@ -5,11 +5,11 @@ use super::*;
 
 /// The names of the queues that a message published at `node` is routed to. History queues are in brackets.
 fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
-    let arrival = Arrival {
+    let arrival = RoutingInput {
         headers: Some(headers),
         draw,
         node,
-        ..Arrival::by_key(&["k"])
+        ..RoutingInput::by_key(&["k"])
     };
     let queues = catalog.route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_history() {

@@ -276,7 +276,7 @@ fn check_invariants(node: &Node) {
                 Some(queue.group)
             );
             let routed = catalog
-                .route(vhost, "", &Arrival::by_key(&[name]))
+                .route(vhost, "", &RoutingInput::by_key(&[name]))
                 .expect("the default exchange is always there");
             assert!(matches!(routed.as_slice(), [own] if own.group == queue.group));
             assert_eq!(queue.is_transient(), !queue.durable);
@@ -400,7 +400,7 @@ fn check_policies(catalog: &Catalog, queue: &Queue) {
 }
 
 /// The incrementally updated routes equal those built from the current bindings.
-fn check_routes(catalog: &Catalog, space: &view::Space, exchange: &Exchange) {
+fn check_routes(catalog: &Catalog, space: &view::VhostContents, exchange: &Exchange) {
     let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
     for binding in space.outgoing(&exchange.name) {
         matcher.bind(&binding.routing_key, &binding.arguments.unpack(), &binding.target);
@@ -408,9 +408,9 @@ fn check_routes(catalog: &Catalog, space: &view::Space, exchange: &Exchange) {
     let headers = table(["a=1"]);
     for key in ["", "a", "a.b", "a.b.c"] {
         let keys = [key];
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             headers: Some(&headers),
-            ..Arrival::by_key(&keys)
+            ..RoutingInput::by_key(&keys)
         };
         let targets = |matcher: &Matcher| {
             let mut out = Vec::new();

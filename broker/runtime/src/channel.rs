@@ -26,9 +26,9 @@ pub use self::describe::ChannelInfo;
 use self::direct_reply::Replies;
 use self::transaction::Transaction;
 use self::waiting::Waiting;
-use self::window::Window;
+use self::window::ChannelPrefetch;
 use crate::session::limits::LARGE_MESSAGE_BYTES;
-use crate::session::{Confirm, Ledger, Verdict};
+use crate::session::{Confirm, Ledger, PublishOutcome};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, SessionQuota};
 
 pub(crate) mod client;
@@ -105,7 +105,7 @@ pub(crate) struct Channel {
     /// Frames that were received while the channel was waiting.
     held: VecDeque<Frame>,
     /// The last published message is too large to send to all its queues at once, and some have not got it yet.
-    is_fanning_out: bool,
+    has_deferred_publish: bool,
     /// Class and method id of the method being handled or waited for, for channel.close or connection.close.
     method: (u16, u16),
     /// The open transaction; `None` unless the channel is in transaction mode.
@@ -117,7 +117,7 @@ pub(crate) struct Channel {
     /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
     prefetch: u16,
     /// The prefetch limit of all consumers together, set by basic.qos with `global`.
-    window: Window,
+    window: ChannelPrefetch,
     /// Whether the channel is listed in [`Client::channels_to_rebalance`], to divide its prefetch limit again at the
     /// end of the turn.
     is_rebalancing: bool,
@@ -139,13 +139,13 @@ impl Channel {
             is_detached: false,
             waiting: None,
             held: VecDeque::new(),
-            is_fanning_out: false,
+            has_deferred_publish: false,
             method: (0, 0),
             transaction: None,
             has_confirms: false,
             confirm_frames: Vec::new(),
             prefetch: 0,
-            window: Window::default(),
+            window: ChannelPrefetch::default(),
             is_rebalancing: false,
             consumers: BTreeMap::new(),
             replies: None,
@@ -183,12 +183,12 @@ impl Channel {
 
     /// Whether the channel waits for an answer before it handles more frames.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.waiting.is_some() || self.is_fanning_out || self.is_committing()
+        self.waiting.is_some() || self.has_deferred_publish || self.is_committing()
     }
 
     /// Records that the channel's last published message has been sent to all its queues.
-    pub(crate) fn fanned_out(&mut self) {
-        self.is_fanning_out = false;
+    pub(crate) fn on_deferred_sent(&mut self) {
+        self.has_deferred_publish = false;
     }
 
     pub(crate) fn hold(&mut self, mut frame: Frame) {
@@ -466,14 +466,14 @@ impl Channel {
     }
 
     /// Handles one queue's acceptance or refusal of the publishes with these sequence numbers.
-    pub(crate) fn on_verdict(&mut self, client: &mut Client, range: NumberRange, verdict: Verdict) {
+    pub(crate) fn on_publish_outcome(&mut self, client: &mut Client, range: NumberRange, outcome: PublishOutcome) {
         if let Some(transaction) = &mut self.transaction {
-            if verdict == Verdict::Lost {
+            if outcome == PublishOutcome::Lost {
                 transaction.lost(range);
             }
-            return transaction.answered(range, verdict != Verdict::Refused);
+            return transaction.answered(range, outcome != PublishOutcome::Refused);
         }
-        self.ledger.on_verdict(range, verdict);
+        self.ledger.on_publish_outcome(range, outcome);
         self.schedule_confirms(client);
     }
 
@@ -515,7 +515,7 @@ impl Channel {
         self.replies = None;
         // Messages whose settlement was not committed are unsettled again.
         self.abort_transaction(client);
-        self.window = Window::default();
+        self.window = ChannelPrefetch::default();
         // Messages that the client has received return to their queues with a higher delivery count, as when a RabbitMQ
         // channel process ends.
         let consumers = std::mem::take(&mut self.consumers).into_values();

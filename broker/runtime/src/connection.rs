@@ -26,7 +26,7 @@ use warren_core::exchange::TURN_STEPS_MAX;
 use warren_core::metadata::View;
 use warren_core::model::table::PackedTable;
 use warren_core::name::{UserName, VhostName};
-use warren_core::queue::client::{ChannelId, Notice};
+use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_proto::record::SessionId;
 
 pub use self::certificate::Certificate;
@@ -162,7 +162,7 @@ pub struct Connection {
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
     /// A reusable buffer for the session's notices to the channels.
-    notices: Vec<Notice>,
+    notices: Vec<QueueNotice>,
     addresses: Addresses,
     accepted_ms: u64,
     /// When the socket last had input.
@@ -311,7 +311,7 @@ impl Connection {
         self.counters.bytes_in += read as u64;
         loop {
             // Frames behind an unfinished fan-out wait too: a connection.close among them must not overtake publishes.
-            let must_pause = self.client.session.work >= TURN_STEPS_MAX || !self.client.session.has_fanned_out();
+            let must_pause = self.client.session.work >= TURN_STEPS_MAX || !self.client.session.has_no_deferred_publishes();
             self.has_input_left = must_pause && !input.is_empty();
             if self.has_input_left {
                 return;
@@ -576,7 +576,7 @@ impl Connection {
     /// Whether the last turn has stopped at its limit of work. Once other connections of the thread have had a turn,
     /// the shell calls [`Connection::on_input`] again.
     pub fn has_unfinished_work(&self) -> bool {
-        (self.has_input_left && self.client.session.has_fanned_out())
+        (self.has_input_left && self.client.session.has_no_deferred_publishes())
             || !self.resumable.is_empty()
             || self.can_start_waiting_request()
     }
@@ -586,7 +586,7 @@ impl Connection {
         let unwritten = self.unwritten();
         for id in self.client.session.flush(unwritten, sender) {
             if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-                channel.fanned_out();
+                channel.on_deferred_sent();
                 self.resumable.push(id.number);
             }
         }

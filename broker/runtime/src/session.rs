@@ -36,20 +36,20 @@ use rustc_hash::FxHashMap;
 use warren_core::auth::LoginAttempt;
 use warren_core::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use warren_core::name::{UserName, VhostName};
-use warren_core::queue::client::{Asked, ChannelId};
+use warren_core::queue::client::{RequestKind, ChannelId};
 use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
 use warren_proto::record::{Command, Outcome, SessionId};
 
 pub use self::confirm::Confirm;
-use self::fanout::Fanouts;
+use self::deferred::DeferredPublishes;
 use self::history::HistoryRounds;
 pub(crate) use self::ledger::Receipt;
-pub use self::ledger::{Got, Ledger, Tags, Verdict};
+pub use self::ledger::{GetResult, Ledger, Tags, PublishOutcome};
 pub use self::limits::Limits;
 pub use self::operation::{Answer, Operation, Progress};
 pub use self::queues::BatchSender;
 pub(crate) use self::queues::Queues;
-pub use self::queues::Unwritten;
+pub use self::queues::OutputBacklog;
 pub use self::refusal::{Reason, Refusal};
 use self::replies::RepliesInTransit;
 use self::routes::Routes;
@@ -65,7 +65,7 @@ pub mod consume;
 pub mod content;
 pub mod counts;
 pub mod events;
-pub(crate) mod fanout;
+pub(crate) mod deferred;
 mod history;
 pub mod leaders;
 mod ledger;
@@ -252,9 +252,9 @@ pub struct Session {
     /// Counters for the node's statistics.
     pub tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
-    fanouts: Fanouts,
-    /// The total size of the messages in `fanouts`.
-    fanout_bytes: usize,
+    deferred_publishes: DeferredPublishes,
+    /// The total size of the messages in `deferred_publishes`.
+    deferred_bytes: usize,
     /// The total size of the copies made since the last flush: of messages that were routed to several queues, of
     /// histories, and for the firehose.
     copied_bytes: usize,
@@ -300,8 +300,8 @@ impl Session {
             addresses: None,
             is_traced: false,
             tally: SessionTally::default(),
-            fanouts: Fanouts::new(),
-            fanout_bytes: 0,
+            deferred_publishes: DeferredPublishes::new(),
+            deferred_bytes: 0,
             copied_bytes: 0,
             history_rounds: HistoryRounds::default(),
             routes: Routes::default(),
@@ -415,7 +415,7 @@ impl Session {
     }
 
     /// Sends a queue a command that it answers. The channel gets the answer.
-    pub fn ask(&mut self, group: u64, channel: ChannelId, asked: Asked, command: &Command<'_>) {
+    pub fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
         let now_ms = self.now_ms;
         self.queues.client(group).ask(channel, asked, command, now_ms);
     }

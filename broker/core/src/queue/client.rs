@@ -70,7 +70,7 @@ pub struct ChannelId {
 
 /// A request to which the queue replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum RequestKind {
     /// Start this consumer.
     Attach(u32),
     /// Cancel this consumer.
@@ -94,7 +94,7 @@ pub enum Asked {
 
 /// What an event from the queue means for a channel or the connection.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Notice {
+pub enum QueueNotice {
     /// The queue has stored these publishes of the channel; the numbers are confirm numbers.
     Confirmed(ChannelId, NumberRange),
     /// The queue has refused these publishes, or it has not answered in time.
@@ -102,13 +102,13 @@ pub enum Notice {
     /// The queue was deleted, and may not have stored these publishes.
     Lost(ChannelId, NumberRange),
     /// The reply to a request.
-    Answer(ChannelId, Asked, Reply),
+    Answer(ChannelId, RequestKind, Reply),
     /// The queue was deleted before it replied.
-    Ended(ChannelId, Asked),
+    Ended(ChannelId, RequestKind),
     /// The channel's request has failed, because the queue has crashed.
-    Crashed(ChannelId, Asked),
+    Crashed(ChannelId, RequestKind),
     /// No reply has arrived in time.
-    TimedOut(ChannelId, Asked),
+    TimedOut(ChannelId, RequestKind),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
     /// This consumer has used up its allowance, and the queue has more messages ready for it.
@@ -156,7 +156,7 @@ struct Unconfirmed {
 #[derive(Debug)]
 struct PendingRequest {
     seq: u64,
-    asked: Asked,
+    asked: RequestKind,
     channel: ChannelId,
     since_ms: u64,
 }
@@ -357,10 +357,10 @@ impl QueueClient {
     }
 
     /// Adds a request. The queue applies earlier settlements before it.
-    pub fn ask(&mut self, channel: ChannelId, asked: Asked, command: &Command<'_>, now_ms: u64) {
+    pub fn ask(&mut self, channel: ChannelId, asked: RequestKind, command: &Command<'_>, now_ms: u64) {
         self.write_settlements(now_ms);
         match asked {
-            Asked::Attach(consumer) => {
+            RequestKind::Attach(consumer) => {
                 self.consumers.insert(
                     consumer,
                     Consumer {
@@ -375,14 +375,14 @@ impl QueueClient {
                     },
                 );
             }
-            Asked::Allow(consumer) => self.forbid_read_ahead(consumer, now_ms),
-            Asked::Cancel(_)
-            | Asked::TakeBack(_)
-            | Asked::Get
-            | Asked::Purge
-            | Asked::Stat
-            | Asked::Use
-            | Asked::Delete => {}
+            RequestKind::Allow(consumer) => self.forbid_read_ahead(consumer, now_ms),
+            RequestKind::Cancel(_)
+            | RequestKind::TakeBack(_)
+            | RequestKind::Get
+            | RequestKind::Purge
+            | RequestKind::Stat
+            | RequestKind::Use
+            | RequestKind::Delete => {}
         }
         let seq = match command {
             Command::Cancel(cancel) => {
@@ -482,11 +482,11 @@ impl QueueClient {
     /// too long.
     ///
     /// The queue can still apply a publish that was reported as refused here. Its confirm number is not reported again.
-    pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<Notice>) {
+    pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         while let Some(range) = self.unconfirmed.front()
             && now_ms.saturating_sub(range.since_ms) >= timeout_ms
         {
-            out.push(Notice::Refused(
+            out.push(QueueNotice::Refused(
                 range.channel,
                 NumberRange {
                     first: range.tag,
@@ -497,12 +497,12 @@ impl QueueClient {
         }
         // A take-back request never times out: without its answer, the session does not know which deliveries are still
         // valid.
-        let times_out = |request: &PendingRequest| !matches!(request.asked, Asked::TakeBack(_));
+        let times_out = |request: &PendingRequest| !matches!(request.asked, RequestKind::TakeBack(_));
         while let Some(at) = self.requests.iter().position(times_out)
             && now_ms.saturating_sub(self.requests[at].since_ms) >= timeout_ms
             && let Some(request) = self.requests.remove(at)
         {
-            out.push(Notice::TimedOut(request.channel, request.asked));
+            out.push(QueueNotice::TimedOut(request.channel, request.asked));
         }
         self.return_held(now_ms);
         self.drop_applied();
@@ -518,14 +518,14 @@ impl QueueClient {
 
     /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused. The queue can still
     /// apply those that it has received. Only for a client that sends nothing but publishes.
-    pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<Notice>) {
+    pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
         self.seal(now_ms);
         for range in self.unconfirmed.drain(..) {
             let numbers = NumberRange {
                 first: range.tag,
                 len: range.len,
             };
-            out.push(Notice::Refused(range.channel, numbers));
+            out.push(QueueNotice::Refused(range.channel, numbers));
         }
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
         let no_op = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
@@ -548,7 +548,7 @@ impl QueueClient {
 
     /// Handles confirms and replies. The caller then passes each delivery to [`QueueClient::accept`], and finally calls
     /// [`QueueClient::finish`] with the same events.
-    pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<Notice>) {
+    pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if events.applied > self.applied {
             self.applied = events.applied.min(self.next_seq - 1);
             self.progress_ms = now_ms;
@@ -570,7 +570,7 @@ impl QueueClient {
 
     /// Handles the replies that must follow the deliveries in the same events, and removes batches that are no longer
     /// needed.
-    pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<Notice>) {
+    pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         for (seq, reply) in &events.replies {
             match &reply.kind {
                 Some(Reply::Cancelled(_)) => self.answer(*seq, reply, now_ms, out),
@@ -583,7 +583,7 @@ impl QueueClient {
                     self.needs_resync |= !self.allowed.is_empty();
                 }
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
-                    out.push(Notice::MoreWaits(more.consumer));
+                    out.push(QueueNotice::MoreWaits(more.consumer));
                 }
                 Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
                 Some(Reply::ReaderUnknown(unknown)) => {
@@ -591,7 +591,7 @@ impl QueueClient {
                 }
                 Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
                 Some(Reply::ReaderLost(lost)) if self.consumers.contains_key(&lost.consumer) => {
-                    out.push(Notice::ReaderLost(lost.consumer));
+                    out.push(QueueNotice::ReaderLost(lost.consumer));
                 }
                 Some(Reply::ConsumerTimedOut(timed_out)) => self.consumer_timed_out(timed_out.consumer, now_ms, out),
                 _ => {}
@@ -601,7 +601,7 @@ impl QueueClient {
         self.drop_applied();
     }
 
-    fn consumer_timed_out(&mut self, consumer: u32, now_ms: u64, out: &mut Vec<Notice>) {
+    fn consumer_timed_out(&mut self, consumer: u32, now_ms: u64, out: &mut Vec<QueueNotice>) {
         // Ignore the timeout if the queue has not confirmed the consumer's start: it may not know the consumer yet.
         if self
             .consumers
@@ -614,7 +614,7 @@ impl QueueClient {
             self.take_back_after(consumer, Some(after), now_ms);
         }
         self.end_consumer(consumer);
-        out.push(Notice::ConsumerTimedOut(consumer));
+        out.push(QueueNotice::ConsumerTimedOut(consumer));
     }
 
     fn end_consumer(&mut self, consumer: u32) {
@@ -702,15 +702,15 @@ impl QueueClient {
 
     /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has crashed before the
     /// session sent anything to it.
-    pub fn end(self, has_crashed: bool, out: &mut Vec<Notice>) {
+    pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         for range in self.unconfirmed {
             let numbers = NumberRange {
                 first: range.tag,
                 len: range.len,
             };
             out.push(match has_crashed {
-                true => Notice::Refused(range.channel, numbers),
-                false => Notice::Lost(range.channel, numbers),
+                true => QueueNotice::Refused(range.channel, numbers),
+                false => QueueNotice::Lost(range.channel, numbers),
             });
         }
         for request in self
@@ -720,8 +720,8 @@ impl QueueClient {
             .chain(self.requests)
         {
             out.push(match has_crashed {
-                true => Notice::Crashed(request.channel, request.asked),
-                false => Notice::Ended(request.channel, request.asked),
+                true => QueueNotice::Crashed(request.channel, request.asked),
+                false => QueueNotice::Ended(request.channel, request.asked),
             });
         }
     }
@@ -771,7 +771,7 @@ impl QueueClient {
     }
 
     /// Handles events that report no newly applied commands: the queue has received a batch twice, or has missed one.
-    fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<Notice>) {
+    fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if self.unapplied.is_empty() {
             return;
         }
@@ -780,7 +780,7 @@ impl QueueClient {
             // that the queue has lost the session.
             let since = *self.forgotten_since_ms.get_or_insert(now_ms);
             if now_ms >= since.max(self.progress_ms) + FORGOTTEN_MS {
-                out.push(Notice::Forgotten);
+                out.push(QueueNotice::Forgotten);
             }
         } else if now_ms >= self.progress_ms + STUCK_MS && now_ms >= self.rewound_ms + REPEAT_MS {
             self.sent = 0;
@@ -789,7 +789,7 @@ impl QueueClient {
         }
     }
 
-    fn confirm(&mut self, events: &Events, out: &mut Vec<Notice>) {
+    fn confirm(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
         let mut refused = events.refused.clone();
         refused.sort_unstable_by_key(|range| (range.first, range.len));
         let is_refused = |seq: u64| {
@@ -810,7 +810,7 @@ impl QueueClient {
                 range.len -= covered;
             }
             if refused.is_empty() {
-                out.push(Notice::Confirmed(
+                out.push(QueueNotice::Confirmed(
                     channel,
                     NumberRange {
                         first: tag,
@@ -832,19 +832,19 @@ impl QueueClient {
                     tag + n,
                 );
             }
-            out.extend(confirmed.into_iter().map(|range| Notice::Confirmed(channel, range)));
+            out.extend(confirmed.into_iter().map(|range| QueueNotice::Confirmed(channel, range)));
             let mut replies = events.replies.iter();
             let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
-            let notice = if has_ended { Notice::Lost } else { Notice::Refused };
+            let notice = if has_ended { QueueNotice::Lost } else { QueueNotice::Refused };
             out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
         }
     }
 
     /// Reports the reply to each allowance change once its consumer has received all deliveries that preceded the
     /// change.
-    fn answer_allowed(&mut self, out: &mut Vec<Notice>) {
+    fn answer_allowed(&mut self, out: &mut Vec<QueueNotice>) {
         let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
-            let Asked::Allow(consumer) = request.asked else {
+            let RequestKind::Allow(consumer) = request.asked else {
                 return true;
             };
             self.consumers
@@ -852,7 +852,7 @@ impl QueueClient {
                 .is_none_or(|consumer| consumer.next > allowed.last)
         };
         for (request, allowed) in self.allowed.extract_if(.., is_complete) {
-            out.push(Notice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
+            out.push(QueueNotice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
         }
     }
 
@@ -860,7 +860,7 @@ impl QueueClient {
         self.requests.iter().position(|request| request.seq == seq)
     }
 
-    fn answer(&mut self, seq: u64, reply: &queue::Reply, now_ms: u64, out: &mut Vec<Notice>) {
+    fn answer(&mut self, seq: u64, reply: &queue::Reply, now_ms: u64, out: &mut Vec<QueueNotice>) {
         let Some(kind) = &reply.kind else { return };
         let Some(at) = self.find_request(seq) else { return };
         let Some(request) = self.requests.remove(at) else {
@@ -868,7 +868,7 @@ impl QueueClient {
         };
         self.progress_ms = now_ms;
         match (request.asked, kind) {
-            (Asked::Attach(consumer), Reply::Attached(attached)) => {
+            (RequestKind::Attach(consumer), Reply::Attached(attached)) => {
                 self.is_stream |= attached.offset.is_some();
                 if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
                     consumer_state.attached = true;
@@ -877,14 +877,14 @@ impl QueueClient {
                         .map(|offset| StreamReader::new(offset, consumer_state.prefetch));
                 }
             }
-            (Asked::Attach(consumer), _) => {
+            (RequestKind::Attach(consumer), _) => {
                 self.consumers.remove(&consumer);
             }
-            (Asked::Cancel(consumer), _) => self.end_consumer(consumer),
-            (Asked::TakeBack(_), _) => return,
-            (Asked::Allow(_) | Asked::Get | Asked::Purge | Asked::Stat | Asked::Use | Asked::Delete, _) => {}
+            (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
+            (RequestKind::TakeBack(_), _) => return,
+            (RequestKind::Allow(_) | RequestKind::Get | RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete, _) => {}
         }
-        out.push(Notice::Answer(request.channel, request.asked, *kind));
+        out.push(QueueNotice::Answer(request.channel, request.asked, *kind));
     }
 
     /// Removes batches that are applied and contain no unanswered request.

@@ -36,7 +36,7 @@ impl Capabilities {
 /// A message in the output buffer that must be reported to its queue once it is written to the socket. Applies to
 /// consumers without a prefetch limit or with automatic acknowledgement.
 #[derive(Clone, Copy, Debug)]
-struct Unwritten {
+struct PendingDelivery {
     /// The position of the message's last byte in the output, counted from the connection's first byte.
     end: u64,
     receipt: Receipt,
@@ -67,7 +67,7 @@ pub(crate) struct Client {
     pub(crate) parts: Vec<Bytes>,
     /// Number of bytes written to the socket since the connection began.
     written_bytes: u64,
-    unwritten_deliveries: VecDeque<Unwritten>,
+    unwritten_deliveries: VecDeque<PendingDelivery>,
     /// Direct replies in the output buffer, with the position of each one's last byte. Dropping the guard frees its
     /// part of the client's limit for unread replies.
     unwritten_replies: VecDeque<(u64, CountGuard)>,
@@ -106,7 +106,7 @@ impl Client {
     /// Remembers the delivery that was just put into the output, so that its queue is told when it is written.
     pub(crate) fn track_delivery(&mut self, receipt: Receipt) {
         let end = self.output_end();
-        self.unwritten_deliveries.push_back(Unwritten { end, receipt });
+        self.unwritten_deliveries.push_back(PendingDelivery { end, receipt });
     }
 
     /// Keeps the direct reply that was just put into the output counted as unread until it is written.

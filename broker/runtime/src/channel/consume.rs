@@ -7,7 +7,7 @@ use super::Channel;
 use super::client::Client;
 use super::waiting::{Reply, Waiting};
 use crate::direct_reply::QUEUE;
-use crate::session::{Consumer, Got, Operation, Progress, Refusal, Tags, consume};
+use crate::session::{Consumer, GetResult, Operation, Progress, Refusal, Tags, consume};
 
 /// The arguments of basic.consume.
 pub(super) struct Consume {
@@ -166,8 +166,8 @@ impl Channel {
             return client.session.give_back(group, delivery);
         };
         let (tag, content) = match self.ledger.got(&mut client.session, operation, group, delivery) {
-            Got::Message(tag, content) => (tag, content),
-            Got::Other(progress) => return self.proceed(client, progress, reply),
+            GetResult::Message(tag, content) => (tag, content),
+            GetResult::Other(progress) => return self.proceed(client, progress, reply),
         };
         output::put_get_ok(
             &mut client.output,

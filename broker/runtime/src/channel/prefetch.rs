@@ -1,7 +1,7 @@
-//! basic.qos, and the messages that tell queues their share of a channel-wide limit. See [`Window`](super::window).
+//! basic.qos, and the messages that tell queues their share of a channel-wide limit. See [`ChannelPrefetch`](super::window).
 
 use warren_core::amqp::Method;
-use warren_core::queue::client::Asked;
+use warren_core::queue::client::RequestKind;
 use warren_proto::queue;
 use warren_proto::record::Command;
 
@@ -102,7 +102,7 @@ impl Channel {
             return;
         };
         let allow = Command::Allow(queue::Allow { consumer, allowance });
-        client.session.ask(group, self.id, Asked::Allow(consumer), &allow);
+        client.session.ask(group, self.id, RequestKind::Allow(consumer), &allow);
     }
 
     /// Sends basic.qos-ok if the channel waits to do so and all queues have applied their lowered allowances. Returns

@@ -53,7 +53,7 @@ impl Channel {
         let sent = self
             .ledger
             .publish(&mut client.session, &published, targets, mandatory, number);
-        self.is_fanning_out |= sent.is_waiting;
+        self.has_deferred_publish |= sent.is_waiting;
         if mandatory && !sent.is_routed {
             self.return_to_publisher(client, message);
         }

@@ -3,7 +3,7 @@
 use warren_core::amqp::{Fault, Method, ShortStr};
 use warren_core::metadata::Outcome;
 use warren_core::name::QueueName;
-use warren_core::queue::client::{Asked, Notice};
+use warren_core::queue::client::{RequestKind, QueueNotice};
 
 use super::Channel;
 use super::client::Client;
@@ -108,21 +108,21 @@ impl Channel {
     }
 
     /// A queue has answered a request of this channel, was deleted, or did not answer in time.
-    pub(crate) fn on_answer(&mut self, client: &mut Client, notice: &Notice) -> Result<(), Fault> {
-        let (Notice::Answer(_, asked, _)
-        | Notice::Ended(_, asked)
-        | Notice::Crashed(_, asked)
-        | Notice::TimedOut(_, asked)) = notice
+    pub(crate) fn on_answer(&mut self, client: &mut Client, notice: &QueueNotice) -> Result<(), Fault> {
+        let (QueueNotice::Answer(_, asked, _)
+        | QueueNotice::Ended(_, asked)
+        | QueueNotice::Crashed(_, asked)
+        | QueueNotice::TimedOut(_, asked)) = notice
         else {
             return Ok(());
         };
         match asked {
-            Asked::Use | Asked::TakeBack(_) => return Ok(()),
-            Asked::Allow(consumer) => {
+            RequestKind::Use | RequestKind::TakeBack(_) => return Ok(()),
+            RequestKind::Allow(consumer) => {
                 self.on_allowance_applied(client, *consumer);
                 return Ok(());
             }
-            Asked::Attach(_) | Asked::Cancel(_) | Asked::Get | Asked::Purge | Asked::Stat | Asked::Delete => {}
+            RequestKind::Attach(_) | RequestKind::Cancel(_) | RequestKind::Get | RequestKind::Purge | RequestKind::Stat | RequestKind::Delete => {}
         }
         let Some((operation, reply)) = self.take_operation() else {
             return Ok(());

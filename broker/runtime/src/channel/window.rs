@@ -34,7 +34,7 @@ struct Share {
     unacked: u32,
     /// Whether the queue has more messages for the consumer than its allowance permits, as far as is known.
     has_backlog: bool,
-    /// The value of [`Window::delivered_count`] when the consumer got its last message.
+    /// The value of [`ChannelPrefetch::delivered_count`] when the consumer got its last message.
     last_delivered: u64,
 }
 
@@ -52,7 +52,7 @@ impl Share {
 
 /// A channel-wide prefetch limit, divided into an allowance for each consumer.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct ChannelPrefetch {
     /// The channel-wide limit; 0: none.
     limit: u16,
     /// Each consumer's share of the limit, by consumer id.
@@ -61,11 +61,11 @@ pub(super) struct Window {
     unacked_of_ended: u32,
     /// Number of messages delivered on this channel since the limit was set.
     delivered_count: u64,
-    /// Something has changed since the last [`Window::rebalance`].
+    /// Something has changed since the last [`ChannelPrefetch::rebalance`].
     has_changed: bool,
 }
 
-impl Window {
+impl ChannelPrefetch {
     /// Whether the channel has a limit.
     pub(super) fn is_on(&self) -> bool {
         self.limit > 0
@@ -167,7 +167,7 @@ impl Window {
         self.shares.values().any(|share| share.in_force_max > share.allowance)
     }
 
-    /// Whether [`Window::rebalance`] may change something, now or after further settlements.
+    /// Whether [`ChannelPrefetch::rebalance`] may change something, now or after further settlements.
     pub(super) fn may_rebalance(&self) -> bool {
         let has_backlog = |share: &Share| share.has_backlog && share.allowance < self.capacity();
         !self.shares.is_empty()

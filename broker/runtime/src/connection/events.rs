@@ -3,12 +3,12 @@
 
 use warren_core::amqp::ReplyCode;
 use warren_core::metadata::Outcome;
-use warren_core::queue::client::{Accepted, ChannelId, Notice};
+use warren_core::queue::client::{Accepted, ChannelId, QueueNotice};
 use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::Connection;
 use crate::direct_reply::AcceptedReply;
-use crate::session::{Refusal, Verdict};
+use crate::session::{Refusal, PublishOutcome};
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
@@ -164,37 +164,37 @@ impl Connection {
         }
     }
 
-    fn on_verdict(&mut self, id: ChannelId, range: NumberRange, verdict: Verdict) {
+    fn on_publish_outcome(&mut self, id: ChannelId, range: NumberRange, outcome: PublishOutcome) {
         if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-            channel.on_verdict(&mut self.client, range, verdict);
+            channel.on_publish_outcome(&mut self.client, range, outcome);
             self.resume_after_commit(id.number);
         }
     }
 
-    pub(super) fn dispatch(&mut self, notices: &mut Vec<Notice>) {
+    pub(super) fn dispatch(&mut self, notices: &mut Vec<QueueNotice>) {
         for notice in notices.drain(..) {
             let (id, notice) = match notice {
-                Notice::Confirmed(id, range) => {
-                    self.on_verdict(id, range, Verdict::Stored);
+                QueueNotice::Confirmed(id, range) => {
+                    self.on_publish_outcome(id, range, PublishOutcome::Stored);
                     continue;
                 }
-                Notice::Refused(id, range) => {
-                    self.on_verdict(id, range, Verdict::Refused);
+                QueueNotice::Refused(id, range) => {
+                    self.on_publish_outcome(id, range, PublishOutcome::Refused);
                     continue;
                 }
-                Notice::Lost(id, range) => {
-                    self.on_verdict(id, range, Verdict::Lost);
+                QueueNotice::Lost(id, range) => {
+                    self.on_publish_outcome(id, range, PublishOutcome::Lost);
                     continue;
                 }
-                Notice::ConsumerTimedOut(consumer) => {
+                QueueNotice::ConsumerTimedOut(consumer) => {
                     self.on_consumer_timed_out(consumer);
                     continue;
                 }
-                Notice::ReaderLost(consumer) => {
+                QueueNotice::ReaderLost(consumer) => {
                     self.end_consumer(consumer);
                     continue;
                 }
-                Notice::MoreWaits(consumer) => {
+                QueueNotice::MoreWaits(consumer) => {
                     let of = self
                         .client
                         .session
@@ -208,11 +208,11 @@ impl Connection {
                     }
                     continue;
                 }
-                Notice::Forgotten => {
+                QueueNotice::Forgotten => {
                     self.fault(0, Refusal::forgotten().into());
                     continue;
                 }
-                Notice::Answer(id, ..) | Notice::Ended(id, _) | Notice::Crashed(id, _) | Notice::TimedOut(id, _) => {
+                QueueNotice::Answer(id, ..) | QueueNotice::Ended(id, _) | QueueNotice::Crashed(id, _) | QueueNotice::TimedOut(id, _) => {
                     (id, notice)
                 }
             };

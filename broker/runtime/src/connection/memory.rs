@@ -3,7 +3,7 @@
 use warren_core::amqp::{Fault, ReplyCode};
 
 use super::{Connection, Phase};
-use crate::session::Unwritten;
+use crate::session::OutputBacklog;
 use crate::session::limits::{CHANNEL_BYTES, MODEST_OPENED_BYTES, SEND_TIMEOUT_MS};
 
 impl Connection {
@@ -84,8 +84,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn unwritten(&self) -> Unwritten {
-        Unwritten::new(self.client.output.len(), &self.unread, &self.client.session.limits)
+    pub(super) fn unwritten(&self) -> OutputBacklog {
+        OutputBacklog::new(self.client.output.len(), &self.unread, &self.client.session.limits)
     }
 
     /// The limit for output that the client has not read. Once it is reached, further deliveries stay in their queues'

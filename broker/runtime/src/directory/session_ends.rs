@@ -20,14 +20,14 @@ use super::{Directory, SessionEvent};
 const PENDING_ENDS_MAX: usize = 65_536;
 
 /// A "session ended" notice: the queue that it is for, and the session.
-type Notice = (GroupId, SessionId);
+type PendingEnd = (GroupId, SessionId);
 
 /// The "session ended" notices that queues have not acknowledged yet.
 #[derive(Default)]
-pub(super) struct PendingEnds(Mutex<BTreeSet<Notice>>);
+pub(super) struct PendingEnds(Mutex<BTreeSet<PendingEnd>>);
 
 impl PendingEnds {
-    fn notices(&self) -> MutexGuard<'_, BTreeSet<Notice>> {
+    fn notices(&self) -> MutexGuard<'_, BTreeSet<PendingEnd>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,12 +56,12 @@ impl PendingEnds {
     }
 
     /// All pending notices, sorted by queue.
-    fn all(&self) -> Vec<Notice> {
+    fn all(&self) -> Vec<PendingEnd> {
         self.notices().iter().copied().collect()
     }
 }
 
-fn has_notice_for(notices: &BTreeSet<Notice>, group: GroupId) -> bool {
+fn has_notice_for(notices: &BTreeSet<PendingEnd>, group: GroupId) -> bool {
     let first = notices.range((group, SessionId::SYSTEM)..).next();
     first.is_some_and(|(other, _)| *other == group)
 }

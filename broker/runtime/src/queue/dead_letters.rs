@@ -24,16 +24,16 @@ use warren_cluster::GroupId;
 use warren_core::exchange::{RoutingInput, TURN_STEPS_MAX, Work};
 use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Purpose, Queue, Unroutable, View};
-use warren_core::queue::client::{ChannelId, Notice};
+use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
 use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_string, system};
 
 use self::outgoing::OutgoingMessage;
 use crate::directory::{Directory, SessionEvent};
 use crate::mailbox::MailboxRef;
-use crate::session::fanout::OwnedPublish;
+use crate::session::deferred::OwnedPublish;
 use crate::session::leaders::Leaders;
-use crate::session::{Queues, Unwritten};
+use crate::session::{Queues, OutputBacklog};
 
 mod outgoing;
 
@@ -103,7 +103,7 @@ struct PublisherSession {
     cycle_logged_ms: u64,
     /// Dead letters that the state machine can remove.
     delivered: Vec<u64>,
-    notices: Vec<Notice>,
+    notices: Vec<QueueNotice>,
     /// Whether this session was ended because this node was marked down. A new session must then replace it.
     is_lost: bool,
 }
@@ -350,7 +350,7 @@ impl DeadLetterPublisher {
 
     fn flush(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else { return };
-        session.clients.flush(Unwritten::NONE, now_ms, &mut session.leaders);
+        session.clients.flush(OutputBacklog::NONE, now_ms, &mut session.leaders);
         session.copied_bytes = 0;
         for group in session.leaders.end_turn() {
             session.target_deleted(group);
@@ -499,13 +499,13 @@ impl PublisherSession {
         (!self.to_repeat.is_empty() && self.due.is_empty() && self.fanout.is_none()).then_some(self.repeat_ms)
     }
 
-    fn handle_notices(&mut self, notices: &mut Vec<Notice>, group: Option<GroupId>, now_ms: u64) {
+    fn handle_notices(&mut self, notices: &mut Vec<QueueNotice>, group: Option<GroupId>, now_ms: u64) {
         for notice in notices.drain(..) {
             match notice {
-                Notice::Confirmed(_, range) | Notice::Lost(_, range) => {
+                QueueNotice::Confirmed(_, range) | QueueNotice::Lost(_, range) => {
                     range.numbers().for_each(|id| self.on_confirmed(id, group))
                 }
-                Notice::Refused(_, range) => {
+                QueueNotice::Refused(_, range) => {
                     for id in range.numbers() {
                         if self.undelivered.remove(&id).is_some() {
                             self.to_repeat.insert(id);
@@ -514,14 +514,14 @@ impl PublisherSession {
                     }
                 }
                 // The target was told that this node's process had ended, and accepts nothing more from this session.
-                Notice::Forgotten => self.is_lost = true,
-                Notice::Answer(..)
-                | Notice::Ended(..)
-                | Notice::Crashed(..)
-                | Notice::TimedOut(..)
-                | Notice::ConsumerTimedOut(_)
-                | Notice::ReaderLost(_)
-                | Notice::MoreWaits(_) => {}
+                QueueNotice::Forgotten => self.is_lost = true,
+                QueueNotice::Answer(..)
+                | QueueNotice::Ended(..)
+                | QueueNotice::Crashed(..)
+                | QueueNotice::TimedOut(..)
+                | QueueNotice::ConsumerTimedOut(_)
+                | QueueNotice::ReaderLost(_)
+                | QueueNotice::MoreWaits(_) => {}
             }
         }
     }

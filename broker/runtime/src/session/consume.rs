@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use warren_core::metadata::{Access, Kind, Queue};
 use warren_core::model::Table;
-use warren_core::queue::client::{Asked, ChannelId};
+use warren_core::queue::client::{RequestKind, ChannelId};
 use warren_proto::queue;
 use warren_proto::record::Command;
 
@@ -124,7 +124,7 @@ impl Session {
         let may_read_ahead = !consume.no_ack && queue.kind != Kind::Stream && allowance.is_none();
         self.consumers
             .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
-        self.ask(queue.group, channel, Asked::Attach(id), &Command::Attach(attach));
+        self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
         if may_read_ahead {
             let client = self.queues.client(queue.group);
             client.permit_read_ahead(id, u32::from(prefetch));
@@ -147,7 +147,7 @@ impl Session {
             // `QueueClient` fills this in if the consumer has read ahead.
             take_back_after: None,
         });
-        self.ask(group, channel, Asked::Cancel(consumer), &cancel);
+        self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
     }
 
     /// Keeps a consumer from getting more messages until [`Session::ask_to_cancel`] ends it. In between, the client's
@@ -157,7 +157,7 @@ impl Session {
             consumer,
             allowance: Some(0),
         });
-        self.ask(group, channel, Asked::Allow(consumer), &allow);
+        self.ask(group, channel, RequestKind::Allow(consumer), &allow);
     }
 
     /// Gets one message, if there is one.
@@ -193,7 +193,7 @@ impl Session {
             no_ack,
             peek_position: 0,
         });
-        self.ask(queue.group, channel, Asked::Get, &get);
+        self.ask(queue.group, channel, RequestKind::Get, &get);
         Operation::Get {
             queue,
             no_ack,

@@ -3,11 +3,11 @@
 //! [`Events`] from a queue's leader are handled in three steps: [`Session::begin_events`], [`Session::accept`] for each
 //! delivery, and [`Session::finish_events`]. The caller handles the notices of each step before the next.
 
-use warren_core::queue::client::{Accepted, Notice};
+use warren_core::queue::client::{Accepted, QueueNotice};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
 
-use super::{Consumer, Effect, Reason, Refusal, Session, Unwritten};
+use super::{Consumer, Effect, Reason, Refusal, Session, OutputBacklog};
 use crate::directory::Deleted;
 
 /// Maximum wait for the queues of an ended session to apply what it had sent.
@@ -22,7 +22,7 @@ const HELD_TICK_MS: u64 = 50;
 
 impl Session {
     /// Handles the confirms and answers in `events`. Returns false if the session does not use their queue.
-    pub fn begin_events(&mut self, events: &Events, out: &mut Vec<Notice>) -> bool {
+    pub fn begin_events(&mut self, events: &Events, out: &mut Vec<QueueNotice>) -> bool {
         let Some(client) = self.queues.known(events.group) else {
             return false;
         };
@@ -46,7 +46,7 @@ impl Session {
     /// Decides what becomes of a delivery. Only [`Accepted::Deliver`] and [`Accepted::Got`] need the caller to act. A
     /// delivery for which the client's output has no room is fetched again later.
     #[inline]
-    pub fn accept(&mut self, events: &Events, delivery: &Delivery, unwritten: Unwritten) -> Accepted {
+    pub fn accept(&mut self, events: &Events, delivery: &Delivery, unwritten: OutputBacklog) -> Accepted {
         if self.queues.skip(events, delivery, unwritten) {
             return Accepted::Drop;
         }
@@ -61,7 +61,7 @@ impl Session {
     }
 
     /// Handles the answers in `events` that must follow its deliveries.
-    pub fn finish_events(&mut self, events: &Events, out: &mut Vec<Notice>) {
+    pub fn finish_events(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
         if let Some(client) = self.queues.known(events.group) {
             client.finish(events, self.now_ms, out);
         }
@@ -100,7 +100,7 @@ impl Session {
     }
 
     /// Fails publishes and requests that have waited too long, and sends lost batches again.
-    pub fn on_tick(&mut self, out: &mut Vec<Notice>) {
+    pub fn on_tick(&mut self, out: &mut Vec<QueueNotice>) {
         self.queues.tick(self.now_ms, self.limits.publish_timeout_ms, out);
         self.time_out_history_rounds(out);
     }
@@ -120,12 +120,12 @@ impl Session {
     pub fn has_room(&self) -> bool {
         self.queues.unapplied_bytes() < self.limits.unapplied_bytes_max
             && self.queues.unapplied_commands() < self.limits.unapplied_commands_max
-            && self.has_fanned_out()
+            && self.has_no_deferred_publishes()
     }
 
     /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
     pub fn is_drained(&self) -> bool {
-        self.queues.is_all_applied() && self.submitted == 0 && self.has_fanned_out()
+        self.queues.is_all_applied() && self.submitted == 0 && self.has_no_deferred_publishes()
     }
 
     /// Tells the queues that the session has ended, so that they release its messages and consumers. To be called once
@@ -141,12 +141,12 @@ impl Session {
 }
 
 impl Refusal {
-    /// The error that ends a session after a queue has dropped its state ([`Notice::Forgotten`]).
+    /// The error that ends a session after a queue has dropped its state ([`QueueNotice::Forgotten`]).
     pub fn forgotten() -> Self {
         Self::new(Reason::InternalError, "the cluster took this node for dead")
     }
 
-    /// The error after [`Notice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.
+    /// The error after [`QueueNotice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.
     pub fn consumer_timed_out(consumer: &Consumer) -> Self {
         let text = format!(
             "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \

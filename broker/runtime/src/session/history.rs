@@ -19,11 +19,11 @@ use warren_core::exchange::{RoutingInput, Work};
 use warren_core::message::expiration_ms;
 use warren_core::metadata::{Bind, Destination, Queue};
 use warren_core::model::{Table, peek_properties};
-use warren_core::queue::client::{Asked, ChannelId, Notice};
+use warren_core::queue::client::{RequestKind, ChannelId, QueueNotice};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery, Publish, Stored};
 
-use super::fanout::HiddenQueueTtls;
+use super::deferred::HiddenQueueTtls;
 use super::{Answer, Operation, Progress, Session};
 
 /// Maximum number of messages that are requested together: the queue answers them with one log entry.
@@ -128,7 +128,7 @@ impl Session {
             match history.count {
                 None => {
                     history.unanswered = 1;
-                    self.ask(history.group, channel, Asked::Stat, &Command::Stat);
+                    self.ask(history.group, channel, RequestKind::Stat, &Command::Stat);
                 }
                 Some(count) => {
                     let requests = history.next_round(count, self.limits.unapplied_bytes_max);
@@ -168,23 +168,23 @@ impl Session {
                         peek_position: u32::try_from(position).unwrap_or(u32::MAX),
                     });
                     self.history_rounds.reading = Some(group);
-                    self.ask(group, channel, Asked::Get, &get);
+                    self.ask(group, channel, RequestKind::Get, &get);
                 }
-                Request::Stat { group } => self.ask(group, channel, Asked::Stat, &Command::Stat),
+                Request::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
             }
         }
         true
     }
 
     /// Fails the waiting rounds if the session's queues have made no room for too long.
-    pub(super) fn time_out_history_rounds(&mut self, out: &mut Vec<Notice>) {
+    pub(super) fn time_out_history_rounds(&mut self, out: &mut Vec<QueueNotice>) {
         if self.has_room() || self.now_ms < self.history_rounds.progress_ms + self.limits.publish_timeout_ms {
             return;
         }
         for (channel, requests) in self.history_rounds.waiting.drain(..) {
             out.extend(requests.into_iter().map(|request| match request {
-                Request::Get { .. } => Notice::TimedOut(channel, Asked::Get),
-                Request::Stat { .. } => Notice::TimedOut(channel, Asked::Stat),
+                Request::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
+                Request::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
             }));
         }
     }

@@ -37,7 +37,7 @@ pub struct Ledger {
 
 /// The outcome of publishes in one of their target queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PublishOutcome {
     Stored,
     /// The queue has refused the publishes, or has not answered in time.
     Refused,
@@ -73,7 +73,7 @@ impl Receipt {
 }
 
 /// What to do with a single message that was fetched from a queue.
-pub enum Got<'a> {
+pub enum GetResult<'a> {
     /// The client gets this message, with this delivery tag.
     Message(u64, Content<'a>),
     /// The client does not get the message, for example because it was read to copy an exchange's history.
@@ -103,7 +103,7 @@ impl Ledger {
     }
 
     /// Sends a routed message to its queues. If it is `mandatory` and has no queue, the caller must tell the publisher.
-    /// A caller that collects the queues' verdicts itself, as a transaction does, passes its own sequence number in
+    /// A caller that collects the queues' outcomes itself, as a transaction does, passes its own sequence number in
     /// `own_number` and must not enable confirms.
     #[inline]
     pub fn publish(
@@ -136,14 +136,14 @@ impl Ledger {
         sent
     }
 
-    /// Records one queue's verdict on the publishes with these sequence numbers.
-    pub fn on_verdict(&mut self, range: NumberRange, verdict: Verdict) {
+    /// Records one queue's outcome for the publishes with these sequence numbers.
+    pub fn on_publish_outcome(&mut self, range: NumberRange, outcome: PublishOutcome) {
         let Some(confirms) = &mut self.confirms else { return };
         for number in range.numbers() {
-            match verdict {
-                Verdict::Stored => confirms.confirmed(number),
-                Verdict::Refused => confirms.refused(number),
-                Verdict::Lost => confirms.lost(number),
+            match outcome {
+                PublishOutcome::Stored => confirms.confirmed(number),
+                PublishOutcome::Refused => confirms.refused(number),
+                PublishOutcome::Lost => confirms.lost(number),
             }
         }
     }
@@ -201,26 +201,26 @@ impl Ledger {
         operation: Operation,
         group: u64,
         delivery: &'a Delivery,
-    ) -> Got<'a> {
+    ) -> GetResult<'a> {
         let (kind, no_ack) = match operation {
             Operation::Get { queue, no_ack, .. } => (queue.kind, no_ack),
             Operation::CopyHistory(history) => {
-                return Got::Other(session.copy_history(self.channel, history, delivery));
+                return GetResult::Other(session.copy_history(self.channel, history, delivery));
             }
             operation => {
                 session.give_back(group, delivery);
-                return Got::Other(Progress::Pending(operation));
+                return GetResult::Other(Progress::Pending(operation));
             }
         };
         let Some(content) = Content::of(delivery, kind) else {
             session.settle(Settlement::Discard, group, delivery.seq, 0);
-            return Got::Other(Progress::Done(Answer::Empty(group, kind)));
+            return GetResult::Other(Progress::Done(Answer::Empty(group, kind)));
         };
         let tag = self.next_tag();
         self.tally
             .got(&mut session.tally, group, kind, no_ack, delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
-        Got::Message(tag, content)
+        GetResult::Message(tag, content)
     }
 
     /// Counts a get that found its queue empty, for the statistics.

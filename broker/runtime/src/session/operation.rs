@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::metadata::{self, Change, DeclareQueue, Kind, Outcome, Queue, Resource};
 use warren_core::name::QueueName;
-use warren_core::queue::client::{ChannelId, Notice};
+use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::History;
@@ -101,20 +101,20 @@ impl Session {
         &mut self,
         channel: ChannelId,
         operation: Operation,
-        notice: &Notice,
+        notice: &QueueNotice,
     ) -> Result<Progress, Refusal> {
         match notice {
-            Notice::Answer(_, _, reply) => self.on_reply(channel, operation, reply),
-            Notice::Ended(..) => self.on_queue_ended(channel, operation),
-            Notice::Crashed(..) => self.on_queue_crashed(channel, operation),
-            Notice::TimedOut(..) => self.on_timeout(channel, operation),
-            Notice::Confirmed(..)
-            | Notice::Refused(..)
-            | Notice::Lost(..)
-            | Notice::ConsumerTimedOut(_)
-            | Notice::ReaderLost(_)
-            | Notice::MoreWaits(_)
-            | Notice::Forgotten => Ok(Progress::Pending(operation)),
+            QueueNotice::Answer(_, _, reply) => self.on_reply(channel, operation, reply),
+            QueueNotice::Ended(..) => self.on_queue_ended(channel, operation),
+            QueueNotice::Crashed(..) => self.on_queue_crashed(channel, operation),
+            QueueNotice::TimedOut(..) => self.on_timeout(channel, operation),
+            QueueNotice::Confirmed(..)
+            | QueueNotice::Refused(..)
+            | QueueNotice::Lost(..)
+            | QueueNotice::ConsumerTimedOut(_)
+            | QueueNotice::ReaderLost(_)
+            | QueueNotice::MoreWaits(_)
+            | QueueNotice::Forgotten => Ok(Progress::Pending(operation)),
         }
     }
 

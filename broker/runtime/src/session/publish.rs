@@ -10,8 +10,8 @@ use warren_core::model::{PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
-use super::fanout::{Fanout, HiddenQueueTtls, OwnedPublish};
-use super::{BatchSender, Reason, Refusal, Session, Unwritten};
+use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
+use super::{BatchSender, Reason, Refusal, Session, OutputBacklog};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.
@@ -224,8 +224,8 @@ impl Session {
             self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max
         };
         // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
-        if is_large || self.is_fanning_out(channel) {
-            self.push_fanout(Fanout {
+        if is_large || self.has_deferred_publish(channel) {
+            self.defer_publish(DeferredPublish {
                 channel,
                 confirm,
                 groups: Arc::clone(groups),
@@ -248,30 +248,30 @@ impl Session {
 
     /// Sends waiting batches to the queues' leaders, then copies of large messages and requests for a history while the
     /// limit allows it. Returns the channels whose messages were all sent, so that their held requests can be handled.
-    pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
+    pub fn flush(&mut self, unwritten: OutputBacklog, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
         self.copied_bytes = 0;
         let mut done = Vec::new();
-        while let Some(fanout) = self.fanouts.front_mut()
+        while let Some(deferred) = self.deferred_publishes.front_mut()
             && self.queues.unapplied_bytes() < max
         {
-            let mut publish = fanout.message.as_publish();
+            let mut publish = deferred.message.as_publish();
             // Send at least one copy, or a message above the limit would never be sent.
             let room = max - self.queues.unapplied_bytes();
             let count = (room / publish.payload_len()).max(1);
-            let end = fanout.groups.len().min(fanout.done + count);
-            let confirm = fanout.confirm.map(|number| (fanout.channel, number));
-            for group in &fanout.groups[fanout.done..end] {
-                publish.ttl_ms = fanout.hidden_ttls.ttl_ms(*group, fanout.message.ttl_ms);
+            let end = deferred.groups.len().min(deferred.done + count);
+            let confirm = deferred.confirm.map(|number| (deferred.channel, number));
+            for group in &deferred.groups[deferred.done..end] {
+                publish.ttl_ms = deferred.hidden_ttls.ttl_ms(*group, deferred.message.ttl_ms);
                 self.queues.client(*group).publish(&publish, confirm, now_ms);
             }
-            fanout.done = end;
-            if end == fanout.groups.len()
-                && let Some(Fanout { channel, message, .. }) = self.fanouts.pop_front()
+            deferred.done = end;
+            if end == deferred.groups.len()
+                && let Some(DeferredPublish { channel, message, .. }) = self.deferred_publishes.pop_front()
             {
-                self.fanout_bytes -= message.as_publish().payload_len();
-                if !self.is_fanning_out(channel) {
+                self.deferred_bytes -= message.as_publish().payload_len();
+                if !self.has_deferred_publish(channel) {
                     done.push(channel);
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
-use warren_core::queue::client::{Notice, QueueClient, Share};
+use warren_core::queue::client::{QueueNotice, QueueClient, Share};
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, SessionId};
 
@@ -27,7 +27,7 @@ pub trait BatchSender {
 
 /// The output that waits for the client's socket.
 #[derive(Clone, Copy, Debug)]
-pub struct Unwritten {
+pub struct OutputBacklog {
     pub bytes: usize,
     /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
     /// `queue/client/resync.rs`.
@@ -36,7 +36,7 @@ pub struct Unwritten {
     pub(crate) is_node_full: bool,
 }
 
-impl Unwritten {
+impl OutputBacklog {
     /// An empty output without a limit, for a session that has no socket.
     pub(crate) const NONE: Self = Self {
         bytes: 0,
@@ -95,7 +95,7 @@ pub struct Queues {
     behind: VecDeque<u64>,
     /// The queue that was last asked to resend skipped deliveries.
     fetching: Option<u64>,
-    /// A message was skipped because of [`Unwritten::is_node_full`], and the node is still full.
+    /// A message was skipped because of [`OutputBacklog::is_node_full`], and the node is still full.
     awaits_node: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
@@ -156,7 +156,7 @@ impl Queues {
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
-    pub fn remove(&mut self, group: u64, out: &mut Vec<Notice>) {
+    pub fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
         if let Some(entry) = self.entries.remove(&group) {
             self.count(entry.counted, Counted::default());
             entry.client.end(false, out);
@@ -166,7 +166,7 @@ impl Queues {
     /// Handles a queue's crash, and returns whether the session must end. If the queue was never sent anything, the
     /// requests that wait for it fail, and `out` gets their outcomes. Otherwise a session that still uses the queue
     /// must end: its command numbers allow no gaps, so it would have to resend commands that may have caused the crash.
-    pub fn crashed(&mut self, group: u64, out: &mut Vec<Notice>) -> bool {
+    pub fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
         match self.entries.get(&group) {
             Some(entry) if entry.was_sent => entry.client.is_in_use(),
             Some(_) => {
@@ -254,7 +254,7 @@ impl Queues {
     }
 
     /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are sent again.
-    pub(crate) fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<Notice>) {
+    pub(crate) fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         for (&group, entry) in &mut self.entries {
             if entry.client.needs_tick() {
                 entry.client.tick(now_ms, timeout_ms, out);
@@ -272,7 +272,7 @@ impl Queues {
     }
 
     /// Skips a delivery if the output has no room for it, and returns whether it did.
-    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: Unwritten) -> bool {
+    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: OutputBacklog) -> bool {
         let group = events.group;
         let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
         self.awaits_node |= is_too_large;
@@ -284,7 +284,7 @@ impl Queues {
 
     /// Completes the open batches, sends what the queues' windows allow, and asks for skipped deliveries if the output has
     /// room.
-    pub(crate) fn flush(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
+    pub(crate) fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
         self.flush_dirty(unwritten, now_ms, sender);
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
@@ -306,7 +306,7 @@ impl Queues {
         }
     }
 
-    fn flush_dirty(&mut self, unwritten: Unwritten, now_ms: u64, sender: &mut impl BatchSender) {
+    fn flush_dirty(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
         let mut dirty = std::mem::take(&mut self.dirty);
         if !is_over {

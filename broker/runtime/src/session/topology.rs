@@ -14,7 +14,7 @@ use warren_core::metadata::{
 };
 use warren_core::model::{Table, Value};
 use warren_core::name::{ExchangeName, QueueName, RoutingKey};
-use warren_core::queue::client::{Asked, ChannelId};
+use warren_core::queue::client::{RequestKind, ChannelId};
 use warren_proto::queue::Delete;
 use warren_proto::record::Command;
 
@@ -293,12 +293,12 @@ impl Session {
         is_counted: bool,
     ) -> Progress {
         if is_counted {
-            self.ask(existing.group, channel, Asked::Stat, &Command::Stat);
+            self.ask(existing.group, channel, RequestKind::Stat, &Command::Stat);
             return Progress::Pending(Operation::Count { queue: name, declare });
         }
         // A declaration counts as use of the queue and restarts its expiry (`x-expires`).
         if existing.settings.expires_ms.is_some() {
-            self.ask(existing.group, channel, Asked::Use, &Command::Stat);
+            self.ask(existing.group, channel, RequestKind::Use, &Command::Stat);
         }
         Progress::Done(Answer::Queue {
             name,
@@ -314,7 +314,7 @@ impl Session {
         let queue = catalog.expect_queue(&self.vhost, &name)?;
         queue.check_access(self.id)?;
         refuse_stream("queue.purge", queue)?;
-        self.ask(queue.group, channel, Asked::Purge, &Command::Purge);
+        self.ask(queue.group, channel, RequestKind::Purge, &Command::Purge);
         Ok(Progress::Pending(Operation::Purge { queue: name }))
     }
 
@@ -326,7 +326,7 @@ impl Session {
             return Ok(Progress::Done(Answer::Deleted(0)));
         };
         queue.check_access(self.id)?;
-        self.ask(queue.group, channel, Asked::Delete, &Command::Delete(delete));
+        self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
         Ok(Progress::Pending(Operation::Delete {
             queue: Arc::clone(queue),
         }))

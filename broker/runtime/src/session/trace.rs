@@ -16,7 +16,7 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Publish, Stored, short_strings};
 
 use super::Session;
-use super::fanout::HiddenQueueTtls;
+use super::deferred::HiddenQueueTtls;
 
 /// The exchange that the copies are published to.
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -99,7 +99,7 @@ impl Session {
     #[cold]
     pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
         // Waiting copies pause the client's publishes but not its deliveries, so they would pile up without a bound.
-        if self.fanout_bytes >= self.limits.unread_bytes_max {
+        if self.deferred_bytes >= self.limits.unread_bytes_max {
             return;
         }
         let Ok(stored) = Stored::decode(payload) else { return };

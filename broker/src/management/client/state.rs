@@ -8,7 +8,7 @@ use bytes::Bytes;
 use warren_core::message::{MessageAttributes, Invalid};
 use warren_core::metadata::Outcome;
 use warren_core::model::{Properties, peek_properties};
-use warren_core::queue::client::{Accepted, ChannelId, Notice};
+use warren_core::queue::client::{Accepted, ChannelId, QueueNotice};
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
 use warren_runtime::directory::SessionEvent;
 use warren_runtime::session::back_pressure::BackPressure;
@@ -21,7 +21,7 @@ use warren_runtime::session::memory::HeldMemory;
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
 use warren_runtime::session::{
-    Answer, BatchSender, Confirm, Got, Ledger, Operation, Progress, Reason, Refusal, Session, Tags, Unwritten, Verdict,
+    Answer, BatchSender, Confirm, GetResult, Ledger, Operation, Progress, Reason, Refusal, Session, Tags, OutputBacklog, PublishOutcome,
 };
 use warren_runtime::statistics::{ChannelGauges, SessionReport, Traffic};
 
@@ -353,31 +353,31 @@ impl State {
             return self.session.give_back(group, delivery);
         };
         match self.ledger.got(&mut self.session, operation, group, delivery) {
-            Got::Message(tag, content) => {
+            GetResult::Message(tag, content) => {
                 let message = received(tag, delivery, &content, ready);
                 self.reply = Some(message.map(|message| Reply::Message(Box::new(message))));
             }
-            Got::Other(progress) => self.proceed(progress),
+            GetResult::Other(progress) => self.proceed(progress),
         }
     }
 
-    fn dispatch(&mut self, notices: &mut Vec<Notice>) {
+    fn dispatch(&mut self, notices: &mut Vec<QueueNotice>) {
         for notice in notices.drain(..) {
             match notice {
-                Notice::Confirmed(_, range) => self.ledger.on_verdict(range, Verdict::Stored),
-                Notice::Refused(_, range) => self.ledger.on_verdict(range, Verdict::Refused),
-                Notice::Lost(_, range) => self.ledger.on_verdict(range, Verdict::Lost),
-                Notice::Answer(..) | Notice::Ended(..) | Notice::Crashed(..) | Notice::TimedOut(..) => {
+                QueueNotice::Confirmed(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Stored),
+                QueueNotice::Refused(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Refused),
+                QueueNotice::Lost(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Lost),
+                QueueNotice::Answer(..) | QueueNotice::Ended(..) | QueueNotice::Crashed(..) | QueueNotice::TimedOut(..) => {
                     self.resume(|session, operation| session.on_notice(CHANNEL, operation, &notice));
                 }
-                Notice::ConsumerTimedOut(id) => {
+                QueueNotice::ConsumerTimedOut(id) => {
                     if let Some(consumer) = self.session.consumers.remove(&id) {
                         self.fail(Refusal::consumer_timed_out(&consumer));
                     }
                 }
-                Notice::Forgotten => self.fail(Refusal::forgotten()),
+                QueueNotice::Forgotten => self.fail(Refusal::forgotten()),
                 // Only consumers with a prefetch limit get these notices.
-                Notice::MoreWaits(_) | Notice::ReaderLost(_) => {}
+                QueueNotice::MoreWaits(_) | QueueNotice::ReaderLost(_) => {}
             }
         }
     }
@@ -415,8 +415,8 @@ impl State {
         self.unread.set(0);
     }
 
-    fn unwritten(&self) -> Unwritten {
-        Unwritten::new(self.unread.bytes(), &self.unread, &self.session.limits)
+    fn unwritten(&self) -> OutputBacklog {
+        OutputBacklog::new(self.unread.bytes(), &self.unread, &self.session.limits)
     }
 
     fn count_memory(&mut self) {
@@ -457,7 +457,7 @@ mod tests {
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_core::metadata::View;
-    use warren_core::queue::client::Asked;
+    use warren_core::queue::client::RequestKind;
     use warren_proto::queue::Resync;
     use warren_proto::record::{Command, SessionId};
     use warren_runtime::directory::NotSent;
@@ -494,7 +494,7 @@ mod tests {
     fn queues_are_told_of_the_end_once_they_have_applied_everything_or_time_is_up() {
         for is_applied in [true, false] {
             let mut state = open(&Limits::default());
-            state.session.ask(GROUP, CHANNEL, Asked::Purge, &Command::Purge);
+            state.session.ask(GROUP, CHANNEL, RequestKind::Purge, &Command::Purge);
             state.end();
             state.flush(&mut Discard);
             assert!(!state.is_over() && state.session.effects.is_empty());

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use warren_proto::queue;
 use warren_proto::record::{Command, Delivery};
 
-use super::{Asked, ChannelId, PendingRequest, QueueClient};
+use super::{RequestKind, ChannelId, PendingRequest, QueueClient};
 
 /// Consumers with a lower prefetch limit do not read ahead: their clients want to share messages evenly.
 const PREFETCH_MIN: u32 = 10;
@@ -404,7 +404,7 @@ impl QueueClient {
         let seq = self.take_back_after(consumer, take_back_after, now_ms);
         self.requests.push_back(PendingRequest {
             seq,
-            asked: Asked::TakeBack(consumer),
+            asked: RequestKind::TakeBack(consumer),
             channel: ChannelId::default(),
             since_ms: now_ms,
         });
@@ -414,7 +414,7 @@ impl QueueClient {
     pub(super) fn taken_back(&mut self, seq: u64, through: u64, now_ms: u64) {
         let Some(at) = self.find_request(seq) else { return };
         let Some(PendingRequest {
-            asked: Asked::TakeBack(consumer),
+            asked: RequestKind::TakeBack(consumer),
             ..
         }) = self.requests.remove(at)
         else {

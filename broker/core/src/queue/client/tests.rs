@@ -37,7 +37,7 @@ fn applied(upto: u64) -> Events {
     }
 }
 
-fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<Notice> {
+fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<QueueNotice> {
     let mut out = Vec::new();
     client.apply(events, now_ms, &mut out);
     client.finish(events, now_ms, &mut out);
@@ -67,7 +67,7 @@ fn attach(client: &mut QueueClient, consumer: u32, now_ms: u64) {
         consumer,
         ..queue::Attach::default()
     };
-    client.ask(CHANNEL, Asked::Attach(consumer), &Command::Attach(attach), now_ms);
+    client.ask(CHANNEL, RequestKind::Attach(consumer), &Command::Attach(attach), now_ms);
 }
 
 fn delivery(consumer: u32, delivery_id: u64) -> Delivery {
@@ -106,7 +106,7 @@ fn publishes_are_collected_into_one_batch() {
     }
     assert_eq!(
         receive(&mut client, &applied(3), 11),
-        [Notice::Confirmed(CHANNEL, range(1, 3))]
+        [QueueNotice::Confirmed(CHANNEL, range(1, 3))]
     );
     assert!(client.is_all_applied() && !client.needs_tick());
     assert_eq!(client.unapplied_bytes(), 0);
@@ -121,7 +121,7 @@ fn applied_publishes_are_confirmed() {
     client.seal(10);
     assert_eq!(
         receive(&mut client, &applied(1), 11),
-        [Notice::Confirmed(CHANNEL, range(1, 1))]
+        [QueueNotice::Confirmed(CHANNEL, range(1, 1))]
     );
     // A repeated event and an outdated one from a former leader are both ignored.
     assert_eq!(receive(&mut client, &applied(1), 11), []);
@@ -133,9 +133,9 @@ fn applied_publishes_are_confirmed() {
     assert_eq!(
         receive(&mut client, &refused, 12),
         [
-            Notice::Confirmed(CHANNEL, range(2, 1)),
-            Notice::Confirmed(CHANNEL, range(4, 1)),
-            Notice::Refused(CHANNEL, range(3, 1)),
+            QueueNotice::Confirmed(CHANNEL, range(2, 1)),
+            QueueNotice::Confirmed(CHANNEL, range(4, 1)),
+            QueueNotice::Refused(CHANNEL, range(3, 1)),
         ]
     );
 }
@@ -211,13 +211,13 @@ fn a_queue_that_has_lost_the_session_is_detected() {
     client.seal(10);
     assert_eq!(receive(&mut client, &applied(0), 11), []);
     assert_eq!(receive(&mut client, &applied(0), 1_500), []);
-    assert_eq!(receive(&mut client, &applied(0), 2_100), [Notice::Forgotten]);
+    assert_eq!(receive(&mut client, &applied(0), 2_100), [QueueNotice::Forgotten]);
 }
 
 #[test]
 fn a_batch_is_kept_until_its_requests_are_answered() {
     let mut client = client();
-    client.ask(CHANNEL, Asked::Stat, &Command::Stat, 1);
+    client.ask(CHANNEL, RequestKind::Stat, &Command::Stat, 1);
     client.seal(1);
     sent(&mut client);
     assert_eq!(receive(&mut client, &applied(1), 2), []);
@@ -231,7 +231,7 @@ fn a_batch_is_kept_until_its_requests_are_answered() {
     };
     assert_eq!(
         receive(&mut client, &answered, 1_200),
-        [Notice::Answer(CHANNEL, Asked::Stat, stats)]
+        [QueueNotice::Answer(CHANNEL, RequestKind::Stat, stats)]
     );
     assert_eq!(receive(&mut client, &answered, 1_200), []);
     assert!(!client.needs_tick());
@@ -299,7 +299,7 @@ fn late_deliveries_to_an_ended_consumer_are_returned() {
     attach(&mut client, 9, 1);
     client.ask(
         CHANNEL,
-        Asked::Cancel(9),
+        RequestKind::Cancel(9),
         &Command::Cancel(queue::Cancel {
             consumer: 9,
             requeue: false,
@@ -332,7 +332,7 @@ fn a_get_is_answered_once() {
     let mut client = client();
     client.ask(
         CHANNEL,
-        Asked::Get,
+        RequestKind::Get,
         &Command::Get(queue::Get {
             no_ack: false,
             peek_position: 0,
@@ -408,37 +408,37 @@ fn a_timeout_is_reported_once() {
     let mut client = client();
     publish(&mut client, 1, b"", 0);
     publish(&mut client, 2, b"", 500);
-    client.ask(CHANNEL, Asked::Purge, &Command::Purge, 0);
+    client.ask(CHANNEL, RequestKind::Purge, &Command::Purge, 0);
     client.seal(500);
     let mut out = Vec::new();
     client.tick(30_000, 30_000, &mut out);
     assert_eq!(
         out,
         [
-            Notice::Refused(CHANNEL, range(1, 1)),
-            Notice::TimedOut(CHANNEL, Asked::Purge)
+            QueueNotice::Refused(CHANNEL, range(1, 1)),
+            QueueNotice::TimedOut(CHANNEL, RequestKind::Purge)
         ]
     );
     assert_eq!(
         receive(&mut client, &applied(3), 30_001),
-        [Notice::Confirmed(CHANNEL, range(2, 1))]
+        [QueueNotice::Confirmed(CHANNEL, range(2, 1))]
     );
 }
 
 #[test]
 fn what_waits_for_a_queue_that_ends_gets_an_answer() {
     let lost = [
-        Notice::Lost(CHANNEL, range(1, 1)),
-        Notice::Ended(CHANNEL, Asked::Delete),
+        QueueNotice::Lost(CHANNEL, range(1, 1)),
+        QueueNotice::Ended(CHANNEL, RequestKind::Delete),
     ];
     let crashed = [
-        Notice::Refused(CHANNEL, range(1, 1)),
-        Notice::Crashed(CHANNEL, Asked::Delete),
+        QueueNotice::Refused(CHANNEL, range(1, 1)),
+        QueueNotice::Crashed(CHANNEL, RequestKind::Delete),
     ];
     for (has_crashed, expected) in [(false, lost), (true, crashed)] {
         let mut client = client();
         publish(&mut client, 1, b"", 0);
-        client.ask(CHANNEL, Asked::Delete, &Command::Delete(queue::Delete::default()), 0);
+        client.ask(CHANNEL, RequestKind::Delete, &Command::Delete(queue::Delete::default()), 0);
         let mut out = Vec::new();
         client.end(has_crashed, &mut out);
         assert_eq!(out, expected);
@@ -490,8 +490,8 @@ fn refusals_are_reported_once_and_acknowledged() {
         ..applied(3)
     };
     let expected = [
-        Notice::Confirmed(CHANNEL, range(1, 1)),
-        Notice::Refused(CHANNEL, range(2, 2)),
+        QueueNotice::Confirmed(CHANNEL, range(1, 1)),
+        QueueNotice::Refused(CHANNEL, range(2, 2)),
     ];
     assert_eq!(receive(&mut client, &events, 11), expected);
     // The queue repeats refusals until they are acknowledged. The repeated ranges can be longer.
@@ -500,8 +500,8 @@ fn refusals_are_reported_once_and_acknowledged() {
         ..applied(5)
     };
     let expected = [
-        Notice::Confirmed(CHANNEL, range(5, 1)),
-        Notice::Refused(CHANNEL, range(4, 1)),
+        QueueNotice::Confirmed(CHANNEL, range(5, 1)),
+        QueueNotice::Refused(CHANNEL, range(4, 1)),
     ];
     assert_eq!(receive(&mut client, &events, 12), expected);
     // The acknowledgement alone does not cause a batch.
@@ -516,7 +516,7 @@ fn refusals_are_reported_once_and_acknowledged() {
     );
     assert_eq!(
         receive(&mut client, &applied(7), 15),
-        [Notice::Confirmed(CHANNEL, range(6, 1))]
+        [QueueNotice::Confirmed(CHANNEL, range(6, 1))]
     );
     publish(&mut client, 7, b"", 16);
     client.seal(16);
@@ -555,7 +555,7 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
     client.apply(&events, 13, &mut out);
     assert_eq!(client.accept(&events, &events.deliveries[0], 13), Accepted::Deliver);
     client.finish(&events, 13, &mut out);
-    assert_eq!(out, [Notice::ConsumerTimedOut(4)]);
+    assert_eq!(out, [QueueNotice::ConsumerTimedOut(4)]);
     // A repeated timeout is ignored, and late deliveries are returned.
     out.clear();
     client.finish(&events, 14, &mut out);

@@ -52,7 +52,7 @@ impl Queue {
 
 /// A channel with one consumer on each queue.
 struct World {
-    window: Window,
+    window: ChannelPrefetch,
     queues: Vec<Queue>,
     /// The queue of each unsettled message that the client has.
     held: Vec<usize>,
@@ -63,7 +63,7 @@ struct World {
 impl World {
     fn new(limit: u16, queues: usize) -> Self {
         let mut world = Self {
-            window: Window::default(),
+            window: ChannelPrefetch::default(),
             queues: Vec::new(),
             held: Vec::new(),
             done: vec![0; queues],
@@ -210,7 +210,7 @@ fn unsettled_messages_of_ended_consumers_count() {
 
 #[test]
 fn a_new_limit_applies_to_existing_consumers() {
-    let mut window = Window::default();
+    let mut window = ChannelPrefetch::default();
     let existing = || [(7, 1), (8, 2)].into_iter();
     assert!(window.set_limit(4, existing(), [7, 7, 7, 9].into_iter()).is_empty());
     let allowances = window.rebalance(|_| false);

@@ -46,11 +46,11 @@ pub(super) struct PublishThrottle {
     credit: i64,
     now_ms: u64,
     settled: u64,
-    window: Window,
+    window: RateWindow,
 }
 
 #[derive(Default)]
-struct Window {
+struct RateWindow {
     since_ms: u64,
     settled: u64,
     published: u64,
@@ -61,9 +61,9 @@ impl PublishThrottle {
         let settled = demand.settled.saturating_sub(self.settled);
         self.settled = demand.settled;
         if demand.now_ms < self.now_ms {
-            self.window = Window {
+            self.window = RateWindow {
                 since_ms: demand.now_ms,
-                ..Window::default()
+                ..RateWindow::default()
             };
         }
         self.now_ms = demand.now_ms;

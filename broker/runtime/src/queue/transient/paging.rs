@@ -67,17 +67,17 @@ pub(super) struct Paged {
     start: u64,
     len: usize,
     /// The entry's in-memory copy, kept until the entry is written to the file.
-    unwritten: Arc<Mutex<Option<Unwritten>>>,
+    unwritten: Arc<Mutex<Option<DirtyEntry>>>,
 }
 
 /// An entry that is in memory because it is not written yet.
 #[derive(Debug)]
-struct Unwritten {
+struct DirtyEntry {
     bytes: Bytes,
     shared: Arc<Shared>,
 }
 
-impl Unwritten {
+impl DirtyEntry {
     fn new(bytes: Bytes, shared: &Arc<Shared>) -> Self {
         shared.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
         Self {
@@ -87,7 +87,7 @@ impl Unwritten {
     }
 }
 
-impl Drop for Unwritten {
+impl Drop for DirtyEntry {
     fn drop(&mut self) {
         self.shared.unwritten.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
@@ -134,7 +134,7 @@ impl PagingFiles {
         let jobs = self.jobs().filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
         match jobs {
             Some(jobs) => {
-                *paged.unwritten() = Some(Unwritten::new(bytes, &self.shared));
+                *paged.unwritten() = Some(DirtyEntry::new(bytes, &self.shared));
                 // Sending cannot fail: the thread runs as long as this sender exists.
                 let _ = jobs.send(Job::Write(paged.clone()));
             }
@@ -254,7 +254,7 @@ impl Paged {
         }
     }
 
-    fn unwritten(&self) -> MutexGuard<'_, Option<Unwritten>> {
+    fn unwritten(&self) -> MutexGuard<'_, Option<DirtyEntry>> {
         self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -8,7 +8,7 @@ use warren_proto::machine::Meta;
 use warren_proto::record::{BatchWriter, Events, Outcome, Publish, SessionId, system};
 use warren_proto::version;
 
-use super::super::{Accepted, Asked};
+use super::super::{Accepted, RequestKind};
 use super::*;
 use crate::queue::machine::{Config, Effect, QueueMachine};
 
@@ -54,7 +54,7 @@ impl World {
                 prefetch,
                 ..queue::Attach::default()
             };
-            client.ask(CHANNEL, Asked::Attach(CONSUMER), &Command::Attach(attach), 1);
+            client.ask(CHANNEL, RequestKind::Attach(CONSUMER), &Command::Attach(attach), 1);
             client.permit_read_ahead(CONSUMER, prefetch);
             Client {
                 client,
@@ -286,7 +286,7 @@ fn what_a_client_was_not_sent_returns_when_its_consumer_ends() {
                 consumer: CONSUMER,
                 ..queue::Cancel::default()
             };
-            client.ask(CHANNEL, Asked::Cancel(CONSUMER), &Command::Cancel(cancel), now_ms);
+            client.ask(CHANNEL, RequestKind::Cancel(CONSUMER), &Command::Cancel(cancel), now_ms);
         },
         QueueClient::end_session,
     ];

@@ -44,7 +44,7 @@ impl HiddenQueueTtls {
 
 /// A message that was not yet sent to all its queues.
 #[derive(Debug)]
-pub(crate) struct Fanout {
+pub(crate) struct DeferredPublish {
     pub(crate) channel: ChannelId,
     /// The message's sequence number for publisher confirms.
     pub(crate) confirm: Option<u64>,
@@ -99,7 +99,7 @@ impl OwnedPublish {
 
 /// A session's messages that were not yet sent to all their queues, oldest first. One channel can have several of them,
 /// from a transaction.
-pub(crate) type Fanouts = VecDeque<Fanout>;
+pub(crate) type DeferredPublishes = VecDeque<DeferredPublish>;
 
 impl Session {
     /// Sends a message that needs no confirm to these queues: at once if the limit allows it, otherwise in later
@@ -117,8 +117,8 @@ impl Session {
         self.copied_bytes += publish.payload_len() * groups.len();
         let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
         // A message must not overtake those that wait.
-        if is_large || !self.has_fanned_out() {
-            return self.push_fanout(Fanout {
+        if is_large || !self.has_no_deferred_publishes() {
+            return self.defer_publish(DeferredPublish {
                 channel,
                 confirm: None,
                 groups,
@@ -135,18 +135,18 @@ impl Session {
     }
 
     /// Keeps a message until [`Session::flush`] has sent it to all its queues.
-    pub(super) fn push_fanout(&mut self, fanout: Fanout) {
-        self.fanout_bytes += fanout.message.as_publish().payload_len();
-        self.fanouts.push_back(fanout);
+    pub(super) fn defer_publish(&mut self, deferred: DeferredPublish) {
+        self.deferred_bytes += deferred.message.as_publish().payload_len();
+        self.deferred_publishes.push_back(deferred);
     }
 
     /// Whether a message of the channel was not yet sent to all its queues.
-    pub(super) fn is_fanning_out(&self, channel: ChannelId) -> bool {
-        self.fanouts.iter().any(|fanout| fanout.channel == channel)
+    pub(super) fn has_deferred_publish(&self, channel: ChannelId) -> bool {
+        self.deferred_publishes.iter().any(|deferred| deferred.channel == channel)
     }
 
     /// Whether every message was sent to all its queues.
-    pub(crate) fn has_fanned_out(&self) -> bool {
-        self.fanouts.is_empty()
+    pub(crate) fn has_no_deferred_publishes(&self) -> bool {
+        self.deferred_publishes.is_empty()
     }
 }

@@ -441,11 +441,11 @@ impl<M: Machine> GroupCore<M> {
         }
         self.last_time_ms = time_ms;
         self.uncommitted_bytes += len as u64;
-        let place = EntryId {
+        let entry_id = EntryId {
             index: self.raw.raft.raft_log.last_index(),
             term: self.raw.raft.term,
         };
-        self.raw.mut_store().hold_payload(place, data.into());
+        self.raw.mut_store().hold_payload(entry_id, data.into());
         Ok(())
     }
 
@@ -578,8 +578,8 @@ impl<M: Machine> GroupCore<M> {
         if stands {
             self.defer_to_partner(&mut message);
         }
-        for (place, payload) in payloads {
-            self.raw.mut_store().hold_payload(place, payload);
+        for (entry_id, payload) in payloads {
+            self.raw.mut_store().hold_payload(entry_id, payload);
         }
         let from = message.from;
         if matches!(

@@ -14,7 +14,7 @@ thread_local! {
     /// Whether this thread is in a call of [`contain`].
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
     /// Where the latest contained panic of this thread happened.
-    static PLACE: RefCell<String> = const { RefCell::new(String::new()) };
+    static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// A panic that was contained.
@@ -23,14 +23,14 @@ pub struct Panic {
     /// The panic's message.
     pub reason: String,
     /// File, line and column. Empty if the process has no hook that records it, as in unit tests.
-    pub place: String,
+    pub location: String,
 }
 
 impl fmt::Display for Panic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.place.is_empty() {
+        match self.location.is_empty() {
             true => f.write_str(&self.reason),
-            false => write!(f, "{} ({})", self.reason, self.place),
+            false => write!(f, "{} ({})", self.reason, self.location),
         }
     }
 }
@@ -41,7 +41,7 @@ impl Panic {
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
         Self {
             reason: text.unwrap_or("no reason was given").to_owned(),
-            place: PLACE.take(),
+            location: LOCATION.take(),
         }
     }
 }
@@ -68,7 +68,7 @@ pub async fn contain_future<F: Future>(part: F) -> Result<F::Output, Panic> {
 pub(crate) fn on_panic(panic: &PanicHookInfo<'_>) -> bool {
     let is_contained = IS_CONTAINED.get();
     if is_contained {
-        PLACE.set(panic.location().map(ToString::to_string).unwrap_or_default());
+        LOCATION.set(panic.location().map(ToString::to_string).unwrap_or_default());
     }
     is_contained
 }

@@ -306,7 +306,7 @@ impl Directory {
                 entry.leader = self.home(group);
             }
             entry.watchers.insert(session);
-            (self.place(entry), entry.leader.is_none())
+            (self.resolve_leader(entry), entry.leader.is_none())
         };
         if ask {
             self.ask(group);
@@ -330,7 +330,7 @@ impl Directory {
         self.view.queue_by_group(group)?.home().map(|home| home.node)
     }
 
-    fn place(&self, group: &Group) -> Leader {
+    fn resolve_leader(&self, group: &Group) -> Leader {
         match (group.leader, &group.mailbox) {
             (Some(node), Some(mailbox)) if node == self.node => Leader::Local(mailbox.clone()),
             (Some(node), _) if node != self.node => Leader::Remote(node),
@@ -573,7 +573,7 @@ impl Directory {
     /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one message per change of a
     /// queue that the session uses.
     fn notify(&self, group: GroupId, entry: &Group) {
-        let leader = self.place(entry);
+        let leader = self.resolve_leader(entry);
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {

@@ -37,8 +37,8 @@ pub fn watch(data_dir: &Path) {
             return;
         }
         let reason = panic.payload_as_str().unwrap_or("no reason was given");
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        tracing::error!(reason, place, data_dir = %data_dir_text(), "the node stops: a part of it failed");
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a part of it failed");
         exit(EXIT_BROKEN)
     }));
 }

@@ -11,7 +11,7 @@
 //! all queues only reads a table.
 //!
 //! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
-//! their rows, see [`Ask`]; Prometheus does its own aggregation.
+//! their rows, see [`StatsQuery`]; Prometheus does its own aggregation.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ pub use self::figures::{
     ChannelGauges, Churn, DeadLettered, Delivered, Disk, ExchangeMessages, Figures, Host, Lengths, Messages, Published,
     QueueGauges, Tally, Traffic,
 };
-use self::history::Track;
+use self::history::TimeSeries;
 pub use self::history::{Clock, Reading, Sample, Span, Spans};
 pub use self::items::Item;
 pub use self::items::ItemsRow;
@@ -35,7 +35,7 @@ pub(crate) use self::items::SessionQuota;
 pub use self::queues::QueueReport;
 use self::queues::Queues;
 pub(crate) use self::queues::Reporter;
-pub use self::rows::{Ask, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, What};
+pub use self::rows::{StatsQuery, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, RowKind};
 pub use self::scrape::Totals;
 pub(crate) use self::session::{ChannelReport, ChannelTally, RoutingOutcome, SessionTally};
 pub use self::session::{SIZES, SessionReport};
@@ -55,7 +55,7 @@ mod session;
 pub struct Statistics {
     clients: Mutex<Clients>,
     queues: Mutex<Queues>,
-    host: Mutex<Track<Host>>,
+    host: Mutex<TimeSeries<Host>>,
     /// The tick of the last sample; see [`Clock`].
     tick: AtomicU64,
     interval_ms: AtomicU64,
@@ -70,7 +70,7 @@ impl Statistics {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn host(&self) -> MutexGuard<'_, Track<Host>> {
+    fn host(&self) -> MutexGuard<'_, TimeSeries<Host>> {
         self.host.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

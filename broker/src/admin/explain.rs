@@ -4,7 +4,7 @@ use serde_json::Value;
 use warren_core::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Kind, Queue};
 use warren_proto::record::SessionId;
-use warren_runtime::statistics::{Ask, Figures as _, Messages, QueueRow, Spans, What};
+use warren_runtime::statistics::{StatsQuery, Figures as _, Messages, QueueRow, Spans, RowKind};
 
 use super::browse::Projection;
 use super::definitions::arguments::to_json;
@@ -426,11 +426,11 @@ impl Inner {
     }
 
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
-        let what = What::Queues(vec![queue.group]);
+        let what = RowKind::Queues(vec![queue.group]);
         let spans = Spans::default();
         let (replicas, counted) = futures_util::future::join(
             self.replicas_of(vec![queue.group]),
-            self.statistics::<QueueRow>(Ask { what, spans }),
+            self.statistics::<QueueRow>(StatsQuery { what, spans }),
         )
         .await;
         let replicas = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);

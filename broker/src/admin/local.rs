@@ -10,7 +10,7 @@ use warren_runtime::clock;
 use warren_runtime::connection::{Certificate, Description as Connection, TlsInfo};
 use warren_runtime::directory::{Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
-use warren_runtime::statistics::Ask;
+use warren_runtime::statistics::StatsQuery;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
@@ -64,8 +64,8 @@ pub(super) enum Question {
         scan: Scan,
         projection: Projection,
     },
-    /// Asks for the part of the node's statistics that [`Ask`] selects.
-    Statistics(Ask),
+    /// Asks for the part of the node's statistics that [`StatsQuery`] selects.
+    Statistics(StatsQuery),
     /// Asks for the node's histogram of published message sizes: one row with the count of each bucket.
     MessageSizes,
     /// Tells `node` to reset its counters of login attempts. The answer has no rows.

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use warren_cluster::NodeId;
-use warren_runtime::statistics::Ask;
+use warren_runtime::statistics::StatsQuery;
 
 use super::local::Question;
 use super::{Admin, Inner};
 
 impl Admin {
-    /// Each node's answer to `ask`, in rows of the type that [`What`](warren_runtime::statistics::What) specifies. A node that
+    /// Each node's answer to `ask`, in rows of the type that [`RowKind`](warren_runtime::statistics::RowKind) specifies. A node that
     /// does not answer in time is left out.
-    pub async fn statistics<T: DeserializeOwned>(&self, ask: Ask) -> BTreeMap<NodeId, Vec<T>> {
+    pub async fn statistics<T: DeserializeOwned>(&self, ask: StatsQuery) -> BTreeMap<NodeId, Vec<T>> {
         self.inner.statistics(ask).await
     }
 
@@ -23,7 +23,7 @@ impl Admin {
 }
 
 impl Inner {
-    pub(super) async fn statistics<T: DeserializeOwned>(&self, ask: Ask) -> BTreeMap<NodeId, Vec<T>> {
+    pub(super) async fn statistics<T: DeserializeOwned>(&self, ask: StatsQuery) -> BTreeMap<NodeId, Vec<T>> {
         let answers = self.ask_all(Question::Statistics(ask)).await;
         // A node with another version may send different rows: skip those that cannot be parsed.
         let read = |rows: Vec<String>| rows.iter().filter_map(|row| serde_json::from_str(row).ok()).collect();

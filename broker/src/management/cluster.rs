@@ -11,7 +11,7 @@ use warren_core::exchange::Kind;
 use warren_core::metadata::Queue;
 use warren_runtime::RABBITMQ_VERSION;
 use warren_runtime::contain::contain_future;
-use warren_runtime::statistics::{Ask, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, What};
+use warren_runtime::statistics::{StatsQuery, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, RowKind};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -370,10 +370,10 @@ fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
 
 async fn logins(api: &Api, call: &Call) -> Result<Vec<LoginRow>, Answer> {
     let node = node_id(api, call)?;
-    let (what, spans) = (What::Logins, Spans::default());
+    let (what, spans) = (RowKind::Logins, Spans::default());
     Ok(api
         .admin
-        .statistics(Ask { what, spans })
+        .statistics(StatsQuery { what, spans })
         .await
         .remove(&node)
         .unwrap_or_default())

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use warren_core::metadata::Queue;
 use warren_core::model::Table;
-use warren_runtime::statistics::{self, Ask, ItemsRow, Messages, Reading, Spans, Traffic, What};
+use warren_runtime::statistics::{self, StatsQuery, ItemsRow, Messages, Reading, Spans, Traffic, RowKind};
 
 use super::access::{is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};
@@ -276,8 +276,8 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
 /// Fetches a channel's counts by exchange and by queue.
 async fn channel_items(api: &Api, channel: &ChannelRow, figures: &Figures) -> Option<ItemsRow> {
     let (session, number) = (figures.get(&channel.connection)?.session, channel.number);
-    let (what, spans) = (What::Channel { session, number }, Spans::default());
-    let rows = api.admin.statistics::<ItemsRow>(Ask { what, spans }).await;
+    let (what, spans) = (RowKind::Channel { session, number }, Spans::default());
+    let rows = api.admin.statistics::<ItemsRow>(StatsQuery { what, spans }).await;
     let (_, mut own) = rows
         .into_iter()
         .find(|(node, _)| pid(api, *node, session) == channel.connection)?;

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::Queue;
 use warren_runtime::statistics::{
-    Ask, ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, Spans,
-    VhostRow, What,
+    StatsQuery, ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, Spans,
+    VhostRow, RowKind,
 };
 
 use super::answer::Answer;
@@ -88,15 +88,15 @@ pub(super) fn spans(call: &Call) -> Result<Spans, Answer> {
 impl Api {
     /// Totals of each node that answers, by its name.
     pub(super) async fn node_figures(&self, spans: Spans) -> BTreeMap<String, NodeRow> {
-        let what = What::Node;
-        let rows = self.admin.statistics(Ask { what, spans }).await;
+        let what = RowKind::Node;
+        let rows = self.admin.statistics(StatsQuery { what, spans }).await;
         let named = |(node, rows): (_, Vec<NodeRow>)| Some((self.admin.name_of(node), rows.into_iter().next()?));
         rows.into_iter().filter_map(named).collect()
     }
 
     pub(super) async fn vhost_figures(&self, spans: Spans) -> BTreeMap<String, VhostRow> {
-        let what = What::Vhosts;
-        let rows: BTreeMap<_, Vec<VhostRow>> = self.admin.statistics(Ask { what, spans }).await;
+        let what = RowKind::Vhosts;
+        let rows: BTreeMap<_, Vec<VhostRow>> = self.admin.statistics(StatsQuery { what, spans }).await;
         let mut vhosts: BTreeMap<String, VhostRow> = BTreeMap::new();
         for row in rows.into_values().flatten() {
             match vhosts.get_mut(&row.vhost) {
@@ -109,11 +109,11 @@ impl Api {
 
     /// Statistics of the exchanges that have been published to, optionally filtered by vhost and name.
     pub(super) async fn exchange_figures(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Exchanges {
-        let what = What::Exchanges {
+        let what = RowKind::Exchanges {
             vhost: vhost.map(str::to_owned),
             name: name.map(str::to_owned),
         };
-        let rows: BTreeMap<_, Vec<ExchangeRow>> = self.admin.statistics(Ask { what, spans }).await;
+        let rows: BTreeMap<_, Vec<ExchangeRow>> = self.admin.statistics(StatsQuery { what, spans }).await;
         let mut exchanges = Exchanges::new();
         for row in rows.into_values().flatten() {
             exchanges.entry((row.vhost, row.name)).or_default().add(&row.messages);
@@ -123,8 +123,8 @@ impl Api {
 
     /// Statistics of connections and their channels, by the connection's `pid`.
     pub(super) async fn client_figures(&self, spans: Spans) -> BTreeMap<String, ConnectionRow> {
-        let what = What::Connections;
-        let rows: BTreeMap<_, Vec<ConnectionRow>> = self.admin.statistics(Ask { what, spans }).await;
+        let what = RowKind::Connections;
+        let rows: BTreeMap<_, Vec<ConnectionRow>> = self.admin.statistics(StatsQuery { what, spans }).await;
         let rows = rows
             .into_iter()
             .flat_map(|(node, rows)| rows.into_iter().map(move |row| (node, row)));
@@ -181,8 +181,8 @@ impl Api {
         groups: Vec<GroupId>,
         spans: Spans,
     ) -> BTreeMap<NodeId, Vec<QueueRow>> {
-        let what = What::Queues(groups);
-        self.admin.statistics(Ask { what, spans }).await
+        let what = RowKind::Queues(groups);
+        self.admin.statistics(StatsQuery { what, spans }).await
     }
 
     /// Statistics of these queues by group. An empty `groups` selects all queues.

@@ -95,7 +95,7 @@ impl<M: Machine> GroupCore<M> {
                 let to = message.to;
                 let view = self.raw.mut_store();
                 let recovery_epoch = view.state.recovery_epoch;
-                let message = codec::encode(&message, recovery_epoch, |place| view.payload(place))?;
+                let message = codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;
                 out.push(Effect::SendStored { to, message });
             }
         } else if !persisted_messages.is_empty() {
@@ -164,7 +164,7 @@ impl<M: Machine> GroupCore<M> {
         let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let view = self.raw.mut_store();
         let recovery_epoch = view.state.recovery_epoch;
-        let message = codec::encode(&message, recovery_epoch, |place| view.payload(place))?;
+        let message = codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;
         if snapshot {
             let state = self.raw.store().state.clone();
             let end = state.snapshot_index + 1;

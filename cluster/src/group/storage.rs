@@ -109,8 +109,8 @@ impl LogView {
 
     /// Keeps an entry's payload, for which raft-rs only gets a placeholder, until the entry is appended to the log or
     /// [`Self::release_payloads`] is called.
-    pub(super) fn hold_payload(&mut self, place: EntryId, payload: Bytes) {
-        self.held_payloads.insert(place, payload);
+    pub(super) fn hold_payload(&mut self, entry_id: EntryId, payload: Bytes) {
+        self.held_payloads.insert(entry_id, payload);
     }
 
     /// Returns the error of a failed read. After one, the output of raft-rs must not be used.
@@ -127,21 +127,21 @@ impl LogView {
     /// Converts entries from raft-rs to log entries, replacing placeholders with the held payloads.
     pub(super) fn attach_payloads(&mut self, entries: Vec<Entry>) -> Vec<LogEntry> {
         let with_payload = |entry: Entry| {
-            let place = EntryId::of(&entry);
+            let entry_id = EntryId::of(&entry);
             let data = match codec::placeholder_len(&entry) {
                 None => Bytes::from(entry.data),
                 Some(len) => {
                     let payload = self
                         .held_payloads
-                        .remove(&place)
+                        .remove(&entry_id)
                         .expect("a payload arrives before its entry");
-                    assert_eq!(payload.len(), len, "the payload of another entry at {place:?}");
+                    assert_eq!(payload.len(), len, "the payload of another entry at {entry_id:?}");
                     payload
                 }
             };
             LogEntry {
-                index: place.index,
-                term: place.term,
+                index: entry_id.index,
+                term: entry_id.term,
                 kind: kind(entry.entry_type),
                 data,
             }
@@ -150,14 +150,14 @@ impl LogView {
     }
 
     /// Looks up the payload of an entry for which raft-rs only has a placeholder.
-    pub(super) fn payload(&mut self, place: EntryId) -> Result<Bytes, crate::log::Error> {
-        if let Some(payload) = self.held_payloads.get(&place) {
+    pub(super) fn payload(&mut self, entry_id: EntryId) -> Result<Bytes, crate::log::Error> {
+        if let Some(payload) = self.held_payloads.get(&entry_id) {
             return Ok(payload.clone());
         }
-        match self.entry(place.index)? {
+        match self.entry(entry_id.index)? {
             Some(entry) => {
                 assert_eq!(
-                    entry.term, place.term,
+                    entry.term, entry_id.term,
                     "group {}: the log contradicts raft's",
                     self.group
                 );
@@ -165,7 +165,7 @@ impl LogView {
             }
             None => Err(crate::log::Error::Missing {
                 group: self.group,
-                index: place.index,
+                index: entry_id.index,
             }),
         }
     }

@@ -174,7 +174,7 @@ impl World {
         }
         let panic = Panic {
             reason: CRASH.to_owned(),
-            place: String::new(),
+            location: String::new(),
         };
         replica.crashed(&panic, wall_ms);
         self.summary.panics += 1;

@@ -85,7 +85,7 @@ impl Directory {
             if entry.leader.is_none() {
                 entry.leader = self.home(group);
             }
-            self.place(entry)
+            self.resolve_leader(entry)
         };
         for session in sessions {
             let sent = self.send(group, &leader, system(&Command::SessionDown(*session)));

@@ -127,8 +127,8 @@ impl Outbox {
     ) {
         let Some(session) = effect.session() else { return };
         let must_wait = self.must_wait(session.node);
-        let place = effect.log_ref().filter(|_| !(must_wait && is_kept));
-        let payload = place.map(|at| (at, payload(at)));
+        let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
+        let payload = log_ref.map(|at| (at, payload(at)));
         if let Some((at, None)) = payload {
             tracing::error!(
                 group = self.group,

@@ -8,7 +8,7 @@ use warren_core::metadata::Catalog;
 use warren_core::name::{ExchangeName, UserName, VhostName};
 
 use super::figures::{ChannelGauges, Churn, ExchangeMessages, Figures, Messages, Tally, Traffic};
-use super::history::Track;
+use super::history::TimeSeries;
 use super::items::{Items, NodeQuota};
 use super::session::{SessionReport, Sizes};
 
@@ -20,7 +20,7 @@ const SOURCES_MAX: usize = 1_000;
 pub(super) struct Clients {
     /// The statistics of each connection, by session id.
     pub(super) connections: FxHashMap<u64, Connection>,
-    pub(super) exchanges: FxHashMap<VhostName, FxHashMap<ExchangeName, Track<ExchangeMessages>>>,
+    pub(super) exchanges: FxHashMap<VhostName, FxHashMap<ExchangeName, TimeSeries<ExchangeMessages>>>,
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
     pub(super) all: Sum,
     pub(super) logins: BTreeMap<Source, Logins>,
@@ -67,7 +67,7 @@ pub(super) struct Connection {
     pub(super) name: String,
     pub(super) user: UserName,
     pub(super) vhost: VhostName,
-    pub(super) traffic: Track<Traffic>,
+    pub(super) traffic: TimeSeries<Traffic>,
     /// Bytes waiting to be written to the socket.
     pub(super) send_pend: u64,
     pub(super) channels: BTreeMap<u16, Channel>,
@@ -85,7 +85,7 @@ pub(super) struct Channel {
     /// When a report last changed its counters or gauges, in milliseconds since 1970.
     pub(super) changed_ms: u64,
     pub(super) items: Items,
-    pub(super) messages: Track<Messages>,
+    pub(super) messages: TimeSeries<Messages>,
     pub(super) gauges: ChannelGauges,
 }
 
@@ -93,8 +93,8 @@ pub(super) struct Channel {
 pub(super) struct Vhost {
     /// Publishes by exchange and queue, including those of closed channels.
     pub(super) routes: Items,
-    pub(super) messages: Track<Messages>,
-    pub(super) traffic: Track<Traffic>,
+    pub(super) messages: TimeSeries<Messages>,
+    pub(super) traffic: TimeSeries<Traffic>,
 }
 
 /// Totals over all connections since the node started.
@@ -102,9 +102,9 @@ pub(super) struct Vhost {
 pub(super) struct Sum {
     pub(super) tally: Tally,
     pub(super) sizes: Sizes,
-    pub(super) messages: Track<Messages>,
-    pub(super) traffic: Track<Traffic>,
-    pub(super) churn: Track<Churn>,
+    pub(super) messages: TimeSeries<Messages>,
+    pub(super) traffic: TimeSeries<Traffic>,
+    pub(super) churn: TimeSeries<Churn>,
     /// The number of open connections that have logged in.
     pub(super) connections: u64,
     /// The sum over all open channels.

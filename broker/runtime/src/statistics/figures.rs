@@ -15,8 +15,8 @@ pub trait Figures: Copy + Default + PartialEq {
     /// The field names with the suffix `_details`, under which the HTTP API reports rates.
     const DETAILS: &'static [&'static str];
 
-    /// The value at index `place` of [`Figures::NAMES`], or 0 if the index is out of range.
-    fn at(&self, place: usize) -> u64;
+    /// The value at index `index` of [`Figures::NAMES`], or 0 if the index is out of range.
+    fn at(&self, index: usize) -> u64;
 
     /// Updates a sum when one of its terms changes from `old` to `new`.
     fn replace(&mut self, old: &Self, new: &Self);
@@ -40,8 +40,8 @@ macro_rules! figures {
             const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
             const DETAILS: &'static [&'static str] = &[$(concat!(stringify!($field), "_details"),)*];
 
-            fn at(&self, place: usize) -> u64 {
-                [$(self.$field,)*].get(place).copied().unwrap_or_default()
+            fn at(&self, index: usize) -> u64 {
+                [$(self.$field,)*].get(index).copied().unwrap_or_default()
             }
 
             fn replace(&mut self, old: &Self, new: &Self) {
@@ -242,12 +242,12 @@ impl Delivered {
 pub struct Tally {
     /// Publish counters.
     pub published: Published,
-    /// Delivery counters by queue type; see [`place`].
+    /// Delivery counters by queue type; see [`index_of`].
     pub delivered: [Delivered; 3],
 }
 
 /// The index of a queue type in [`Tally::delivered`].
-pub(crate) fn place(kind: Kind) -> usize {
+pub(crate) fn index_of(kind: Kind) -> usize {
     match kind {
         Kind::Classic => 0,
         Kind::Quorum => 1,

@@ -68,7 +68,7 @@ impl Clock {
 
 /// A group of counters or gauges with their history.
 #[derive(Clone, Debug)]
-pub(super) struct Track<T> {
+pub(super) struct TimeSeries<T> {
     pub(super) now: T,
     /// The values at the tick `last`.
     sampled: T,
@@ -77,7 +77,7 @@ pub(super) struct Track<T> {
     rings: Vec<Option<Box<Ring>>>,
 }
 
-impl<T: Default> Default for Track<T> {
+impl<T: Default> Default for TimeSeries<T> {
     fn default() -> Self {
         Self {
             now: T::default(),
@@ -93,7 +93,7 @@ fn change(old: u64, new: u64) -> f32 {
     new.wrapping_sub(old).cast_signed() as f32
 }
 
-impl<T: Figures> Track<T> {
+impl<T: Figures> TimeSeries<T> {
     /// The tick of the last sample in which something had changed; 0 if there was none.
     pub(super) fn changed(&self) -> u64 {
         self.last
@@ -115,8 +115,8 @@ impl<T: Figures> Track<T> {
         }
         let last = std::mem::replace(&mut self.last, tick);
         self.rings.resize_with(T::NAMES.len(), || None);
-        for (place, ring) in self.rings.iter_mut().enumerate() {
-            let change = change(self.sampled.at(place), self.now.at(place));
+        for (index, ring) in self.rings.iter_mut().enumerate() {
+            let change = change(self.sampled.at(index), self.now.at(index));
             if ring.is_none() && change == 0.0 {
                 continue;
             }
@@ -134,9 +134,9 @@ impl<T: Figures> Track<T> {
         self.sampled = self.now;
     }
 
-    /// How much the statistic with index `place` has changed between the time `tick` and the last sample.
-    fn since(&self, place: usize, tick: u64, now: u64) -> f64 {
-        let Some(Some(ring)) = self.rings.get(place) else {
+    /// How much the statistic with index `index` has changed between the time `tick` and the last sample.
+    fn since(&self, index: usize, tick: u64, now: u64) -> f64 {
+        let Some(Some(ring)) = self.rings.get(index) else {
             return 0.0;
         };
         // Use the finest level that reaches back to `tick`.
@@ -151,24 +151,24 @@ impl<T: Figures> Track<T> {
 
     /// The current values and rates, with samples if `span` is given.
     pub(super) fn read(&self, clock: Clock, span: Option<Span>) -> Reading<T> {
-        let places = 0..T::NAMES.len();
+        let indexes = 0..T::NAMES.len();
         #[expect(clippy::cast_precision_loss, reason = "intervals are short")]
         let seconds = clock.interval_ms as f64 / 1_000.0;
         let rates = if self.last == clock.tick && clock.tick > 0 {
-            let rate = |place| self.since(place, clock.tick - 1, clock.tick) / seconds;
-            places.clone().map(rate).collect()
+            let rate = |index| self.since(index, clock.tick - 1, clock.tick) / seconds;
+            indexes.clone().map(rate).collect()
         } else {
             Vec::new()
         };
         let ticks = span.map_or_else(Vec::new, |span| span.ticks(clock));
-        let value = |tick, place| {
-            let since = self.since(place, tick, clock.tick);
+        let value = |tick, index| {
+            let since = self.since(index, tick, clock.tick);
             #[expect(clippy::cast_possible_truncation, reason = "see `Ring`")]
-            self.sampled.at(place).saturating_add_signed(-(since.round() as i64))
+            self.sampled.at(index).saturating_add_signed(-(since.round() as i64))
         };
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
-            values: places.clone().map(|place| value(tick, place)).collect(),
+            values: indexes.clone().map(|index| value(tick, index)).collect(),
         });
         Reading {
             now: self.now,
@@ -322,10 +322,10 @@ impl<T: Figures> Reading<T> {
 
     /// Writes the values in the HTTP API's format: the fields `X` and `X_details` for each.
     pub fn write(&self, object: &mut Map<String, Value>) {
-        for (place, name) in T::NAMES.iter().enumerate() {
-            let rate = self.rates.get(place).copied().unwrap_or_default();
-            object.insert((*name).to_owned(), self.now.at(place).into());
-            object.insert(T::DETAILS[place].to_owned(), self.details(place, rate));
+        for (index, name) in T::NAMES.iter().enumerate() {
+            let rate = self.rates.get(index).copied().unwrap_or_default();
+            object.insert((*name).to_owned(), self.now.at(index).into());
+            object.insert(T::DETAILS[index].to_owned(), self.details(index, rate));
         }
     }
 
@@ -339,18 +339,18 @@ impl<T: Figures> Reading<T> {
         struct Rate {
             rate: f64,
         }
-        for (place, (name, details)) in T::NAMES.iter().zip(T::DETAILS).enumerate() {
+        for (index, (name, details)) in T::NAMES.iter().zip(T::DETAILS).enumerate() {
             if is_wanted(name) {
-                map.serialize_entry(name, &self.now.at(place))?;
+                map.serialize_entry(name, &self.now.at(index))?;
             }
             if !is_wanted(details) {
                 continue;
             }
-            let rate = self.rates.get(place).copied().unwrap_or_default();
+            let rate = self.rates.get(index).copied().unwrap_or_default();
             if self.samples.is_empty() {
                 map.serialize_entry(details, &Rate { rate })?;
             } else {
-                map.serialize_entry(details, &self.details(place, rate))?;
+                map.serialize_entry(details, &self.details(index, rate))?;
             }
         }
         Ok(())
@@ -358,13 +358,13 @@ impl<T: Figures> Reading<T> {
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
     pub fn figure(&self, path: &[String]) -> Option<f64> {
-        let place = |name: &str| T::NAMES.iter().position(|known| *known == name);
+        let index_of = |name: &str| T::NAMES.iter().position(|known| *known == name);
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
-            [name] => Some(self.now.at(place(name)?) as f64),
+            [name] => Some(self.now.at(index_of(name)?) as f64),
             [name, what] if what == "rate" => {
-                let place = place(name.strip_suffix("_details")?)?;
-                Some(self.rates.get(place).copied().unwrap_or_default())
+                let index = index_of(name.strip_suffix("_details")?)?;
+                Some(self.rates.get(index).copied().unwrap_or_default())
             }
             _ => None,
         }
@@ -377,8 +377,8 @@ impl<T: Figures> Reading<T> {
         Value::Object(object)
     }
 
-    fn details(&self, place: usize, rate: f64) -> Value {
-        let value = |sample: &Sample| sample.values.get(place).copied().unwrap_or_default();
+    fn details(&self, index: usize, rate: f64) -> Value {
+        let value = |sample: &Sample| sample.values.get(index).copied().unwrap_or_default();
         let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) else {
             return json!({ "rate": rate });
         };
@@ -423,7 +423,7 @@ mod tests {
 
     /// Increments a value at each of `ticks`, then reads it at `now`.
     fn grown(ticks: std::ops::RangeInclusive<u64>, now: u64, span: Option<Span>) -> Reading<Lengths> {
-        let mut track = Track::<Lengths>::default();
+        let mut track = TimeSeries::<Lengths>::default();
         for tick in ticks {
             track.now.messages += 1;
             track.sample(tick);
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_the_change_of_the_last_interval() {
-        let mut track = Track::starting_at(lengths(100));
+        let mut track = TimeSeries::starting_at(lengths(100));
         assert!(track.read(clock(9), None).rates.is_empty());
         for (tick, messages, rate) in [
             (10, 150, 10.0),

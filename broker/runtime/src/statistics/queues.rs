@@ -8,8 +8,8 @@ use warren_cluster::group::Status;
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::name::VhostName;
 
-use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges, place};
-use super::history::Track;
+use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges, index_of};
+use super::history::TimeSeries;
 use super::session::Pace;
 use super::{Statistics, clients::Clients};
 
@@ -36,8 +36,8 @@ pub struct QueueReport {
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) queues: FxHashMap<GroupId, QueueState>,
-    pub(super) vhosts: FxHashMap<VhostName, Track<Lengths>>,
-    pub(super) lengths: Track<Lengths>,
+    pub(super) vhosts: FxHashMap<VhostName, TimeSeries<Lengths>>,
+    pub(super) lengths: TimeSeries<Lengths>,
     pub(super) gauges: QueueGauges,
     /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
     pub(super) messages: Messages,
@@ -52,8 +52,8 @@ pub(super) struct QueueState {
     pub(super) queue: Arc<Queue>,
     /// When this node became the queue's leader.
     pub(super) since_ms: u64,
-    pub(super) messages: Track<Messages>,
-    pub(super) lengths: Track<Lengths>,
+    pub(super) messages: TimeSeries<Messages>,
+    pub(super) lengths: TimeSeries<Lengths>,
     pub(super) last: QueueReport,
 }
 
@@ -79,8 +79,8 @@ impl Queues {
             QueueState {
                 queue: queue.clone(),
                 since_ms: crate::clock::wall_ms(),
-                messages: Track::starting_at(before.messages),
-                lengths: Track::starting_at(before.lengths),
+                messages: TimeSeries::starting_at(before.messages),
+                lengths: TimeSeries::starting_at(before.lengths),
                 last: QueueReport {
                     messages: before.messages,
                     dead_lettered: before.dead_lettered,
@@ -95,7 +95,7 @@ impl Queues {
         self.disk.replace(&state.last.disk, &report.disk);
         let vhost = self.vhosts.entry(queue.vhost.clone()).or_default();
         vhost.now.replace(&state.last.lengths, &report.lengths);
-        self.dead_lettered[place(queue.kind)][strategy(queue)]
+        self.dead_lettered[index_of(queue.kind)][strategy(queue)]
             .replace(&state.last.dead_lettered, &report.dead_lettered);
         state.queue = queue.clone();
         state.messages.now = report.messages;

@@ -11,24 +11,24 @@ use super::figures::{
     Churn, ExchangeMessages, Figures as _, Host, Lengths, Messages, QueueGauges, Traffic, is_default,
 };
 use super::history::{Reading, Spans};
-use super::{Statistics, Track};
+use super::{Statistics, TimeSeries};
 
 /// How many queues are read per lock acquisition.
 pub(super) const QUEUES_PER_LOCK: usize = 256;
 
 /// A statistics query to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
-    pub what: What,
+pub struct StatsQuery {
+    pub what: RowKind,
     /// The requested sample ranges.
     #[serde(default)]
     pub spans: Spans,
 }
 
-/// Which rows an [`Ask`] requests.
+/// Which rows a [`StatsQuery`] requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum What {
+pub enum RowKind {
     /// The node's totals, as one [`NodeRow`].
     Node,
     /// A [`VhostRow`] for each vhost that has had activity.
@@ -165,26 +165,26 @@ pub struct LoginRow {
 
 impl Statistics {
     /// Executes a query and returns each row as JSON.
-    pub fn answer(&self, ask: &Ask) -> Vec<String> {
+    pub fn answer(&self, ask: &StatsQuery) -> Vec<String> {
         fn json<T: Serialize>(rows: &[T]) -> Vec<String> {
             let row = |row| serde_json::to_string(row).expect("rows are structs of text and numbers");
             rows.iter().map(row).collect()
         }
         let spans = ask.spans;
         match &ask.what {
-            What::Node => json(&[self.node(spans)]),
-            What::Vhosts => json(&self.vhosts(spans)),
-            What::Queues(groups) => json(&self.queue_rows(groups, spans)),
-            What::Exchanges { vhost, name } => json(&self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
-            What::Connections => json(&self.connections(spans)),
-            What::Channel { session, number } => {
+            RowKind::Node => json(&[self.node(spans)]),
+            RowKind::Vhosts => json(&self.vhosts(spans)),
+            RowKind::Queues(groups) => json(&self.queue_rows(groups, spans)),
+            RowKind::Exchanges { vhost, name } => json(&self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
+            RowKind::Connections => json(&self.connections(spans)),
+            RowKind::Channel { session, number } => {
                 let clients = self.clients();
                 let channel = clients.connections.get(session).and_then(|of| of.channels.get(number));
                 let row = channel.map(|channel| channel.items.row());
                 drop(clients);
                 json(row.as_slice())
             }
-            What::Logins => json(&self.logins()),
+            RowKind::Logins => json(&self.logins()),
         }
     }
 
@@ -295,7 +295,7 @@ impl Statistics {
         let all = vhosts.flat_map(|(vhost, exchanges)| exchanges.iter().map(move |(name, of)| (vhost, name, of)));
         let wanted = all.filter(|(_, of, _)| name.is_none_or(|name| **of == *name));
         let spans = spans.for_rows(wanted.clone().count());
-        let row = |(vhost, name, messages): (&_, &_, &Track<ExchangeMessages>)| ExchangeRow {
+        let row = |(vhost, name, messages): (&_, &_, &TimeSeries<ExchangeMessages>)| ExchangeRow {
             vhost: String::from(vhost),
             name: String::from(name),
             messages: messages.read(clock, spans.msg_rates),

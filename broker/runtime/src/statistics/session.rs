@@ -8,7 +8,7 @@ use warren_cluster::GroupId;
 use warren_core::metadata::Kind;
 use warren_core::name::{ExchangeName, UserName, VhostName};
 
-use super::figures::{ChannelGauges, ExchangeMessages, Figures, Messages, Tally, Traffic, place};
+use super::figures::{ChannelGauges, ExchangeMessages, Figures, Messages, Tally, Traffic, index_of};
 use super::items::{Deltas, Items, SessionQuota};
 
 /// The reporting interval.
@@ -193,7 +193,7 @@ impl ChannelTally {
         no_ack: bool,
         redelivered: bool,
     ) {
-        let delivered = &mut self.tally.delivered[place(kind)];
+        let delivered = &mut self.tally.delivered[index_of(kind)];
         delivered.consume_ack += u64::from(!no_ack);
         delivered.consume_no_ack += u64::from(no_ack);
         delivered.redelivered += u64::from(redelivered);
@@ -213,7 +213,7 @@ impl ChannelTally {
         no_ack: bool,
         redelivered: bool,
     ) {
-        let delivered = &mut self.tally.delivered[place(kind)];
+        let delivered = &mut self.tally.delivered[index_of(kind)];
         delivered.get_ack += u64::from(!no_ack);
         delivered.get_no_ack += u64::from(no_ack);
         delivered.redelivered += u64::from(redelivered);
@@ -226,14 +226,14 @@ impl ChannelTally {
 
     /// Counts a `basic.get` on an empty queue.
     pub(crate) fn count_get_empty(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
-        self.tally.delivered[place(kind)].get_empty += 1;
+        self.tally.delivered[index_of(kind)].get_empty += 1;
         self.queue(session, group).get_empty += 1;
     }
 
     /// Counts an acknowledged message.
     #[inline]
     pub(crate) fn ack(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
-        self.tally.delivered[place(kind)].acknowledged += 1;
+        self.tally.delivered[index_of(kind)].acknowledged += 1;
         self.queue(session, group).ack += 1;
     }
 }

@@ -72,12 +72,12 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
 }
 
 /// Runs a query through a JSON round trip, as another node would.
-fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: What) -> Vec<T> {
-    let ask = serde_json::to_string(&Ask {
+fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: RowKind) -> Vec<T> {
+    let ask = serde_json::to_string(&StatsQuery {
         what,
         spans: Spans::default(),
     });
-    let ask: Ask = serde_json::from_str(&ask.expect("a question")).expect("the same question");
+    let ask: StatsQuery = serde_json::from_str(&ask.expect("a question")).expect("the same question");
     let rows = statistics.answer(&ask);
     rows.iter()
         .map(|row| serde_json::from_str(row).expect("a row"))
@@ -88,24 +88,24 @@ fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: What) ->
 fn totals_are_those_of_all_connections_and_outlive_them() {
     let statistics = Statistics::default();
     statistics.connection_opened(SESSION, "10.0.0.5:4000 -> 10.0.0.1:5672".to_owned());
-    let node = || asked::<NodeRow>(&statistics, What::Node).remove(0);
+    let node = || asked::<NodeRow>(&statistics, RowKind::Node).remove(0);
     assert_eq!((node().connections, node().channels), (0, 0));
     statistics.report(SESSION, report("v", &[(1, 1, 3), (2, 2, 4)]));
     statistics.report(SESSION, report("v", &[(1, 1, 5), (2, 2, 4)]));
     let now = node();
     assert_eq!((now.messages.now.publish, now.messages.now.ack), (9, 2));
     assert_eq!((now.connections, now.channels, now.consumers), (1, 2, 4));
-    let vhosts = asked::<VhostRow>(&statistics, What::Vhosts);
+    let vhosts = asked::<VhostRow>(&statistics, RowKind::Vhosts);
     assert_eq!((vhosts[0].vhost.as_str(), vhosts[0].traffic.now.recv_oct), ("v", 900));
-    let of = |name: &str| What::Exchanges {
+    let of = |name: &str| RowKind::Exchanges {
         vhost: Some("v".to_owned()),
         name: Some(name.to_owned()),
     };
     assert_eq!(asked::<ExchangeRow>(&statistics, of("x"))[0].messages.now.publish_in, 2);
     assert!(asked::<ExchangeRow>(&statistics, of("y")).is_empty());
-    let connections = asked::<ConnectionRow>(&statistics, What::Connections);
+    let connections = asked::<ConnectionRow>(&statistics, RowKind::Connections);
     assert_eq!(connections[0].channels[0].messages.now.publish, 5);
-    let logins = asked::<LoginRow>(&statistics, What::Logins);
+    let logins = asked::<LoginRow>(&statistics, RowKind::Logins);
     assert_eq!((logins[0].address.as_str(), logins[0].succeeded), ("10.0.0.5", 2));
     assert_eq!(statistics.totals().send_pend, 30);
     statistics.connection_closed(SESSION);

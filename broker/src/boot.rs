@@ -12,7 +12,7 @@
 use std::pin::Pin;
 
 use anyhow::Context as _;
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_runtime::stage::Stage;
 
 use self::data::Data;
@@ -39,9 +39,9 @@ pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> 
     let data = Data::open(&config, &certificates).await?;
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
-    let mut orders = Orders::new(node.admin().clone());
-    let next = match node.join(&config, &certificates, &stage, &mut orders).await? {
-        Joining::Member(member) => member.serve(&config, &certificates, actions_rx, &mut orders).await?,
+    let mut shutdown = ShutdownSignal::new(node.admin().clone());
+    let next = match node.join(&config, &certificates, &stage, &mut shutdown).await? {
+        Joining::Member(member) => member.serve(&config, &certificates, actions_rx, &mut shutdown).await?,
         Joining::Stops(next) => next,
     };
     node.stop().await?;
@@ -61,13 +61,13 @@ struct Certificates {
 impl Certificates {
     fn read(config: &Config) -> anyhow::Result<Self> {
         let cluster = config.cluster.tls_files();
-        let cluster = cluster.map(|files| Credentials::read(files, Callers::Verified));
+        let cluster = cluster.map(|files| Credentials::read(files, ClientAuth::Verified));
         let clients = config.tls.files();
-        let clients = clients.map(|(files, callers)| Credentials::read(files, callers));
+        let clients = clients.map(|(files, client_auth)| Credentials::read(files, client_auth));
         let management = config.tls.files_for_management();
         let is_used = !config.management.tls_listen.is_empty() || !config.prometheus.tls_listen.is_empty();
         let management = management.filter(|_| is_used);
-        let management = management.map(|(files, callers)| Credentials::read(files, callers));
+        let management = management.map(|(files, client_auth)| Credentials::read(files, client_auth));
         Ok(Self {
             cluster: cluster.transpose().context("cluster.tls_*")?,
             clients: clients.transpose().context("tls.*")?,
@@ -82,12 +82,12 @@ impl Certificates {
 }
 
 /// The sources of a request to stop the node: signals, and operators' commands.
-struct Orders {
+struct ShutdownSignal {
     signal: Pin<Box<dyn Future<Output = anyhow::Result<()>>>>,
     admin: Admin,
 }
 
-impl Orders {
+impl ShutdownSignal {
     fn new(admin: Admin) -> Self {
         Self {
             signal: Box::pin(terminated()),

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_cluster::tls::{Callers, Files};
+use warren_cluster::tls::{ClientAuth, Files};
 use warren_core::auth::{Algorithm, CertName, Credentials};
 use warren_core::metadata::Kind as QueueType;
 use warren_core::metadata::arguments::LeaderLocator;
@@ -355,28 +355,28 @@ impl Cluster {
 
 impl Tls {
     /// The TLS files and the client verification mode for AMQP; `None` if there is no TLS listener.
-    pub fn files(&self) -> Option<(Files, Callers)> {
+    pub fn files(&self) -> Option<(Files, ClientAuth)> {
         let files = Files {
             cert: self.cert_file.clone()?,
             key: self.key_file.clone()?,
             ca: self.ca_file.clone(),
         };
-        let callers = match (self.verify_peer, self.fail_if_no_peer_cert) {
-            (false, _) => Callers::Anyone,
-            (true, false) => Callers::VerifiedIfPresented,
-            (true, true) => Callers::Verified,
+        let client_auth = match (self.verify_peer, self.fail_if_no_peer_cert) {
+            (false, _) => ClientAuth::Anyone,
+            (true, false) => ClientAuth::VerifiedIfPresented,
+            (true, true) => ClientAuth::Verified,
         };
-        (!self.listen.is_empty()).then_some((files, callers))
+        (!self.listen.is_empty()).then_some((files, client_auth))
     }
 
     /// The TLS files for the HTTP API, which never asks for a client certificate.
-    pub fn files_for_management(&self) -> Option<(Files, Callers)> {
+    pub fn files_for_management(&self) -> Option<(Files, ClientAuth)> {
         let files = Files {
             cert: self.cert_file.clone()?,
             key: self.key_file.clone()?,
             ca: None,
         };
-        Some((files, Callers::Anyone))
+        Some((files, ClientAuth::Anyone))
     }
 
     fn check(&self) -> Result<(), (&'static str, String)> {

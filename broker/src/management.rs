@@ -23,7 +23,7 @@ use warren_core::model::Table;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_runtime::files::Sockets;
-use warren_runtime::listener::Inside;
+use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::{Progress, Refusal, Session};
 
 use self::answer::Answer;
@@ -117,7 +117,7 @@ impl<T> CachedQuery<T> {
 /// The state shared by all handlers.
 pub(crate) struct Api {
     admin: Admin,
-    inside: Inside,
+    internal_sessions: InternalSessions,
     logins: access::Logins,
     path_prefix: String,
     /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
@@ -136,7 +136,7 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    fn new(config: &Config, admin: Admin, inside: Inside) -> Self {
+    fn new(config: &Config, admin: Admin, internal_sessions: InternalSessions) -> Self {
         let logins = access::Logins::new(
             admin.view().clone(),
             admin.passwords(),
@@ -145,7 +145,7 @@ impl Api {
         );
         Self {
             admin,
-            inside,
+            internal_sessions,
             logins,
             path_prefix: config.management.path_prefix.clone(),
             node_facts: CachedQuery::new(STATISTICS_TTL),
@@ -177,13 +177,13 @@ impl Api {
     /// The field `arguments` of a declaration or binding.
     fn arguments(&self, fields: &Fields) -> Result<Table, Answer> {
         let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;
-        client::check_arguments(&arguments, &self.inside.shared().limits)?;
+        client::check_arguments(&arguments, &self.internal_sessions.shared().limits)?;
         Ok(arguments)
     }
 
     /// Opens a session as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-        Client::open(&self.inside, call, vhost).await
+        Client::open(&self.internal_sessions, call, vhost).await
     }
 
     /// Executes one request as the requesting user, in the virtual host from the path.

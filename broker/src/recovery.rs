@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_cluster::offline::Replicas;
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{Secret, admin_call};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::GROUP;
@@ -112,7 +112,7 @@ impl Plan {
     pub fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
         let tls = config.cluster.tls_files();
         let tls = tls
-            .map(|files| Credentials::read(files, Callers::Verified))
+            .map(|files| Credentials::read(files, ClientAuth::Verified))
             .transpose()?;
         let call = serde_json::to_string(&Request::Ping).context("a request is text")?;
         let ask = async |address: &str| {

@@ -64,7 +64,7 @@ const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
 /// half of that on average.
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 /// After a vote request, a follower forgets its leader unless it hears from the leader within this many ticks.
-const LEADER_DOUBT_TICKS: u32 = 30;
+const LEADER_EXPIRY_TICKS: u32 = 30;
 /// How many more ticks a leader stays active once everything is replicated.
 const ACTIVE_TICKS: u32 = 3;
 
@@ -140,7 +140,7 @@ pub struct GroupCore<M: Machine> {
     active_ticks: u32,
     heartbeats: Heartbeats,
     /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from the leader.
-    leader_doubt_ticks: Option<u32>,
+    leader_expiry_ticks: Option<u32>,
     /// Ticks without a leader until this replica stands for election.
     election_in_ticks: u64,
     /// How often this replica has campaigned since a leader last committed an entry or a peer's connectivity changed.
@@ -294,7 +294,7 @@ impl<M: Machine> GroupCore<M> {
             snapshots_in_flight: BTreeMap::new(),
             active_ticks: ACTIVE_TICKS,
             heartbeats: Heartbeats::default(),
-            leader_doubt_ticks: None,
+            leader_expiry_ticks: None,
             election_in_ticks: 0,
             elections_without_result: 0,
             random: (node ^ group.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
@@ -371,7 +371,7 @@ impl<M: Machine> GroupCore<M> {
         let leads_on = self.active_ticks > 0 || raft.lead_transferee.is_some();
         let stands = raft.promotable() || self.was_removed_as_leader;
         (self.leader().is_none() && stands)
-            || self.leader_doubt_ticks.is_some()
+            || self.leader_expiry_ticks.is_some()
             || self.may_have_lost_log()
             || (raft.state == StateRole::Leader && leads_on)
     }
@@ -567,7 +567,7 @@ impl<M: Machine> GroupCore<M> {
             // Start a timeout for the leader. A live leader gets the vote request too, and responds with heartbeats.
             // Without the timeout, a delayed message from a dead leader would keep an idle follower, which does not
             // tick, following that leader forever.
-            self.leader_doubt_ticks.get_or_insert(LEADER_DOUBT_TICKS);
+            self.leader_expiry_ticks.get_or_insert(LEADER_EXPIRY_TICKS);
         } else if stands && (message.log_term, message.index) < (self.raw.raft.raft_log.last_term(), last_index) {
             // The candidate's log is behind, so it cannot get this replica's vote, but it can vote for this replica.
             self.expedite_election();
@@ -602,7 +602,7 @@ impl<M: Machine> GroupCore<M> {
             self.election_in_ticks = self.election_in_ticks.max(self.election_pause_max());
         }
         if self.leader().is_none_or(|leader| leader == from) {
-            self.leader_doubt_ticks = None;
+            self.leader_expiry_ticks = None;
         }
         if self.leader() == Some(from) && self.unreachable.contains(&from) {
             // A delayed message from a leader whose node is down. No second `PeerDown` would come to clear it.
@@ -615,8 +615,8 @@ impl<M: Machine> GroupCore<M> {
             self.tick_leader();
         } else if self.may_have_lost_log() {
             self.tick_log_loss();
-        } else if let Some(ticks) = self.leader_doubt_ticks {
-            self.leader_doubt_ticks = ticks.checked_sub(1);
+        } else if let Some(ticks) = self.leader_expiry_ticks {
+            self.leader_expiry_ticks = ticks.checked_sub(1);
             if ticks == 0 {
                 self.forget_leader();
             }
@@ -772,7 +772,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Forgets the leader and ends its lease, so that this replica can vote and campaign.
     fn forget_leader(&mut self) {
-        self.leader_doubt_ticks = None;
+        self.leader_expiry_ticks = None;
         self.raw.raft.election_elapsed = ELECTION_TICKS;
         self.raw.raft.leader_id = raft::INVALID_ID;
         self.restart_election_timer();

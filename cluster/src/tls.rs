@@ -33,7 +33,7 @@ pub struct Files {
 
 /// Whether a listener requires client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Callers {
+pub enum ClientAuth {
     /// No certificate is requested.
     Anyone,
     /// A certificate is optional, but must be from a trusted CA if the client presents one.
@@ -78,7 +78,7 @@ pub struct Credentials {
 
 struct Inner {
     files: Files,
-    callers: Callers,
+    client_auth: ClientAuth,
     current: ArcSwap<Current>,
     /// The files' contents at the last read, even if they were invalid.
     seen: Mutex<Contents>,
@@ -104,20 +104,20 @@ impl fmt::Debug for Credentials {
         formatter
             .debug_struct("Credentials")
             .field("files", &self.inner.files)
-            .field("callers", &self.inner.callers)
+            .field("callers", &self.inner.client_auth)
             .finish_non_exhaustive()
     }
 }
 
 impl Credentials {
     /// Loads the files. If they include CA certificates, the credentials can also be used for outgoing connections.
-    pub fn read(files: Files, callers: Callers) -> Result<Self, Error> {
+    pub fn read(files: Files, client_auth: ClientAuth) -> Result<Self, Error> {
         let contents = Contents::read(&files)?;
-        let current = Current::new(&files, callers, &contents)?;
+        let current = Current::new(&files, client_auth, &contents)?;
         Ok(Self {
             inner: Arc::new(Inner {
                 files,
-                callers,
+                client_auth,
                 current: ArcSwap::from_pointee(current),
                 seen: Mutex::new(contents),
             }),
@@ -155,7 +155,7 @@ impl Credentials {
             }
             seen.clone_from(&contents);
         }
-        let current = Current::new(&self.inner.files, self.inner.callers, &contents)?;
+        let current = Current::new(&self.inner.files, self.inner.client_auth, &contents)?;
         self.inner.current.store(Arc::new(current));
         Ok(true)
     }
@@ -188,7 +188,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 impl Current {
-    fn new(files: &Files, callers: Callers, contents: &Contents) -> Result<Self, Error> {
+    fn new(files: &Files, client_auth: ClientAuth, contents: &Contents) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
         let chain = certificates(&files.cert, &contents.cert)?;
         let own = chain[0].clone();
@@ -211,16 +211,16 @@ impl Current {
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(versions)?;
-        let server = match callers {
-            Callers::Anyone => server.with_no_client_auth(),
-            Callers::VerifiedIfPresented | Callers::Verified => {
+        let server = match client_auth {
+            ClientAuth::Anyone => server.with_no_client_auth(),
+            ClientAuth::VerifiedIfPresented | ClientAuth::Verified => {
                 let (path, roots) = roots
                     .clone()
                     .ok_or_else(|| unfit(&files.cert, "is given without the authorities that callers need"))?;
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
-                let verifier = match callers {
-                    Callers::VerifiedIfPresented => verifier.allow_unauthenticated(),
-                    Callers::Anyone | Callers::Verified => verifier,
+                let verifier = match client_auth {
+                    ClientAuth::VerifiedIfPresented => verifier.allow_unauthenticated(),
+                    ClientAuth::Anyone | ClientAuth::Verified => verifier,
                 };
                 let verifier = verifier
                     .build()

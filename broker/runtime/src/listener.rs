@@ -75,13 +75,13 @@ impl Service {
 
 /// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits count them.
 #[derive(Clone)]
-pub struct Inside {
+pub struct InternalSessions {
     shared: Shared,
     /// Limits the number of sessions: each holds one permit.
     permits: Arc<Semaphore>,
 }
 
-impl Inside {
+impl InternalSessions {
     /// Creates the admission control for the HTTP API's sessions, which share the limits of `service`'s connections.
     pub fn new(service: &Service) -> Self {
         Self {

@@ -72,7 +72,7 @@ pub fn is_blank(data_dir: &Path) -> bool {
 }
 
 /// Records that the node is a member of a cluster, by removing the marker file that a reset leaves.
-pub fn belongs(data_dir: &Path) {
+pub fn mark_joined(data_dir: &Path) {
     // Usually there is no such file. If it stays, it has no effect, because the node has data.
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
@@ -129,7 +129,7 @@ mod tests {
         finish(&path).expect("it goes on");
         assert_eq!(left(), [BLANK, "foreign", INCARNATION]);
         assert!(is_blank(&path));
-        belongs(&path);
+        mark_joined(&path);
         assert!(!is_blank(&path));
         fill();
         empty(&path).expect("it can be removed");

@@ -30,7 +30,7 @@ mod import;
 mod tests;
 
 pub(crate) use document::confine_to_vhost;
-pub use import::First;
+pub use import::DefaultAccount;
 use import::Target;
 
 /// An exported document is sent in chunks of this many characters, one per row.
@@ -103,7 +103,7 @@ impl Inner {
 
     /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
     /// cluster's first change.
-    async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&First>) -> Result<ImportedRow, Failure> {
+    async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&DefaultAccount>) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let document =
             document::read(text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
@@ -192,7 +192,7 @@ impl Staged {
 impl Admin {
     /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
     /// there is no majority. `first` holds a new cluster's default user and vhost.
-    pub async fn import_file(&self, path: &Path, first: &First) -> anyhow::Result<()> {
+    pub async fn import_file(&self, path: &Path, first: &DefaultAccount) -> anyhow::Result<()> {
         let failed = |path: &Path, error: &dyn std::fmt::Display| {
             anyhow::anyhow!("definitions.path {}: {error}", path.display())
         };

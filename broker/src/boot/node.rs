@@ -31,8 +31,8 @@ use warren_runtime::statistics;
 
 use super::data::Data;
 use super::serving::Member;
-use super::{Certificates, Orders};
-use crate::admin::definitions::First;
+use super::{Certificates, ShutdownSignal};
+use crate::admin::definitions::DefaultAccount;
 use crate::admin::{Admin, Parts, actions};
 use crate::config::{Address, Config};
 use crate::joining;
@@ -54,7 +54,7 @@ pub(super) struct Node {
     _threads: Vec<Arbiter>,
     /// Becomes true once this incarnation is marked as alive in the metadata.
     ready: watch::Receiver<bool>,
-    first: First,
+    first: DefaultAccount,
     pub(super) shared: Shared,
 }
 
@@ -82,7 +82,7 @@ pub(super) enum Joining {
 }
 
 /// The peers that this node knows of before it has received the metadata.
-struct Others {
+struct InitialPeers {
     /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
@@ -92,7 +92,7 @@ struct Others {
     recovery_epoch: u64,
 }
 
-impl Others {
+impl InitialPeers {
     fn of(config: &Config, data: &Data) -> Self {
         let name = &config.node.name;
         let others = config.cluster.seeds.iter().filter(|member| member.name != *name);
@@ -145,7 +145,7 @@ impl Node {
             incarnation: data.incarnation,
         };
         let own = config.cluster.advertised_address(&name).to_string();
-        let others = Others::of(config, &data);
+        let others = InitialPeers::of(config, &data);
         let versions = match config.cluster.version_max {
             // Tests of rolling upgrades let this build stand in for the next one.
             0 if std::env::var_os("WARREN_TEST_NEXT_VERSION").is_some() => Versions::new(version::NEXT),
@@ -282,9 +282,9 @@ impl Node {
         config: &Config,
         certificates: &Certificates,
         stage: &Stage,
-        orders: &mut Orders,
+        shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Joining> {
-        let patience = async {
+        let leave_timeout = async {
             match stage {
                 Stage::Leaves => tokio::time::sleep(LEAVE_CONNECT_TIMEOUT).await,
                 Stage::Serves | Stage::Stopped { .. } => std::future::pending().await,
@@ -297,8 +297,8 @@ impl Node {
                     return Ok(Joining::Stops(None));
                 }
             }
-            order = orders.next() => return order.map(Joining::Stops),
-            () = patience => {
+            order = shutdown.next() => return order.map(Joining::Stops),
+            () = leave_timeout => {
                 let text = "the node cannot leave its cluster, whose others do not run: start them, or use force_reset";
                 return Ok(Joining::Stops(Some(Stage::Stopped { failed: Some(text.to_owned()) })));
             }
@@ -307,7 +307,7 @@ impl Node {
             let catalog = self.shared.metadata.view().catalog();
             let left = tokio::select! {
                 left = joining::leave(config, certificates.cluster.as_ref(), &catalog) => left,
-                order = orders.next() => return order.map(Joining::Stops),
+                order = shutdown.next() => return order.map(Joining::Stops),
             };
             let failed = left.err().map(|error| format!("{error:#}"));
             return Ok(Joining::Stops(Some(Stage::Stopped { failed })));
@@ -315,7 +315,7 @@ impl Node {
         if let Some(path) = &config.definitions.path {
             tokio::select! {
                 imported = self.shared.admin.import_file(path, &self.first) => imported?,
-                order = orders.next() => return order.map(Joining::Stops),
+                order = shutdown.next() => return order.map(Joining::Stops),
             }
         }
         Ok(Joining::Member(Member::new(self.shared.clone())))
@@ -348,15 +348,15 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
 }
 
 /// The user and the vhost of a new cluster.
-fn first(config: &Config) -> First {
-    First {
+fn first(config: &Config) -> DefaultAccount {
+    DefaultAccount {
         user: config.users.default_user.clone(),
         vhost: config.users.default_vhost.clone(),
     }
 }
 
 /// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.
-fn bootstrap(config: &Config, first: &First) -> Bootstrap {
+fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
     let password = config.users.default_pass.reveal().as_bytes();
     Bootstrap {

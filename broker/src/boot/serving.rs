@@ -15,14 +15,14 @@ use warren_runtime::connection::Limits;
 use warren_runtime::connection::registry::{Registry, Total};
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
-use warren_runtime::listener::{Inside, Listener, Service};
+use warren_runtime::listener::{InternalSessions, Listener, Service};
 use warren_runtime::reset;
 use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use warren_runtime::session::memory::NodeMemory;
 use warren_runtime::stage::{self, Stage};
 
 use super::node::Shared;
-use super::{Certificates, Orders};
+use super::{Certificates, ShutdownSignal};
 use crate::admin::actions;
 use crate::config::Config;
 use crate::management;
@@ -46,7 +46,7 @@ impl Member {
         config: &Config,
         certificates: &Certificates,
         actions_rx: actions::Receiver,
-        orders: &mut Orders,
+        shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
         let Shared {
@@ -78,18 +78,18 @@ impl Member {
                     tls,
                     admin,
                     actions_rx,
-                    Inside::new(&service),
+                    InternalSessions::new(&service),
                     &management.handle(),
                 )?;
             }
             let registries = listeners.iter().map(|listener| listener.registry().clone()).collect();
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), registries));
             stage::settle();
-            reset::belongs(&config.node.data_dir);
+            reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
             let order = tokio::select! {
                 drained = drains.wait_for(|drains| *drains) => drained.is_err().then_some(None),
-                order = orders.next() => Some(order?),
+                order = shutdown.next() => Some(order?),
             };
             admin.set_amqp_listeners(&[]);
             tracing::info!(drains = order.is_none(), "no longer serving clients");
@@ -103,7 +103,7 @@ impl Member {
                 Some(next) => Some(next),
                 None => tokio::select! {
                     revived = drains.wait_for(|drains| !*drains) => revived.is_err().then_some(None),
-                    order = orders.next() => Some(order?),
+                    order = shutdown.next() => Some(order?),
                 },
             };
             watch.abort();

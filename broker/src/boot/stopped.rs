@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use tokio::sync::mpsc;
 use warren_cluster::NodeId;
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
@@ -28,7 +28,7 @@ const CALLS_MAX: usize = 16;
 /// the process should end.
 pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = config.cluster.tls_files();
-    let tls = tls.map(|files| Credentials::read(files, Callers::Verified));
+    let tls = tls.map(|files| Credentials::read(files, ClientAuth::Verified));
     let tls = tls.transpose().context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
     let data_dir = &config.node.data_dir;

@@ -20,7 +20,7 @@ use warren_core::model::{Properties, ShortStr, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::alarms::Alarms;
-use warren_runtime::listener::Inside;
+use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::consume::Consume;
 use warren_runtime::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags, opening};
 
@@ -58,12 +58,12 @@ pub(super) struct Received {
 
 impl Client {
     /// Opens a session of the requesting user. For limits, it counts as one connection with one channel.
-    pub(super) async fn open(inside: &Inside, call: &Call, vhost: &str) -> Result<Self, Refusal> {
+    pub(super) async fn open(internal_sessions: &InternalSessions, call: &Call, vhost: &str) -> Result<Self, Refusal> {
         let login = call.login.as_ref();
         let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
-        let permit = inside.admit().await;
+        let permit = internal_sessions.admit().await;
         let permit = permit.map_err(|error| unavailable(format!("the node does not serve clients: {error}")))?;
-        let (shared, user) = (inside.shared(), &login.user.name);
+        let (shared, user) = (internal_sessions.shared(), &login.user.name);
         let catalog = shared.metadata.view().catalog();
         let vhost = opening::check_vhost(&catalog, user, vhost)?;
         let mut counted = shared.counts.add(vhost.clone(), user.clone());

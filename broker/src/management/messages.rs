@@ -176,7 +176,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         _ => return Err(Answer::bad_request("Unsupported encoding. Please use auto or base64.")),
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let mut fetched = Fetched::new(api.inside.shared().limits.unread.clone());
+    let mut fetched = Fetched::new(api.internal_sessions.shared().limits.unread.clone());
     for _ in 0..count {
         let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
         let Some(got) = got else { break };

@@ -31,7 +31,7 @@ use warren_cluster::tls::Credentials;
 use warren_core::name::UserName;
 use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
-use warren_runtime::listener::Inside;
+use warren_runtime::listener::InternalSessions;
 
 use super::access::Access;
 use super::answer::{Answer, Answered};
@@ -90,7 +90,7 @@ pub(crate) fn start(
     tls: Option<&Credentials>,
     admin: &Admin,
     actions_rx: admin::actions::Receiver,
-    inside: Inside,
+    internal_sessions: InternalSessions,
     arbiter: &ArbiterHandle,
 ) -> anyhow::Result<()> {
     let (api, metrics) = (&config.management, &config.prometheus);
@@ -129,7 +129,7 @@ pub(crate) fn start(
         actix_rt::spawn(admin.clone().watch_sign_ins());
         let sockets = Sockets::of_process();
         let server = Rc::new(Server {
-            api: Rc::new(Api::new(&config, admin, inside)),
+            api: Rc::new(Api::new(&config, admin, internal_sessions)),
             anonymous: Admission::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http)),
             large_bodies: Permits::new(LARGE_BODIES_BYTES, BODY_MAX),

@@ -76,11 +76,11 @@ pub(super) struct LogLoss {
     /// know that the group exists.
     initial_voters: Vec<NodeId>,
     /// Set while the write that ends the log-loss state is due or in flight.
-    clearing: Option<Clearing>,
+    exit: Option<LogLossExit>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Clearing {
+enum LogLossExit {
     Due,
     Submitted,
 }
@@ -96,7 +96,7 @@ struct Readmission {
 impl<M: Machine> GroupCore<M> {
     /// Whether this replica may have lost its log, and has not caught up since.
     pub fn may_have_lost_log(&self) -> bool {
-        self.raw.store().state.may_have_lost_log || self.log_loss.clearing.is_some()
+        self.raw.store().state.may_have_lost_log || self.log_loss.exit.is_some()
     }
 
     /// Enters the log-loss state, because this empty replica has learnt that it once had entries.
@@ -119,7 +119,7 @@ impl<M: Machine> GroupCore<M> {
             self.try_bootstrap();
         }
         // Limit the rate of reports: all replicas of a node may have lost their logs at once.
-        if self.log_loss.clearing.is_none()
+        if self.log_loss.exit.is_none()
             && (ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS))
         {
             self.log_loss.report_due = true;
@@ -171,7 +171,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Answers a vote request with a log report, so that the candidate learns of the log loss.
     pub(super) fn report_to_candidate(&mut self, candidate: NodeId) {
-        if self.log_loss.clearing.is_none() {
+        if self.log_loss.exit.is_none() {
             self.log_loss.report_due = true;
             self.log_loss.contacted_by = Some(candidate);
         }
@@ -200,7 +200,7 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn distrust_heartbeat(&mut self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             let log = &self.raw.raft.raft_log;
-            if message.commit > log.last_index() && self.log_loss.clearing.is_none() {
+            if message.commit > log.last_index() && self.log_loss.exit.is_none() {
                 self.log_loss.report_due = true;
                 self.log_loss.contacted_by = Some(message.from);
             }
@@ -346,7 +346,7 @@ impl<M: Machine> GroupCore<M> {
     fn try_bootstrap(&mut self) {
         let now = self.log_loss.ticks;
         if now < self.options.bootstrap_after_ticks
-            || self.log_loss.clearing.is_some()
+            || self.log_loss.exit.is_some()
             || !self.members.contains(&self.node)
         {
             return;
@@ -373,7 +373,7 @@ impl<M: Machine> GroupCore<M> {
     /// [`GroupCore::poll`] must follow.
     pub fn await_existing_group(&mut self, recovery_epoch: u64) -> bool {
         let holds_nothing = self.raw.raft.raft_log.last_index() == 0 && self.applied == 0;
-        if !self.raw.store().state.may_have_lost_log || self.log_loss.clearing.is_some() || !holds_nothing {
+        if !self.raw.store().state.may_have_lost_log || self.log_loss.exit.is_some() || !holds_nothing {
             return false;
         }
         let state = &mut self.raw.mut_store().state;
@@ -507,24 +507,24 @@ impl<M: Machine> GroupCore<M> {
     /// Leaves the log-loss state. This takes effect only once it is persisted, because peers rely on this replica's
     /// promises even after a crash.
     pub(super) fn clear_log_loss(&mut self) {
-        if self.log_loss.clearing.is_none() {
+        if self.log_loss.exit.is_none() {
             self.raw.mut_store().state.may_have_lost_log = false;
-            self.log_loss.clearing = Some(Clearing::Due);
+            self.log_loss.exit = Some(LogLossExit::Due);
         }
     }
 
     /// Called when the end of the log-loss state is persisted.
     pub(super) fn log_loss_cleared(&mut self) {
-        self.log_loss.clearing = None;
+        self.log_loss.exit = None;
         self.restart_election_timer();
     }
 
     /// Emits the pending state write and log reports.
     pub(super) fn poll_log_loss(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let ends = self.log_loss.clearing == Some(Clearing::Due);
+        let ends = self.log_loss.exit == Some(LogLossExit::Due);
         if std::mem::take(&mut self.log_loss.state_changed) || ends {
             if ends {
-                self.log_loss.clearing = Some(Clearing::Submitted);
+                self.log_loss.exit = Some(LogLossExit::Submitted);
             }
             out.push(Effect::Write {
                 writes: vec![Write::State {

@@ -112,17 +112,17 @@ impl<M: Machine> GroupCore<M> {
         }
         self.active_ticks = ACTIVE_TICKS;
         let is_majority = |count: usize| 2 * count > self.members.len();
-        if let Some((index, witnesses)) = &self.durability_probe {
+        if let Some((index, informed_voters)) = &self.durability_probe {
             let has = |voter: &&NodeId| {
                 raft.prs()
                     .get(**voter)
                     .is_some_and(|progress| progress.matched >= *index)
             };
-            if is_majority(witnesses.iter().filter(has).count()) {
+            if is_majority(informed_voters.iter().filter(has).count()) {
                 return true;
             }
             if is_majority(
-                witnesses
+                informed_voters
                     .iter()
                     .filter(|voter| !self.unreachable.contains(voter))
                     .count(),
@@ -134,9 +134,9 @@ impl<M: Machine> GroupCore<M> {
             let progress = raft.prs().get(*voter);
             *voter == self.node || progress.is_some_and(|progress| progress.committed_index >= self.last_change_index)
         };
-        let witnesses: Vec<NodeId> = self.members.iter().copied().filter(knows).collect();
-        if is_majority(witnesses.len()) && self.raw.propose(Vec::new(), Vec::new()).is_ok() {
-            self.durability_probe = Some((self.raw.raft.raft_log.last_index(), witnesses));
+        let informed_voters: Vec<NodeId> = self.members.iter().copied().filter(knows).collect();
+        if is_majority(informed_voters.len()) && self.raw.propose(Vec::new(), Vec::new()).is_ok() {
+            self.durability_probe = Some((self.raw.raft.raft_log.last_index(), informed_voters));
         }
         false
     }
@@ -206,12 +206,12 @@ impl<M: Machine> GroupCore<M> {
         if wanted.contains(&self.node) {
             return Step::Done;
         }
-        let heir = |node: &&NodeId| **node != self.node && self.has_caught_up(**node);
-        let mut heirs = self.members.iter().filter(heir);
-        let preferred = heirs.clone().find(|heir| **heir == leader);
+        let is_transferee = |node: &&NodeId| **node != self.node && self.has_caught_up(**node);
+        let mut transferees = self.members.iter().filter(is_transferee);
+        let preferred = transferees.clone().find(|transferee| **transferee == leader);
         preferred
-            .or_else(|| heirs.next())
-            .map_or(Step::Wait, |heir| Step::TransferLeadership(*heir))
+            .or_else(|| transferees.next())
+            .map_or(Step::Wait, |transferee| Step::TransferLeadership(*transferee))
     }
 
     /// Whether the voters after this change would have a majority that is reachable and holds the log.

@@ -57,13 +57,13 @@ impl Persisted for Listener {
 
 /// Sends a group's acknowledgements from the writer's thread, and then notifies [`Events`]. So the leader need not wait
 /// until this follower's actor is scheduled.
-struct Messenger {
+struct AckSender {
     messages: Vec<(NodeId, Envelope)>,
     transport: Arc<dyn Transport>,
     events: Arc<dyn Events>,
 }
 
-impl Persisted for Messenger {
+impl Persisted for AckSender {
     fn persisted(&self, group: GroupId, number: u64) {
         for (to, envelope) in &self.messages {
             // Ignore a failed send, because Raft retransmits lost messages.
@@ -259,7 +259,7 @@ impl<M: Machine> GroupShell<M> {
                         listener: if messages.is_empty() {
                             self.listener.clone()
                         } else {
-                            Arc::new(Messenger {
+                            Arc::new(AckSender {
                                 messages,
                                 transport: self.io.transport.clone(),
                                 events: self.io.events.clone(),

@@ -60,8 +60,8 @@ impl Authority {
 }
 
 /// Asserts that loading fails with an error that starts with the path `blamed`. Returns the rest of the message.
-fn refusal(files: Files, callers: Callers, blamed: &Path) -> String {
-    let error = Credentials::read(files, callers)
+fn refusal(files: Files, client_auth: ClientAuth, blamed: &Path) -> String {
+    let error = Credentials::read(files, client_auth)
         .expect_err("files that do not fit")
         .to_string();
     let path = blamed.display().to_string();
@@ -72,13 +72,13 @@ fn refusal(files: Files, callers: Callers, blamed: &Path) -> String {
 #[test]
 fn valid_files_configure_server_and_client() {
     let authority = Authority::new("fits");
-    let credentials = Credentials::read(authority.issue("a"), Callers::Verified).expect("they fit");
+    let credentials = Credentials::read(authority.issue("a"), ClientAuth::Verified).expect("they fit");
     assert!(credentials.client().is_some());
     let files = Files {
         ca: None,
         ..authority.issue("a")
     };
-    let credentials = Credentials::read(files, Callers::Anyone).expect("they fit");
+    let credentials = Credentials::read(files, ClientAuth::Anyone).expect("they fit");
     assert!(credentials.client().is_none(), "nobody to believe");
 }
 
@@ -93,7 +93,7 @@ fn errors_name_the_invalid_file() {
         cert: missing.clone(),
         ..good.clone()
     };
-    assert!(refusal(files, Callers::Anyone, &missing).starts_with("cannot be read: No such file"));
+    assert!(refusal(files, ClientAuth::Anyone, &missing).starts_with("cannot be read: No such file"));
 
     let empty = authority.dir.join("empty.pem");
     std::fs::write(&empty, "nothing to see\n").expect("written");
@@ -101,29 +101,29 @@ fn errors_name_the_invalid_file() {
         cert: empty.clone(),
         ..good.clone()
     };
-    assert_eq!(refusal(files, Callers::Anyone, &empty), "holds no certificate in PEM");
+    assert_eq!(refusal(files, ClientAuth::Anyone, &empty), "holds no certificate in PEM");
     let files = Files {
         key: empty.clone(),
         ..good.clone()
     };
-    assert!(refusal(files, Callers::Anyone, &empty).starts_with("holds no private key in PEM"));
+    assert!(refusal(files, ClientAuth::Anyone, &empty).starts_with("holds no private key in PEM"));
     let files = Files {
         ca: Some(empty.clone()),
         ..good.clone()
     };
-    assert_eq!(refusal(files, Callers::Verified, &empty), "holds no certificate in PEM");
+    assert_eq!(refusal(files, ClientAuth::Verified, &empty), "holds no certificate in PEM");
 
     let files = Files {
         key: other.key.clone(),
         ..good.clone()
     };
-    assert!(refusal(files, Callers::Anyone, &other.key).starts_with("is not the key of the certificate in "));
+    assert!(refusal(files, ClientAuth::Anyone, &other.key).starts_with("is not the key of the certificate in "));
 
     let files = Files {
         ca: None,
         ..good.clone()
     };
-    assert!(refusal(files, Callers::Verified, &good.cert).contains("without the authorities"));
+    assert!(refusal(files, ClientAuth::Verified, &good.cert).contains("without the authorities"));
 
     let huge = authority.dir.join("huge.pem");
     std::fs::write(&huge, vec![b'\n'; FILE_LEN_MAX as usize + 1]).expect("written");
@@ -131,14 +131,14 @@ fn errors_name_the_invalid_file() {
         cert: huge.clone(),
         ..good
     };
-    assert!(refusal(files, Callers::Anyone, &huge).starts_with("is longer than"));
+    assert!(refusal(files, ClientAuth::Anyone, &huge).starts_with("is longer than"));
 }
 
 #[test]
 fn changed_files_are_reloaded_if_valid() {
     let authority = Authority::new("reload");
     let files = authority.issue("a");
-    let credentials = Credentials::read(files.clone(), Callers::Verified).expect("they fit");
+    let credentials = Credentials::read(files.clone(), ClientAuth::Verified).expect("they fit");
     let (first, used) = (credentials.certificate(), credentials.server());
     assert!(!credentials.reload().expect("they fit"), "nothing changed");
 
@@ -162,6 +162,6 @@ fn changed_files_are_reloaded_if_valid() {
 #[test]
 fn keys_do_not_show() {
     let authority = Authority::new("debug");
-    let credentials = Credentials::read(authority.issue("a"), Callers::Verified).expect("they fit");
+    let credentials = Credentials::read(authority.issue("a"), ClientAuth::Verified).expect("they fit");
     assert!(!format!("{credentials:?}").contains("PRIVATE"));
 }

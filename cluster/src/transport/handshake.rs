@@ -247,7 +247,7 @@ pub(super) struct Callee {
 
 /// The callee's decision about a caller whose proof is valid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct HandshakeDecision {
     /// Who the caller is.
     pub(super) proven: Authenticated,
     /// Why the caller is refused despite its valid proof.
@@ -306,7 +306,7 @@ impl Callee {
 
     /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has appeared since its
     /// hello; the code that uses the stream must do that.
-    pub(super) fn proof(self, proof: &[u8]) -> Result<Verdict, Refusal> {
+    pub(super) fn proof(self, proof: &[u8]) -> Result<HandshakeDecision, Refusal> {
         let Self {
             secret,
             purpose,
@@ -319,7 +319,7 @@ impl Callee {
             return Err(Refusal::Secret(theirs.hello.name));
         }
         let is_old = versions.and_then(|versions| check_version(&theirs.hello, &versions).err());
-        Ok(Verdict {
+        Ok(HandshakeDecision {
             proof: prove(&secret, Role::Callee, purpose, &theirs, &ours),
             refused: refused.or(is_old),
             proven: proven(theirs.hello),

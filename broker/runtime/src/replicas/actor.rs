@@ -199,7 +199,7 @@ impl ReplicasActor {
     /// Stops the node if it has a membership conflict with the existing cluster.
     fn check(&self) {
         if let Some(conflict) = self.metadata.conflict() {
-            fatal::misplaced(conflict);
+            fatal::membership_conflict(conflict);
         }
     }
 

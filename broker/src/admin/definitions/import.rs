@@ -31,13 +31,13 @@ pub(in crate::admin) struct Target<'a> {
     /// The algorithm for passwords that the document gives in plaintext.
     pub(super) password_hashing: Algorithm,
     /// The default user and vhost, if this import may be a new cluster's first change.
-    pub(super) first: Option<&'a First>,
+    pub(super) first: Option<&'a DefaultAccount>,
 }
 
 /// A new cluster's default user and vhost, which the definitions imported at boot replace. Until that import, the user
 /// has no password and no tags.
 #[derive(Clone, Debug)]
-pub struct First {
+pub struct DefaultAccount {
     pub user: String,
     pub vhost: String,
 }

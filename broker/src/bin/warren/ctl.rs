@@ -20,7 +20,7 @@ use warren_broker::{
     joining::{self, Joined},
     json,
 };
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{AdminError, Secret, admin_call};
 
 mod order;
@@ -321,7 +321,7 @@ async fn call(
     let tls = match &invocation.tls {
         None => None,
         Some(files) => Some(
-            Credentials::read(files.clone(), Callers::Verified).map_err(|error| Failure::Refused {
+            Credentials::read(files.clone(), ClientAuth::Verified).map_err(|error| Failure::Refused {
                 status: status::CONFIG,
                 text: error.to_string(),
             })?,

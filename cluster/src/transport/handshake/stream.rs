@@ -10,7 +10,7 @@ use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake}
 
 use super::super::grpc::{Failure, Shared};
 use super::super::listener::Meter;
-use super::{Authenticated, Callee, Caller, Purpose, Refusal, Verdict, check_relation};
+use super::{Authenticated, Callee, Caller, Purpose, Refusal, HandshakeDecision, check_relation};
 
 /// The other end's reason for a refusal is truncated to this many characters in the log.
 const REASON_LEN_MAX: usize = 300;
@@ -164,8 +164,8 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     send(responses, callee_handshake::Kind::Hello(answer)).await?;
     match next(requests).await? {
         Some(caller_handshake::Kind::Proof(proof)) => {
-            let Verdict { proven, refused, proof } = match callee.proof(&proof) {
-                Ok(verdict) => verdict,
+            let HandshakeDecision { proven, refused, proof } = match callee.proof(&proof) {
+                Ok(decision) => decision,
                 Err(refusal) => return Some(Err(refusal)),
             };
             // Send the proof first: the caller only trusts a refusal from an authenticated node.
@@ -174,13 +174,13 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
                 shared.inbox().introduced(proven.introduction.clone());
             }
             let is_node = proven.node != 0;
-            let verdict = match refused {
+            let decision = match refused {
                 _ if is_node && shared.options.is_stopped => Err(Refusal::Stopped(proven.name.clone())),
                 Some(refusal) => Err(refusal),
                 None if is_node => check_relation(&shared.identity, &proven),
                 None => Ok(()),
             };
-            if let Err(refusal) = verdict {
+            if let Err(refusal) = decision {
                 return Some(Err(refusal));
             }
             // Lift the connection's limits first, because the caller may send a lot as soon as it is accepted.
@@ -252,8 +252,8 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
     let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not authenticate"));
     };
-    let verdict = caller.proof(&proof);
-    let proven = match verdict.and_then(|proven| admit(&proven).map(|()| proven)) {
+    let decision = caller.proof(&proof);
+    let proven = match decision.and_then(|proven| admit(&proven).map(|()| proven)) {
         Ok(proven) => proven,
         Err(refusal) => return Err(refuse(requests, responses, refusal).await),
     };

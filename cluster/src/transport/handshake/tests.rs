@@ -50,11 +50,11 @@ fn both(caller: &Identity, callee: &Identity) -> Result<(Authenticated, Authenti
     let from = Caller::node(caller, Purpose::Link, &callee.name, callee.node);
     let (at, answer) = Callee::new(callee, Purpose::Link, from.hello(), &Three)?;
     let (from, proof) = from.answer(answer)?;
-    let verdict = at.proof(&proof)?;
-    let called = from.proof(&verdict.proof)?;
-    match verdict.refused {
+    let decision = at.proof(&proof)?;
+    let called = from.proof(&decision.proof)?;
+    match decision.refused {
         Some(refusal) => Err(refusal),
-        None => Ok((verdict.proven, called)),
+        None => Ok((decision.proven, called)),
     }
 }
 
@@ -174,7 +174,7 @@ fn a_node_without_the_agreed_version_is_refused() {
     let from = Caller::tool("burrow", n2.secret.clone());
     let (at, answer) = Callee::new(&n2, Purpose::Admin, from.hello(), &Three).expect("a good hello");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    assert!(at.proof(&proof).is_ok_and(|verdict| verdict.refused.is_none()));
+    assert!(at.proof(&proof).is_ok_and(|decision| decision.refused.is_none()));
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn a_callee_in_the_middle_is_refused() {
     let earlier = Caller::node(&n1, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&n2, Purpose::Link, earlier.hello(), &Three).expect("a good hello");
     let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");
-    let verdict = at.proof(&proof).expect("the same secret");
+    let decision = at.proof(&proof).expect("the same secret");
     let (from, _) = Caller::node(&n1, Purpose::Link, "n2", 2)
         .answer(answer)
         .expect("a good hello");
-    assert_eq!(from.proof(&verdict.proof), secret());
+    assert_eq!(from.proof(&decision.proof), secret());
 }
 
 #[test]
@@ -228,9 +228,9 @@ fn a_tool_may_call_but_open_nothing_else() {
     let tool = Caller::tool("burrow", Secret::new(&b"s"[..]));
     let (at, answer) = Callee::new(&n2, Purpose::Admin, tool.hello(), &Three).expect("a tool");
     let (tool, proof) = tool.answer(answer).expect("the cluster's node");
-    let verdict = at.proof(&proof).expect("proven");
-    assert_eq!(verdict.proven.name, TOOL);
-    assert_eq!(tool.proof(&verdict.proof).expect("proven").name, "n2");
+    let decision = at.proof(&proof).expect("proven");
+    assert_eq!(decision.proven.name, TOOL);
+    assert_eq!(tool.proof(&decision.proof).expect("proven").name, "n2");
     for purpose in [Purpose::Link, Purpose::Snapshot] {
         let hello = Caller::tool("burrow", Secret::new(&b"s"[..])).hello();
         let refusal = Callee::new(&n2, purpose, hello, &Three).expect_err("not for tools");
@@ -284,7 +284,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     let from = Caller::node(&member, Purpose::Link, "n1", 1);
     let (at, answer) = Callee::new(&empty, Purpose::Link, from.hello(), &Three).expect("it may prove itself");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    let Verdict { proven, refused, .. } = at.proof(&proof).expect("same secret");
+    let HandshakeDecision { proven, refused, .. } = at.proof(&proof).expect("same secret");
     assert_eq!(refused, Some(Refusal::Unknown("n9".to_owned(), 9)));
     let said = Introduction {
         node: 9,
@@ -302,8 +302,8 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     let from = Caller::node(&empty, Purpose::Link, "n2", 2);
     let (at, answer) = Callee::new(&other, Purpose::Link, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
-    let verdict = at.proof(&proof).expect("same secret");
-    let proven = from.proof(&verdict.proof).expect("same secret");
+    let decision = at.proof(&proof).expect("same secret");
+    let proven = from.proof(&decision.proof).expect("same secret");
     assert_eq!(
         (proven.introduction.lists_us, proven.introduction.recovery_epoch),
         (Some(false), Some(0))

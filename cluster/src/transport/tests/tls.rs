@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::tls::tests::Authority;
-use crate::tls::{Callers, Credentials, Files};
+use crate::tls::{ClientAuth, Credentials, Files};
 
 fn secured(files: Files) -> Options {
-    let credentials = Credentials::read(files, Callers::Verified).expect("they fit");
+    let credentials = Credentials::read(files, ClientAuth::Verified).expect("they fit");
     Options {
         tls: Some(credentials),
         ..patient()
@@ -50,10 +50,10 @@ fn envelopes_pass_between_nodes_of_one_authority() {
                 .await
         })
     };
-    let tls = Credentials::read(authority.issue("tool"), Callers::Verified).expect("they fit");
+    let tls = Credentials::read(authority.issue("tool"), ClientAuth::Verified).expect("they fit");
     assert_eq!(call(Some(tls)).expect("an answer").len(), 1_000);
     let stranger = Authority::new("links-stranger");
-    let tls = Credentials::read(stranger.issue("tool"), Callers::Verified).expect("they fit");
+    let tls = Credentials::read(stranger.issue("tool"), ClientAuth::Verified).expect("they fit");
     assert_eq!(call(Some(tls)).expect_err("no authority that it knows").status, 69);
     assert_eq!(call(None).expect_err("no TLS at all").status, 69);
 }

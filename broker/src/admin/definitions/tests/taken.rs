@@ -43,7 +43,7 @@ fn an_exceeded_queue_limit_is_reported_in_rabbitmqs_words() {
 
 #[test]
 fn a_new_cluster_has_the_users_of_its_definitions() {
-    let first = First {
+    let first = DefaultAccount {
         user: "guest".to_owned(),
         vhost: "/".to_owned(),
     };

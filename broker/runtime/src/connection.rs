@@ -311,7 +311,7 @@ impl Connection {
         self.counters.bytes_in += read as u64;
         loop {
             // Frames behind an unfinished fan-out wait too: a connection.close among them must not overtake publishes.
-            let must_pause = self.client.session.work >= TURN_STEPS_MAX || !self.client.session.has_no_deferred_publishes();
+            let must_pause = self.client.session.work >= TURN_STEPS_MAX || self.client.session.has_deferred_publishes();
             self.has_input_left = must_pause && !input.is_empty();
             if self.has_input_left {
                 return;
@@ -576,7 +576,7 @@ impl Connection {
     /// Whether the last turn has stopped at its limit of work. Once other connections of the thread have had a turn,
     /// the shell calls [`Connection::on_input`] again.
     pub fn has_unfinished_work(&self) -> bool {
-        (self.has_input_left && self.client.session.has_no_deferred_publishes())
+        (self.has_input_left && !self.client.session.has_deferred_publishes())
             || !self.resumable.is_empty()
             || self.can_start_waiting_request()
     }

@@ -117,7 +117,7 @@ impl Session {
         self.copied_bytes += publish.payload_len() * groups.len();
         let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
         // A message must not overtake those that wait.
-        if is_large || !self.has_no_deferred_publishes() {
+        if is_large || self.has_deferred_publishes() {
             return self.defer_publish(DeferredPublish {
                 channel,
                 confirm: None,
@@ -145,8 +145,8 @@ impl Session {
         self.deferred_publishes.iter().any(|deferred| deferred.channel == channel)
     }
 
-    /// Whether every message was sent to all its queues.
-    pub(crate) fn has_no_deferred_publishes(&self) -> bool {
-        self.deferred_publishes.is_empty()
+    /// Whether any message was not yet sent to all its queues.
+    pub(crate) fn has_deferred_publishes(&self) -> bool {
+        !self.deferred_publishes.is_empty()
     }
 }

@@ -120,12 +120,12 @@ impl Session {
     pub fn has_room(&self) -> bool {
         self.queues.unapplied_bytes() < self.limits.unapplied_bytes_max
             && self.queues.unapplied_commands() < self.limits.unapplied_commands_max
-            && self.has_no_deferred_publishes()
+            && !self.has_deferred_publishes()
     }
 
     /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
     pub fn is_drained(&self) -> bool {
-        self.queues.is_all_applied() && self.submitted == 0 && self.has_no_deferred_publishes()
+        self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
     }
 
     /// Tells the queues that the session has ended, so that they release its messages and consumers. To be called once

@@ -175,7 +175,7 @@ await() {
     if why=$(ctl_of "$n" -q -t 2 await_startup 2>&1); then return; fi
     if ! pid_of "$n" >/dev/null; then
       tail -n 20 "$DIR/node$n/log" >&2
-      if tail -n 20 "$DIR/node$n/log" | grep -q 'its cluster goes on without it'; then
+      if tail -n 20 "$DIR/node$n/log" | grep -q 'it was removed from the cluster'; then
         die "Node $n was forgotten or given up by its cluster: delete $DIR/node$n, then $0 up"
       fi
       die "Node $n ended; its log is $DIR/node$n/log"

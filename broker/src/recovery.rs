@@ -44,7 +44,7 @@ pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<Replicas>>;
 pub enum Error {
     #[error("there is no data of a node in {0}")]
     NoData(String),
-    #[error("the data in {0} know nothing of a cluster: this node cannot go on without the others")]
+    #[error("the data in {0} belong to no cluster: a forced recovery is not possible on this node")]
     NoCluster(String),
     #[error("this node had lost its disk and has not been restored: its data is incomplete; choose another one")]
     LogLoss,

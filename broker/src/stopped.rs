@@ -108,7 +108,7 @@ impl StoppedNode {
                 Err(error) if !force => failure(&error).into(),
                 Ok(_) | Err(_) => match reset::empty(&self.config.node.data_dir) {
                     Ok(()) => {
-                        tracing::warn!(force, "an operator has reset the node: it holds nothing any more");
+                        tracing::warn!(force, "an operator has reset the node: its data was deleted");
                         done()
                     }
                     Err(error) => failure(&error).into(),

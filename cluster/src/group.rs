@@ -500,7 +500,7 @@ impl<M: Machine> GroupCore<M> {
             recovery_epoch,
         }) = decoded
         else {
-            tracing::warn!(group = self.group, "a peer sent bytes that are no Raft message");
+            tracing::warn!(group = self.group, "a peer sent a malformed Raft message");
             return;
         };
         if !self.accepts_recovery_epoch(message.from, recovery_epoch) {
@@ -514,7 +514,7 @@ impl<M: Machine> GroupCore<M> {
             tracing::warn!(
                 group = self.group,
                 from = message.from,
-                "a peer sent a message that is not for us"
+                "a peer sent a misaddressed or implausible Raft message"
             );
             return;
         }

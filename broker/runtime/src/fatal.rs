@@ -38,7 +38,7 @@ pub fn watch(data_dir: &Path) {
         }
         let reason = panic.payload_as_str().unwrap_or("no reason was given");
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
-        tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a part of it failed");
+        tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a component panicked");
         exit(EXIT_BROKEN)
     }));
 }
@@ -70,7 +70,7 @@ pub fn forgotten(reason: &str) -> ! {
         let error = reset::after_leaving(data_dir);
         tracing::error!(%error, "the node has left its cluster, and keeps its data");
     }
-    tracing::error!(reason, data_dir = %data_dir_text(), "the node stops: its cluster goes on without it");
+    tracing::error!(reason, data_dir = %data_dir_text(), "the node stops: it was removed from the cluster");
     exit(EXIT_FORGOTTEN)
 }
 

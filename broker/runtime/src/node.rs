@@ -187,7 +187,7 @@ impl Inbox for NodeInbox {
             Port::SESSION => self.session_events(from, to, payload),
             Port::RESYNC => match queue::Resync::decode(payload) {
                 Ok(request) => self.directory.deliver(to, Inbound::Resync(request)),
-                Err(error) => tracing::warn!(from, %error, "a node sent a malformed question"),
+                Err(error) => tracing::warn!(from, %error, "a node sent a malformed resync request"),
             },
             Port::NODE => match NodeMessage::decode(payload) {
                 Ok(NodeMessage { kind: Some(kind) }) => self.node_message(from, kind),

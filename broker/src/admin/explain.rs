@@ -174,7 +174,7 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         let missing = diagnostics.missing.join(", ");
         add(
             Severity::Warning,
-            format!("{missing} has a replica and does not answer; the others go on without it"),
+            format!("{missing} has a replica and does not answer; the other replicas continue without it"),
             "",
         );
     }

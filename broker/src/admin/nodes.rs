@@ -15,7 +15,7 @@ use super::protocol::{JoinedRow, MemberRow, status};
 use super::{Failure, Inner, Rows, json, shrink};
 use crate::config::Address;
 
-/// How long to wait for a node to be marked as down. A node that was just killed still counts as running.
+/// How long to wait for a node to be marked as down. A node that was just killed is still marked alive.
 const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Inner {
@@ -67,7 +67,7 @@ impl Inner {
             }
         }
         if group.recovery_epoch > recovery_epoch_of(catalog.cluster_id()) {
-            let text = "the cluster is about to go on without its majority, and does not know yet who is part of it";
+            let text = "a forced recovery is in progress, and the cluster's members are not known yet";
             return Err(Failure::new(status::TEMPORARY, text));
         }
         if self.running().contains(&node) {
@@ -169,7 +169,7 @@ impl Inner {
         while self.view.catalog().node(node).is_some_and(|known| known.live) {
             if tokio::time::Instant::now() > until {
                 let text =
-                    format!("node {name} counts as running: stop it, or wait until none has heard it for a minute");
+                    format!("node {name} is still marked alive: stop it, or wait until it has been unreachable for a minute");
                 return Err(Failure::new(status::TEMPORARY, text));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -266,7 +266,7 @@ impl Inner {
         shrink::check(own, queue.replicas(), &running, &replicas).map_err(|refusal| {
             let why = match refusal {
                 shrink::Refusal::HeldElsewhere(node) => {
-                    format!("node {} holds more of it: call it there", self.name_of(node))
+                    format!("node {} has a more recent replica: run the command there", self.name_of(node))
                 }
                 other => other.to_string(),
             };

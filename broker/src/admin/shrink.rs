@@ -18,7 +18,7 @@ pub(super) enum Refusal {
     MajorityRuns,
     #[error("what the node held of it is lost, and nothing would be left")]
     LostHere,
-    #[error("node {0} holds more of it: call it there")]
+    #[error("node {0} has a more recent replica: run the command there")]
     HeldElsewhere(NodeId),
 }
 

@@ -72,7 +72,7 @@ impl Data {
         }
         let kept = recovery::read(data_dir)?;
         if let Some(kept) = &kept {
-            tracing::warn!(survivors = ?kept.survivors, cluster_id = kept.cluster_id, "an operator had the cluster go on without its majority");
+            tracing::warn!(survivors = ?kept.survivors, cluster_id = kept.cluster_id, "an operator requested a forced recovery of the cluster");
         }
         Ok(Self {
             store,

@@ -250,7 +250,7 @@ impl Node {
             stager: SnapshotStager::new(data.store, writer.clone(), data.incarnation),
         };
         let links = links.open(Arc::new(inbox), Arc::new(admin.clone()));
-        tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waits for its cluster");
+        tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waiting to join the cluster");
         Ok(Self {
             links,
             writer,
@@ -299,7 +299,7 @@ impl Node {
             }
             order = shutdown.next() => return order.map(Joining::Stops),
             () = leave_timeout => {
-                let text = "the node cannot leave its cluster, whose others do not run: start them, or use force_reset";
+                let text = "the node cannot leave its cluster while the other nodes are down: start them, or use force_reset";
                 return Ok(Joining::Stops(Some(Stage::Stopped { failed: Some(text.to_owned()) })));
             }
         }

@@ -72,7 +72,7 @@ impl<M: Machine> GroupCore<M> {
             group = self.group,
             ?voters,
             before = ?self.members,
-            "the group goes on without a majority: what only the others held is lost"
+            "forced recovery of the group: entries that only the lost replicas held are lost"
         );
         let raft = &mut self.raw.raft;
         let term = raft.term;

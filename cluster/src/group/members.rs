@@ -241,17 +241,17 @@ impl<M: Machine> GroupCore<M> {
                 group = self.group,
                 member = node,
                 ?kind,
-                "changes the members of a group"
+                "changing the group's membership"
             ),
             // The change is proposed again after the next event.
-            Err(error) => tracing::debug!(group = self.group, %error, "a change of members was not proposed"),
+            Err(error) => tracing::debug!(group = self.group, %error, "a membership change was not proposed"),
         }
     }
 
     /// Applies a committed membership change. Every replica ignores an invalid one in the same way.
     pub(super) fn apply_change(&mut self, entry: &Entry, out: &mut Vec<Effect<M::Effect>>) {
         let Some((change, before)) = decode(entry.entry_type, &entry.data) else {
-            tracing::warn!(group = self.group, index = entry.index, "not a change of members");
+            tracing::warn!(group = self.group, index = entry.index, "malformed membership change");
             return;
         };
         let is_void = change.id < self.recovery_epoch();
@@ -317,7 +317,7 @@ impl<M: Machine> GroupCore<M> {
             };
             change.set_change_type(kind);
             if let Err(error) = self.raw.apply_conf_change(&change) {
-                tracing::warn!(group = self.group, %error, "members that do not fit");
+                tracing::warn!(group = self.group, %error, "invalid membership");
             }
         }
     }

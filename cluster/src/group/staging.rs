@@ -72,7 +72,7 @@ impl SnapshotStager {
                 break generation;
             }
         };
-        tracing::info!(group, from, "receives a snapshot");
+        tracing::info!(group, from, "receiving a snapshot");
         Ok(Box::new(Staging {
             group,
             generation,

@@ -114,7 +114,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     // The forgotten node is refused, logs the reason and exits.
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78));
-    assert!(failed.log.contains("its cluster goes on without it"), "{}", failed.log);
+    assert!(failed.log.contains("it was removed from the cluster"), "{}", failed.log);
     // The node exits on the first refusal from any peer.
     await_some("one of the others says whom it refused", PATIENCE, || {
         let says = |node: usize| cluster.log(node).contains("is not part of the cluster any more");

@@ -101,7 +101,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
     cluster.has_members(&[0]);
     cluster.start_node(0);
     await_members(&cluster);
-    for part in ["goes on without a majority", "go on without its majority"] {
+    for part in ["forced recovery of the group", "requested a forced recovery"] {
         assert!(cluster.log(0).contains(part), "it does not say {part:?} loudly");
     }
     for queue in ["left", "left.classic"] {
@@ -121,7 +121,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
         assert_eq!(cluster.await_exit(node).code(), Some(78), "{}", cluster.tail(node));
         // The node learns of the refusal on an outgoing or an incoming link, whichever comes first.
         let log = cluster.log(node);
-        let reasons = ["its cluster goes on without it", "has gone on without the majority"];
+        let reasons = ["it was removed from the cluster", "went through a forced recovery in which"];
         assert!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
     // The survivor restarts with its data, and others join with empty disks.

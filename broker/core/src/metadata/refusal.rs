@@ -129,14 +129,13 @@ pub enum Refusal {
     NameTooLong(usize),
     /// The change needs a newer entry version than the cluster has agreed on.
     #[error(
-        "not before every node of the cluster runs a build that knows of it: it needs version {since} of the log's \
-         entries, and the nodes have agreed on version {agreed}"
+        "this change requires entry version {since}, but the cluster uses version {agreed}: upgrade all nodes first"
     )]
     NotYet { since: u16, agreed: u16 },
     /// The node does not support the cluster's entry version.
     #[error("node '{node}' supports version {supported} of the log's entries, not version {agreed}")]
     TooOld { node: String, supported: u16, agreed: u16 },
-    #[error("node '{0}' counts as running")]
+    #[error("node '{0}' is still marked alive")]
     NodeRuns(String),
     /// A node has joined, left or restarted since the change was proposed.
     #[error("the nodes have changed meanwhile")]

@@ -396,7 +396,7 @@ impl DeadLetterPublisher {
     /// If a target has ended the session, starts a new one, which sends all remaining dead letters again.
     fn replace_lost_session(&mut self) {
         if self.session.as_ref().is_some_and(|session| session.is_lost) {
-            tracing::warn!(queue = %self.queue.name, "a target has crashed, or took this node for dead: dead letters are sent again");
+            tracing::warn!(queue = %self.queue.name, "a target has crashed, or marked this node down: dead letters are sent again");
             self.stop();
         }
     }

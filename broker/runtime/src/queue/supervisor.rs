@@ -235,7 +235,7 @@ impl SupervisedReplica {
         if let State::Running(replica) = std::mem::replace(&mut self.state, next)
             && let Err(panic) = contain(|| replica.abandon())
         {
-            tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleared away entirely");
+            tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleaned up completely");
         }
         let Environment {
             directory, io, mailbox, ..

@@ -395,7 +395,7 @@ impl MetadataReplica {
         for group in std::mem::take(&mut self.recovered_queues) {
             // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
             // them.
-            let reason = "a queue has gone on without the majority of its replicas";
+            let reason = "a queue went through a forced recovery";
             self.setup.directory.close_sessions_of_queue(group, reason);
         }
         self.answers = Some((index, answers));
@@ -498,7 +498,7 @@ impl MetadataReplica {
     /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their connections and
     /// announces the node again.
     fn rejoin(&mut self) {
-        tracing::warn!("the cluster counted this node as down; its clients' sessions have ended");
+        tracing::warn!("the cluster marked this node down; its clients' sessions have ended");
         let (sessions, next) = self.setup.directory.session_mailboxes();
         // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
         self.sessions_from = next;
@@ -587,7 +587,7 @@ impl MetadataReplica {
         if role != Role::Leader || was == Role::Leader {
             return;
         }
-        tracing::info!("leads the cluster's metadata");
+        tracing::info!("became metadata leader");
         if !self.shell.core().machine().catalog().is_bootstrapped() {
             self.setup
                 .client

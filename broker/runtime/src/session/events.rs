@@ -143,7 +143,7 @@ impl Session {
 impl Refusal {
     /// The error that ends a session after a queue has dropped its state ([`QueueNotice::Forgotten`]).
     pub fn forgotten() -> Self {
-        Self::new(Reason::InternalError, "the cluster took this node for dead")
+        Self::new(Reason::InternalError, "the cluster marked this node down")
     }
 
     /// The error after [`QueueNotice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.

@@ -56,7 +56,7 @@ impl QueueReplica {
         tracing::warn!(
             queue = %self.queue.resource(),
             entries = missing.len(),
-            "removes messages that had left the queue before its forced recovery"
+            "removing messages that had left the queue before its forced recovery"
         );
         let mut ranges = Vec::new();
         for index in missing {

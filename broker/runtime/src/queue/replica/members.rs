@@ -100,7 +100,7 @@ impl QueueReplica {
             if is_for_skew {
                 self.placement.record_skew_transfer(self.term, now_ms);
             }
-            tracing::debug!(queue = %self.queue.name, target, "transfers leadership");
+            tracing::debug!(queue = %self.queue.name, target, "transferring leadership");
             self.shell.handle(Event::TransferLeader(target));
         }
     }

@@ -57,8 +57,8 @@ impl fmt::Display for Conflict {
             ),
             Self::MissedRecovery(by) => write!(
                 f,
-                "node '{by}' has gone on without the majority of the nodes after a forced recovery, in which this node \
-                 did not take part. If it was given up, let it join again with an empty data directory. If it is one of \
+                "node '{by}' went through a forced recovery in which this node did not take part. \
+                 If this node was abandoned, let it join again with an empty data directory. If it is one of \
                  the survivors, run recover_lost_majority on it as well, unless it had lost its disk"
             ),
         }

@@ -17,7 +17,7 @@ impl MetadataReplica {
             tracing::info!(
                 version,
                 supported = versions.supported(),
-                "the cluster's entries are of a new version"
+                "the cluster's entry version was raised"
             );
             versions.agree(version);
         }

@@ -104,7 +104,7 @@ impl fmt::Debug for Credentials {
         formatter
             .debug_struct("Credentials")
             .field("files", &self.inner.files)
-            .field("callers", &self.inner.client_auth)
+            .field("client_auth", &self.inner.client_auth)
             .finish_non_exhaustive()
     }
 }

@@ -5,7 +5,7 @@ use sha2::{Digest as _, Sha256};
 use warren_proto::record::{Stored, put_short_string};
 
 use crate::model::short_str::LEN_MAX;
-use crate::model::{PropertySummary, Properties, Table, Value, encoding, with_headers};
+use crate::model::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;

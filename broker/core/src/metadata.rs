@@ -35,11 +35,11 @@ pub use self::checks::{
     check_server_named, fill_in_type,
 };
 pub use self::edit::predeclared;
+pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
+pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource, User, Vhost,
 };
-pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
-pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
 pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policy, SetPolicy};
@@ -53,11 +53,11 @@ mod change;
 mod checks;
 mod codec;
 mod edit;
-mod objects;
 mod limits;
 mod memory;
 mod moves;
 mod nodes;
+mod objects;
 mod permission;
 mod placement;
 pub mod policy;

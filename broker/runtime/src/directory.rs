@@ -21,7 +21,9 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{NodeIncarnation, View};
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::ChannelId;
-use warren_proto::node::{LeaderAnnouncement, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind};
+use warren_proto::node::{
+    LeaderAnnouncement, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind,
+};
 use warren_proto::queue;
 use warren_proto::record::{Events, SessionId};
 

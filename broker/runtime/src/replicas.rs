@@ -177,7 +177,9 @@ impl Replicas {
     fn placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         let group = queue.group;
         let is_here = match &queue.placement {
-            Placement::Replicated { replicas, .. } => replicas.contains(&self.node_incarnation.node) && !queue.is_lost(),
+            Placement::Replicated { replicas, .. } => {
+                replicas.contains(&self.node_incarnation.node) && !queue.is_lost()
+            }
             Placement::Transient { home } => *home == self.node_incarnation,
         };
         let is_abandoned = self.is_abandoned(&queue, stored);

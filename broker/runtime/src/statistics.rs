@@ -35,7 +35,9 @@ pub(crate) use self::items::SessionQuota;
 pub use self::queues::QueueReport;
 use self::queues::Queues;
 pub(crate) use self::queues::Reporter;
-pub use self::rows::{StatsQuery, ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, VhostRow, RowKind};
+pub use self::rows::{
+    ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, RowKind, StatsQuery, VhostRow,
+};
 pub use self::scrape::Totals;
 pub(crate) use self::session::{ChannelReport, ChannelTally, RoutingOutcome, SessionTally};
 pub use self::session::{SIZES, SessionReport};

@@ -103,7 +103,12 @@ impl Inner {
 
     /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
     /// cluster's first change.
-    async fn import(&self, vhost: Option<&str>, text: &str, first: Option<&DefaultAccount>) -> Result<ImportedRow, Failure> {
+    async fn import(
+        &self,
+        vhost: Option<&str>,
+        text: &str,
+        first: Option<&DefaultAccount>,
+    ) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let document =
             document::read(text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;

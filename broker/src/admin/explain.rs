@@ -4,7 +4,7 @@ use serde_json::Value;
 use warren_core::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Kind, Queue};
 use warren_proto::record::SessionId;
-use warren_runtime::statistics::{StatsQuery, Figures as _, Messages, QueueRow, Spans, RowKind};
+use warren_runtime::statistics::{Figures as _, Messages, QueueRow, RowKind, Spans, StatsQuery};
 
 use super::browse::Projection;
 use super::definitions::arguments::to_json;
@@ -139,7 +139,11 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     }
     let limits = [
         (diagnostics.settings.len_max, diagnostics.ready, "max-length"),
-        (diagnostics.settings.bytes_max, diagnostics.ready_bytes, "max-length-bytes"),
+        (
+            diagnostics.settings.bytes_max,
+            diagnostics.ready_bytes,
+            "max-length-bytes",
+        ),
     ];
     let full = limits
         .into_iter()
@@ -201,7 +205,11 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             advice: advice.to_owned(),
         });
     };
-    let active: Vec<&ConsumerFacts> = diagnostics.consumers.iter().filter(|consumer| !consumer.waits).collect();
+    let active: Vec<&ConsumerFacts> = diagnostics
+        .consumers
+        .iter()
+        .filter(|consumer| !consumer.waits)
+        .collect();
     let is_full = |consumer: &&&ConsumerFacts| consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch;
     let full: Vec<&&ConsumerFacts> = active.iter().filter(is_full).collect();
     let most = active.iter().max_by_key(|consumer| consumer.unsettled);

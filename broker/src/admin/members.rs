@@ -281,7 +281,10 @@ impl Inner {
             }
             if tokio::time::Instant::now() > until {
                 // The node keeps leading the queues that no other node can take over.
-                tracing::warn!(led, "this node is draining, but still leads queues that no other node can lead");
+                tracing::warn!(
+                    led,
+                    "this node is draining, but still leads queues that no other node can lead"
+                );
                 return Ok(Vec::new());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -168,8 +168,9 @@ impl Inner {
         let until = tokio::time::Instant::now() + END_TIMEOUT;
         while self.view.catalog().node(node).is_some_and(|known| known.live) {
             if tokio::time::Instant::now() > until {
-                let text =
-                    format!("node {name} is still marked alive: stop it, or wait until it has been unreachable for a minute");
+                let text = format!(
+                    "node {name} is still marked alive: stop it, or wait until it has been unreachable for a minute"
+                );
                 return Err(Failure::new(status::TEMPORARY, text));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -266,7 +267,10 @@ impl Inner {
         shrink::check(own, queue.replicas(), &running, &replicas).map_err(|refusal| {
             let why = match refusal {
                 shrink::Refusal::HeldElsewhere(node) => {
-                    format!("node {} has a more recent replica: run the command there", self.name_of(node))
+                    format!(
+                        "node {} has a more recent replica: run the command there",
+                        self.name_of(node)
+                    )
                 }
                 other => other.to_string(),
             };

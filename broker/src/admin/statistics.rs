@@ -10,8 +10,8 @@ use super::local::Question;
 use super::{Admin, Inner};
 
 impl Admin {
-    /// Each node's answer to `ask`, in rows of the type that [`RowKind`](warren_runtime::statistics::RowKind) specifies. A node that
-    /// does not answer in time is left out.
+    /// Each node's answer to `ask`, in rows of the type that [`RowKind`](warren_runtime::statistics::RowKind)
+    /// specifies. A node that does not answer in time is left out.
     pub async fn statistics<T: DeserializeOwned>(&self, ask: StatsQuery) -> BTreeMap<NodeId, Vec<T>> {
         self.inner.statistics(ask).await
     }

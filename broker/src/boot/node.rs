@@ -299,7 +299,7 @@ impl Node {
             }
             order = shutdown.next() => return order.map(Joining::Stops),
             () = leave_timeout => {
-                let text = "the node cannot leave its cluster while the other nodes are down: start them, or use force_reset";
+                let text = "the node cannot leave its cluster while the others are down: start them, or use force_reset";
                 return Ok(Joining::Stops(Some(Stage::Stopped { failed: Some(text.to_owned()) })));
             }
         }

@@ -11,7 +11,7 @@ use warren_core::exchange::Kind;
 use warren_core::metadata::Queue;
 use warren_runtime::RABBITMQ_VERSION;
 use warren_runtime::contain::contain_future;
-use warren_runtime::statistics::{StatsQuery, Host, LoginRow, NodeRow, Protocol, Reading, Spans, VhostRow, RowKind};
+use warren_runtime::statistics::{Host, LoginRow, NodeRow, Protocol, Reading, RowKind, Spans, StatsQuery, VhostRow};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use warren_core::metadata::Queue;
 use warren_core::model::Table;
-use warren_runtime::statistics::{self, StatsQuery, ItemsRow, Messages, Reading, Spans, Traffic, RowKind};
+use warren_runtime::statistics::{self, ItemsRow, Messages, Reading, RowKind, Spans, StatsQuery, Traffic};
 
 use super::access::{is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};

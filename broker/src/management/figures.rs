@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::Queue;
 use warren_runtime::statistics::{
-    StatsQuery, ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, Spans,
-    VhostRow, RowKind,
+    ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, RowKind, Spans,
+    StatsQuery, VhostRow,
 };
 
 use super::answer::Answer;

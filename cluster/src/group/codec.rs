@@ -210,7 +210,16 @@ mod tests {
 
     fn encoded() -> Bytes {
         let (message, payloads) = message();
-        let find = |entry_id| Ok::<_, Infallible>(payloads.iter().find(|(at, _)| *at == entry_id).expect("named").1.clone());
+        let find = |entry_id| {
+            Ok::<_, Infallible>(
+                payloads
+                    .iter()
+                    .find(|(at, _)| *at == entry_id)
+                    .expect("named")
+                    .1
+                    .clone(),
+            )
+        };
         encode(&message, 7, find).expect("every payload is found")
     }
 

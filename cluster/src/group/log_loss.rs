@@ -119,9 +119,7 @@ impl<M: Machine> GroupCore<M> {
             self.try_bootstrap();
         }
         // Limit the rate of reports: all replicas of a node may have lost their logs at once.
-        if self.log_loss.exit.is_none()
-            && (ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS))
-        {
+        if self.log_loss.exit.is_none() && (ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS)) {
             self.log_loss.report_due = true;
         }
     }

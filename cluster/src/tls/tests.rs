@@ -101,7 +101,10 @@ fn errors_name_the_invalid_file() {
         cert: empty.clone(),
         ..good.clone()
     };
-    assert_eq!(refusal(files, ClientAuth::Anyone, &empty), "holds no certificate in PEM");
+    assert_eq!(
+        refusal(files, ClientAuth::Anyone, &empty),
+        "holds no certificate in PEM"
+    );
     let files = Files {
         key: empty.clone(),
         ..good.clone()
@@ -111,7 +114,10 @@ fn errors_name_the_invalid_file() {
         ca: Some(empty.clone()),
         ..good.clone()
     };
-    assert_eq!(refusal(files, ClientAuth::Verified, &empty), "holds no certificate in PEM");
+    assert_eq!(
+        refusal(files, ClientAuth::Verified, &empty),
+        "holds no certificate in PEM"
+    );
 
     let files = Files {
         key: other.key.clone(),

@@ -121,7 +121,10 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
         assert_eq!(cluster.await_exit(node).code(), Some(78), "{}", cluster.tail(node));
         // The node learns of the refusal on an outgoing or an incoming link, whichever comes first.
         let log = cluster.log(node);
-        let reasons = ["it was removed from the cluster", "went through a forced recovery in which"];
+        let reasons = [
+            "it was removed from the cluster",
+            "went through a forced recovery in which",
+        ];
         assert!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
     // The survivor restarts with its data, and others join with empty disks.

@@ -441,7 +441,8 @@ impl World {
         let is_empty = node.store.groups().expect("a healthy store").is_empty();
         let is_late = node.is_late;
         // A node keeps its data directory id while its join request is pending.
-        let asks = is_late && node.data_dir_id > 0 && node.joined.is_none_or(|joined| joined.data_dir_id != node.data_dir_id);
+        let asks =
+            is_late && node.data_dir_id > 0 && node.joined.is_none_or(|joined| joined.data_dir_id != node.data_dir_id);
         if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.data_dir_id == 0) {
             node.data_dir_id = node.incarnation;
         }

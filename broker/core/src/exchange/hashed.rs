@@ -4,7 +4,7 @@
 //! property (`hash-property`). Messages without that header or property all go to the same target.
 
 use super::weighted_targets::WeightedTargets;
-use super::{RoutingInput, InvalidArguments, InvalidBinding, Target, term};
+use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, term};
 use crate::model::{Properties, Table, Value};
 
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.

@@ -7,8 +7,8 @@ use warren_proto::machine::Meta;
 
 use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
-use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::limits::Limits;
+use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::permission::Permission;
 use super::policy::Policy;
 use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, codec, moves, nodes};

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
-use super::objects::{Destination, NodeIncarnation, Placement};
 use super::limits::Limits;
+use super::objects::{Destination, NodeIncarnation, Placement};
 use super::policy::SetPolicy;
 use crate::auth::PasswordHash;
 use crate::model::Table;

@@ -54,7 +54,13 @@ pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
 }
 
 /// Adds a node to the cluster, or lets a known node rejoin. Idempotent.
-pub(super) fn join(edit: Edit<'_>, node: NodeId, name: String, address: String, data_dir_id: u64) -> Result<(), Refusal> {
+pub(super) fn join(
+    edit: Edit<'_>,
+    node: NodeId,
+    name: String,
+    address: String,
+    data_dir_id: u64,
+) -> Result<(), Refusal> {
     if node == 0 || name.is_empty() || address.is_empty() {
         return Err(Refusal::Malformed("a node without a name or an address"));
     }

@@ -10,7 +10,7 @@ use super::*;
 use crate::amqp::{Table, Value};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange::tests::table;
-use crate::exchange::{RoutingInput, Matcher, Target};
+use crate::exchange::{Matcher, RoutingInput, Target};
 
 mod cases;
 mod delays;

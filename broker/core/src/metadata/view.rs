@@ -21,7 +21,7 @@ use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
 use crate::auth::LoginAttempt;
-use crate::exchange::{RoutingInput, Matcher, Target};
+use crate::exchange::{Matcher, RoutingInput, Target};
 use crate::model::{Table, Value};
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -636,7 +636,9 @@ impl Catalog {
         self.exclusive
             .range((first, 0)..)
             .map(|(owner, _)| *owner)
-            .take_while(move |owner| (owner.node, owner.incarnation) == (node_incarnation.node, node_incarnation.incarnation))
+            .take_while(move |owner| {
+                (owner.node, owner.incarnation) == (node_incarnation.node, node_incarnation.incarnation)
+            })
             .filter(move |owner| last.replace(*owner) != Some(*owner))
     }
 

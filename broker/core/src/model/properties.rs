@@ -148,8 +148,9 @@ fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
 
 /// All properties of a message, decoded: for display, and for the few callers that need all of them.
 ///
-/// Decoding accepts exactly what [`peek_properties`] accepts; in the strings that `peek_properties` does not check, bytes that are not
-/// UTF-8 become U+FFFD. So a message is relayed with its original bytes and never by re-encoding this struct.
+/// Decoding accepts exactly what [`peek_properties`] accepts; in the strings that `peek_properties` does not check,
+/// bytes that are not UTF-8 become U+FFFD. So a message is relayed with its original bytes and never by re-encoding
+/// this struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties {
     pub content_type: Option<ShortStr>,

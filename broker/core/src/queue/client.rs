@@ -832,10 +832,18 @@ impl QueueClient {
                     tag + n,
                 );
             }
-            out.extend(confirmed.into_iter().map(|range| QueueNotice::Confirmed(channel, range)));
+            out.extend(
+                confirmed
+                    .into_iter()
+                    .map(|range| QueueNotice::Confirmed(channel, range)),
+            );
             let mut replies = events.replies.iter();
             let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
-            let notice = if has_ended { QueueNotice::Lost } else { QueueNotice::Refused };
+            let notice = if has_ended {
+                QueueNotice::Lost
+            } else {
+                QueueNotice::Refused
+            };
             out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
         }
     }
@@ -852,7 +860,11 @@ impl QueueClient {
                 .is_none_or(|consumer| consumer.next > allowed.last)
         };
         for (request, allowed) in self.allowed.extract_if(.., is_complete) {
-            out.push(QueueNotice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
+            out.push(QueueNotice::Answer(
+                request.channel,
+                request.asked,
+                Reply::Allowed(allowed),
+            ));
         }
     }
 
@@ -882,7 +894,15 @@ impl QueueClient {
             }
             (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
             (RequestKind::TakeBack(_), _) => return,
-            (RequestKind::Allow(_) | RequestKind::Get | RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete, _) => {}
+            (
+                RequestKind::Allow(_)
+                | RequestKind::Get
+                | RequestKind::Purge
+                | RequestKind::Stat
+                | RequestKind::Use
+                | RequestKind::Delete,
+                _,
+            ) => {}
         }
         out.push(QueueNotice::Answer(request.channel, request.asked, *kind));
     }

@@ -1,4 +1,5 @@
-//! basic.qos, and the messages that tell queues their share of a channel-wide limit. See [`ChannelPrefetch`](super::window).
+//! basic.qos, and the messages that tell queues their share of a channel-wide limit. See
+//! [`ChannelPrefetch`](super::window).
 
 use warren_core::amqp::Method;
 use warren_core::queue::client::RequestKind;

@@ -43,7 +43,13 @@ impl Channel {
 
     /// Sends a message to its queues, with a sequence number if confirms are on. Returns it to the client if it is
     /// mandatory and has no queue.
-    pub(super) fn send(&mut self, client: &mut Client, message: &Message, attributes: &MessageAttributes, targets: &Targets) {
+    pub(super) fn send(
+        &mut self,
+        client: &mut Client,
+        message: &Message,
+        attributes: &MessageAttributes,
+        targets: &Targets,
+    ) {
         let (queues, mandatory) = (targets.queue_count(), message.address.mandatory);
         let number = self
             .transaction

@@ -3,7 +3,7 @@
 use warren_core::amqp::{Fault, Method, ShortStr};
 use warren_core::metadata::Outcome;
 use warren_core::name::QueueName;
-use warren_core::queue::client::{RequestKind, QueueNotice};
+use warren_core::queue::client::{QueueNotice, RequestKind};
 
 use super::Channel;
 use super::client::Client;
@@ -122,7 +122,12 @@ impl Channel {
                 self.on_allowance_applied(client, *consumer);
                 return Ok(());
             }
-            RequestKind::Attach(_) | RequestKind::Cancel(_) | RequestKind::Get | RequestKind::Purge | RequestKind::Stat | RequestKind::Delete => {}
+            RequestKind::Attach(_)
+            | RequestKind::Cancel(_)
+            | RequestKind::Get
+            | RequestKind::Purge
+            | RequestKind::Stat
+            | RequestKind::Delete => {}
         }
         let Some((operation, reply)) = self.take_operation() else {
             return Ok(());

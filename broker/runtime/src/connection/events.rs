@@ -8,7 +8,7 @@ use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::Connection;
 use crate::direct_reply::AcceptedReply;
-use crate::session::{Refusal, PublishOutcome};
+use crate::session::{PublishOutcome, Refusal};
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
@@ -212,9 +212,10 @@ impl Connection {
                     self.fault(0, Refusal::forgotten().into());
                     continue;
                 }
-                QueueNotice::Answer(id, ..) | QueueNotice::Ended(id, _) | QueueNotice::Crashed(id, _) | QueueNotice::TimedOut(id, _) => {
-                    (id, notice)
-                }
+                QueueNotice::Answer(id, ..)
+                | QueueNotice::Ended(id, _)
+                | QueueNotice::Crashed(id, _)
+                | QueueNotice::TimedOut(id, _) => (id, notice),
             };
             let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) else {
                 continue;

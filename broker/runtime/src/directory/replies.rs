@@ -7,7 +7,7 @@ use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::transport::Port;
 use warren_core::queue::client::ChannelId;
-use warren_proto::node::{DirectReply, DirectReplyStatus, DirectReplyQuery, NodeMessage, node_message::Kind};
+use warren_proto::node::{DirectReply, DirectReplyQuery, DirectReplyStatus, NodeMessage, node_message::Kind};
 use warren_proto::record::SessionId;
 
 use super::{Directory, SessionEvent};

@@ -33,7 +33,7 @@ use crate::directory::{Directory, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::session::deferred::OwnedPublish;
 use crate::session::leaders::Leaders;
-use crate::session::{Queues, OutputBacklog};
+use crate::session::{OutputBacklog, Queues};
 
 mod outgoing;
 

@@ -16,7 +16,7 @@ use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, NodeInc
 
 use super::exchange::ExchangeActor;
 use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Round, Setup, Updates};
-use super::owner::{OwnerEvent, Owner, Start};
+use super::owner::{Owner, OwnerEvent, Start};
 use crate::clock::now_ms;
 use crate::directory::{Directory, Inbound};
 use crate::fatal;
@@ -169,7 +169,14 @@ impl ReplicasActor {
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
-                queues: Owner::new(node_incarnation, starter, env.directory.clone(), env.view, env.io, notices),
+                queues: Owner::new(
+                    node_incarnation,
+                    starter,
+                    env.directory.clone(),
+                    env.view,
+                    env.io,
+                    notices,
+                ),
                 exchanges: FxHashMap::default(),
                 threads,
                 orphans: Orphans::new(node_incarnation),

@@ -467,7 +467,9 @@ impl MetadataReplica {
                 let known = self.shell.core().machine().catalog();
                 let known = known.nodes().find(|(_, node)| node.run == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
+                self.setup
+                    .directory
+                    .marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
                 self.incarnation_ended(NodeIncarnation {
                     node: node_incarnation.node,
                     incarnation: node_incarnation.incarnation.saturating_sub(1),
@@ -477,7 +479,9 @@ impl MetadataReplica {
             }
             Effect::NodeDown(node_incarnation) => {
                 self.incarnation_ended(node_incarnation);
-                if node_incarnation.node == self.setup.announce.0.node && node_incarnation.incarnation >= self.setup.announce.0.incarnation {
+                if node_incarnation.node == self.setup.announce.0.node
+                    && node_incarnation.incarnation >= self.setup.announce.0.incarnation
+                {
                     self.rejoin();
                 }
             }
@@ -549,7 +553,9 @@ impl MetadataReplica {
     }
 
     fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
-        self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
+        self.setup
+            .directory
+            .marked_down(node_incarnation.node, node_incarnation.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
             mailbox.force_send(Inbound::IncarnationEnded {
                 node: node_incarnation.node,
@@ -860,7 +866,9 @@ impl MetadataReplica {
 
     fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
         if self.role == Role::Leader {
-            self.setup.client.submit_later(Change::NodeDown { run: node_incarnation });
+            self.setup
+                .client
+                .submit_later(Change::NodeDown { run: node_incarnation });
         }
     }
 }

@@ -53,7 +53,8 @@ pub struct Owner<S> {
 }
 
 impl<S: Start> Owner<S> {
-    /// Creates the owner for the incarnation `node_incarnation`. The caller must pass messages from `notices` to [`Owner::notice`].
+    /// Creates the owner for the incarnation `node_incarnation`. The caller must pass messages from `notices` to
+    /// [`Owner::notice`].
     pub fn new(
         node_incarnation: NodeIncarnation,
         starts: S,

@@ -81,7 +81,7 @@ fn name(effect: &Effect) -> &'static str {
         Effect::RetireStored(_) => "retire stored",
         Effect::Delete(_) => "delete",
         Effect::DeleteStored(_) => "delete stored",
-        Effect::AnnounceAbandoned(_) => "tell given up",
+        Effect::AnnounceAbandoned(_) => "announce abandoned",
     }
 }
 
@@ -186,7 +186,7 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
     check(&[
         (
             stored(recovered(2, &[1, 2], 5), 0, 0),
-            "tell given up, retire stored",
+            "announce abandoned, retire stored",
             "retiring, then starts",
         ),
         (Event::Retired(9), "start", "running"),
@@ -195,7 +195,7 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
         (stored(on(&[1, 2, 3], 0), 0, 0), "start", "running"),
         (
             stored(recovered(2, &[1, 2], 5), 0, 0),
-            "tell given up, retire",
+            "announce abandoned, retire",
             "retiring, then starts",
         ),
     ]);

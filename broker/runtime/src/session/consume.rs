@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use warren_core::metadata::{Access, Kind, Queue};
 use warren_core::model::Table;
-use warren_core::queue::client::{RequestKind, ChannelId};
+use warren_core::queue::client::{ChannelId, RequestKind};
 use warren_proto::queue;
 use warren_proto::record::Command;
 

@@ -142,7 +142,9 @@ impl Session {
 
     /// Whether a message of the channel was not yet sent to all its queues.
     pub(super) fn has_deferred_publish(&self, channel: ChannelId) -> bool {
-        self.deferred_publishes.iter().any(|deferred| deferred.channel == channel)
+        self.deferred_publishes
+            .iter()
+            .any(|deferred| deferred.channel == channel)
     }
 
     /// Whether any message was not yet sent to all its queues.

@@ -7,7 +7,7 @@ use warren_core::queue::client::{Accepted, QueueNotice};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement};
 
-use super::{Consumer, Effect, Reason, Refusal, Session, OutputBacklog};
+use super::{Consumer, Effect, OutputBacklog, Reason, Refusal, Session};
 use crate::directory::Deleted;
 
 /// Maximum wait for the queues of an ended session to apply what it had sent.

@@ -19,7 +19,7 @@ use warren_core::exchange::{RoutingInput, Work};
 use warren_core::message::expiration_ms;
 use warren_core::metadata::{Bind, Destination, Queue};
 use warren_core::model::{Table, peek_properties};
-use warren_core::queue::client::{RequestKind, ChannelId, QueueNotice};
+use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery, Publish, Stored};
 
@@ -228,7 +228,9 @@ impl Session {
 
     fn copy(&mut self, channel: ChannelId, history: &mut History, stored: &Stored<'_>, delivery: &Delivery) {
         let properties = delivery.payload.slice_ref(stored.properties);
-        let Ok(summary) = peek_properties(&properties) else { return };
+        let Ok(summary) = peek_properties(&properties) else {
+            return;
+        };
         let headers = summary.headers.as_ref().and_then(|headers| Table::decode(headers).ok());
         let ttl_ms = summary.expiration.and_then(|text| expiration_ms(&text).ok());
         let routing_key = String::from_utf8_lossy(stored.routing_key);

@@ -11,7 +11,7 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
-use super::{BatchSender, Reason, Refusal, Session, OutputBacklog};
+use super::{BatchSender, OutputBacklog, Reason, Refusal, Session};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
-use warren_core::queue::client::{QueueNotice, QueueClient, Share};
+use warren_core::queue::client::{QueueClient, QueueNotice, Share};
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, SessionId};
 

@@ -14,7 +14,7 @@ use warren_core::metadata::{
 };
 use warren_core::model::{Table, Value};
 use warren_core::name::{ExchangeName, QueueName, RoutingKey};
-use warren_core::queue::client::{RequestKind, ChannelId};
+use warren_core::queue::client::{ChannelId, RequestKind};
 use warren_proto::queue::Delete;
 use warren_proto::record::Command;
 

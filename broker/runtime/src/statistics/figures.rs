@@ -15,7 +15,7 @@ pub trait Figures: Copy + Default + PartialEq {
     /// The field names with the suffix `_details`, under which the HTTP API reports rates.
     const DETAILS: &'static [&'static str];
 
-    /// The value at index `index` of [`Figures::NAMES`], or 0 if the index is out of range.
+    /// The value at `index` of [`Figures::NAMES`], or 0 if the index is out of range.
     fn at(&self, index: usize) -> u64;
 
     /// Updates a sum when one of its terms changes from `old` to `new`.

@@ -134,7 +134,7 @@ impl<T: Figures> TimeSeries<T> {
         self.sampled = self.now;
     }
 
-    /// How much the statistic with index `index` has changed between the time `tick` and the last sample.
+    /// How much the statistic at `index` has changed between the time `tick` and the last sample.
     fn since(&self, index: usize, tick: u64, now: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(index) else {
             return 0.0;

@@ -81,7 +81,12 @@ impl World {
             .collect())
     }
 
-    fn whole_plan(&self, document: &Value, vhost: Option<&str>, first: Option<&DefaultAccount>) -> Result<import::Plan, String> {
+    fn whole_plan(
+        &self,
+        document: &Value,
+        vhost: Option<&str>,
+        first: Option<&DefaultAccount>,
+    ) -> Result<import::Plan, String> {
         let target = Target {
             vhost,
             home: HOME,

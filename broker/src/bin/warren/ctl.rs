@@ -320,12 +320,14 @@ async fn call(
     let secret = Secret::new(invocation.secret.reveal().to_owned());
     let tls = match &invocation.tls {
         None => None,
-        Some(files) => Some(
-            Credentials::read(files.clone(), ClientAuth::Verified).map_err(|error| Failure::Refused {
-                status: status::CONFIG,
-                text: error.to_string(),
-            })?,
-        ),
+        Some(files) => {
+            Some(
+                Credentials::read(files.clone(), ClientAuth::Verified).map_err(|error| Failure::Refused {
+                    status: status::CONFIG,
+                    text: error.to_string(),
+                })?,
+            )
+        }
     };
     let rows = admin_call(node, &invocation.cluster, secret, tls, request)
         .await

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_core::message::{MessageAttributes, Invalid};
+use warren_core::message::{Invalid, MessageAttributes};
 use warren_core::metadata::Outcome;
 use warren_core::model::{Properties, peek_properties};
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice};
@@ -21,7 +21,8 @@ use warren_runtime::session::memory::HeldMemory;
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
 use warren_runtime::session::{
-    Answer, BatchSender, Confirm, GetResult, Ledger, Operation, Progress, Reason, Refusal, Session, Tags, OutputBacklog, PublishOutcome,
+    Answer, BatchSender, Confirm, GetResult, Ledger, Operation, OutputBacklog, Progress, PublishOutcome, Reason,
+    Refusal, Session, Tags,
 };
 use warren_runtime::statistics::{ChannelGauges, SessionReport, Traffic};
 
@@ -367,7 +368,10 @@ impl State {
                 QueueNotice::Confirmed(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Stored),
                 QueueNotice::Refused(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Refused),
                 QueueNotice::Lost(_, range) => self.ledger.on_publish_outcome(range, PublishOutcome::Lost),
-                QueueNotice::Answer(..) | QueueNotice::Ended(..) | QueueNotice::Crashed(..) | QueueNotice::TimedOut(..) => {
+                QueueNotice::Answer(..)
+                | QueueNotice::Ended(..)
+                | QueueNotice::Crashed(..)
+                | QueueNotice::TimedOut(..) => {
                     self.resume(|session, operation| session.on_notice(CHANNEL, operation, &notice));
                 }
                 QueueNotice::ConsumerTimedOut(id) => {

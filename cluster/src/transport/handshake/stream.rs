@@ -10,7 +10,7 @@ use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake}
 
 use super::super::grpc::{Failure, Shared};
 use super::super::listener::Meter;
-use super::{Authenticated, Callee, Caller, Purpose, Refusal, HandshakeDecision, check_relation};
+use super::{Authenticated, Callee, Caller, HandshakeDecision, Purpose, Refusal, check_relation};
 
 /// The other end's reason for a refusal is truncated to this many characters in the log.
 const REASON_LEN_MAX: usize = 300;

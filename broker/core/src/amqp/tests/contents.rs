@@ -9,7 +9,7 @@ use crate::amqp::content::Header;
 use crate::amqp::{ShortStr, Table, Value};
 use crate::model::encoding::Error;
 use crate::model::table::DEPTH_MAX;
-use crate::model::{PropertySummary, Properties, peek_properties, with_headers};
+use crate::model::{Properties, PropertySummary, peek_properties, with_headers};
 
 proptest! {
     #[test]
@@ -18,7 +18,7 @@ proptest! {
     }
 
     #[test]
-    fn a_glance_sees_what_decoding_sees(properties in Properties::strategy()) {
+    fn peeking_sees_what_decoding_sees(properties in Properties::strategy()) {
         let expected = PropertySummary {
             delivery_mode: properties.delivery_mode,
             priority: properties.priority,
@@ -123,7 +123,10 @@ fn a_second_word_of_flags_is_refused() {
 
 #[test]
 fn the_unused_flag_means_nothing() {
-    assert_eq!(peek_properties(&Bytes::from_static(b"\0\x02")), Ok(PropertySummary::default()));
+    assert_eq!(
+        peek_properties(&Bytes::from_static(b"\0\x02")),
+        Ok(PropertySummary::default())
+    );
     let summary = peek_properties(&Bytes::from_static(b"\x10\x02\x02")).expect("a delivery mode");
     assert_eq!(summary.delivery_mode, Some(2));
 }

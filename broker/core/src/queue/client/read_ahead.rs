@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use warren_proto::queue;
 use warren_proto::record::{Command, Delivery};
 
-use super::{RequestKind, ChannelId, PendingRequest, QueueClient};
+use super::{ChannelId, PendingRequest, QueueClient, RequestKind};
 
 /// Consumers with a lower prefetch limit do not read ahead: their clients want to share messages evenly.
 const PREFETCH_MIN: u32 = 10;

@@ -438,7 +438,12 @@ fn what_waits_for_a_queue_that_ends_gets_an_answer() {
     for (has_crashed, expected) in [(false, lost), (true, crashed)] {
         let mut client = client();
         publish(&mut client, 1, b"", 0);
-        client.ask(CHANNEL, RequestKind::Delete, &Command::Delete(queue::Delete::default()), 0);
+        client.ask(
+            CHANNEL,
+            RequestKind::Delete,
+            &Command::Delete(queue::Delete::default()),
+            0,
+        );
         let mut out = Vec::new();
         client.end(has_crashed, &mut out);
         assert_eq!(out, expected);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
 use warren_core::amqp::{Properties, Table, Value};
-use warren_core::queue::client::{Accepted, RequestKind, ChannelId, QueueClient, Share};
+use warren_core::queue::client::{Accepted, ChannelId, QueueClient, RequestKind, Share};
 use warren_core::queue::machine::{Arguments, Config, Kind};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
@@ -154,7 +154,12 @@ impl World {
             match_unfiltered: filter.contains(&9),
             ..queue::Attach::default()
         };
-        client.ask(ChannelId::default(), RequestKind::Attach(3), &Command::Attach(attach), 1);
+        client.ask(
+            ChannelId::default(),
+            RequestKind::Attach(3),
+            &Command::Attach(attach),
+            1,
+        );
         client.seal(1);
         let batch = client.next_send().expect("an attach");
         let effects = log.apply(batch);
@@ -441,7 +446,12 @@ fn messages_before_the_start_time_are_skipped() {
         }),
         ..queue::Attach::default()
     };
-    client.ask(ChannelId::default(), RequestKind::Attach(1), &Command::Attach(attach), 1);
+    client.ask(
+        ChannelId::default(),
+        RequestKind::Attach(1),
+        &Command::Attach(attach),
+        1,
+    );
     client.seal(1);
     let effects = world.log.apply(client.next_send().expect("an attach"));
     let mut events = Events::default();

@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_cluster::offline::Replicas;
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{Secret, admin_call};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::GROUP;
@@ -44,7 +44,7 @@ pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<Replicas>>;
 pub enum Error {
     #[error("there is no data of a node in {0}")]
     NoData(String),
-    #[error("the data in {0} know nothing of a cluster: this node cannot go on without the others")]
+    #[error("the data in {0} belong to no cluster: a forced recovery is not possible on this node")]
     NoCluster(String),
     #[error("this node had lost its disk and has not been restored: its data is incomplete; choose another one")]
     LogLoss,
@@ -112,7 +112,7 @@ impl Plan {
     pub fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
         let tls = config.cluster.tls_files();
         let tls = tls
-            .map(|files| Credentials::read(files, Callers::Verified))
+            .map(|files| Credentials::read(files, ClientAuth::Verified))
             .transpose()?;
         let call = serde_json::to_string(&Request::Ping).context("a request is text")?;
         let ask = async |address: &str| {

@@ -37,8 +37,8 @@ pub fn watch(data_dir: &Path) {
             return;
         }
         let reason = panic.payload_as_str().unwrap_or("no reason was given");
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        tracing::error!(reason, place, data_dir = %data_dir_text(), "the node stops: a part of it failed");
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a component panicked");
         exit(EXIT_BROKEN)
     }));
 }
@@ -70,12 +70,12 @@ pub fn forgotten(reason: &str) -> ! {
         let error = reset::after_leaving(data_dir);
         tracing::error!(%error, "the node has left its cluster, and keeps its data");
     }
-    tracing::error!(reason, data_dir = %data_dir_text(), "the node stops: its cluster goes on without it");
+    tracing::error!(reason, data_dir = %data_dir_text(), "the node stops: it was removed from the cluster");
     exit(EXIT_FORGOTTEN)
 }
 
 /// Ends the process because this node has a membership conflict with an existing cluster of the same name.
-pub fn misplaced(reason: &dyn Display) -> ! {
+pub fn membership_conflict(reason: &dyn Display) -> ! {
     if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
         tracing::warn!(%reason, "a node that was reset joins the existing cluster");
         let error = reset::try_again(data_dir);

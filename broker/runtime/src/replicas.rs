@@ -123,22 +123,22 @@ pub enum Effect {
     DeleteStored(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the other replicas, because only this one may have known
     /// that some sessions ended.
-    TellGivenUp(Arc<Queue>),
+    AnnounceAbandoned(Arc<Queue>),
 }
 
 /// The core that decides when this node starts, moves, retires and deletes its queue replicas.
 #[derive(Debug)]
 pub struct Replicas {
-    run: NodeIncarnation,
+    node_incarnation: NodeIncarnation,
     groups: BTreeMap<GroupId, State>,
     has_joined: bool,
 }
 
 impl Replicas {
     /// The state at startup, without any replicas.
-    pub fn new(run: NodeIncarnation) -> Self {
+    pub fn new(node_incarnation: NodeIncarnation) -> Self {
         Self {
-            run,
+            node_incarnation,
             groups: BTreeMap::new(),
             has_joined: false,
         }
@@ -177,23 +177,25 @@ impl Replicas {
     fn placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         let group = queue.group;
         let is_here = match &queue.placement {
-            Placement::Replicated { replicas, .. } => replicas.contains(&self.run.node) && !queue.is_lost(),
-            Placement::Transient { home } => *home == self.run,
+            Placement::Replicated { replicas, .. } => {
+                replicas.contains(&self.node_incarnation.node) && !queue.is_lost()
+            }
+            Placement::Transient { home } => *home == self.node_incarnation,
         };
-        let is_given_up = self.is_given_up(&queue, stored);
-        if is_given_up {
-            out.push(Effect::TellGivenUp(queue.clone()));
+        let is_abandoned = self.is_abandoned(&queue, stored);
+        if is_abandoned {
+            out.push(Effect::AnnounceAbandoned(queue.clone()));
         }
         match self.groups.get_mut(&group) {
             // A later placement must not revive an abandoned replica, so a new one replaces it.
-            None if is_here && is_given_up => {
+            None if is_here && is_abandoned => {
                 let next = Next::Start(queue);
                 self.groups.insert(group, State::Retiring { next });
                 out.push(Effect::RetireStored(group));
             }
             None if is_here => self.start(queue, stored, out),
             None => {}
-            Some(state @ State::Running { .. }) if is_here && is_given_up => {
+            Some(state @ State::Running { .. }) if is_here && is_abandoned => {
                 let next = Next::Start(queue);
                 *state = State::Retiring { next };
                 out.push(Effect::Retire(group));
@@ -220,8 +222,8 @@ impl Replicas {
     }
 
     /// Whether a forced recovery abandoned the replica that is stored here.
-    fn is_given_up(&self, queue: &Queue, stored: Option<Stored>) -> bool {
-        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.run.node);
+    fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
+        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
         !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
@@ -257,7 +259,7 @@ impl Replicas {
             match queue {
                 // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
-                Some(queue) if queue.replicas().contains(&self.run.node) => {}
+                Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}
                 // The replica was moved to another node while this one was away.
                 Some(_) => {
                     let next = Next::Nothing;

@@ -9,8 +9,8 @@ use warren_proto::record::SessionId;
 use warren_runtime::clock;
 use warren_runtime::connection::{Certificate, Description as Connection, TlsInfo};
 use warren_runtime::directory::{Description, Inbound};
-use warren_runtime::mailbox::Post;
-use warren_runtime::statistics::Ask;
+use warren_runtime::mailbox::MailboxRef;
+use warren_runtime::statistics::StatsQuery;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
@@ -64,8 +64,8 @@ pub(super) enum Question {
         scan: Scan,
         projection: Projection,
     },
-    /// Asks for the part of the node's statistics that [`Ask`] selects.
-    Statistics(Ask),
+    /// Asks for the part of the node's statistics that [`StatsQuery`] selects.
+    Statistics(StatsQuery),
     /// Asks for the node's histogram of published message sizes: one row with the count of each bucket.
     MessageSizes,
     /// Tells `node` to reset its counters of login attempts. The answer has no rows.
@@ -265,13 +265,13 @@ impl Inner {
                 .collect(),
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
-                self.facts.traces.set(vhost.as_str().into(), *on);
+                self.info.traces.set(vhost.as_str().into(), *on);
                 Vec::new()
             }
             Question::Events => self.events.rows(),
             Question::Replays => self.replays.rows(),
             Question::ReplayProgress { row } => {
-                if row.node != self.facts.name {
+                if row.node != self.info.name {
                     self.replays.insert_copy((**row).clone());
                 }
                 Vec::new()
@@ -314,7 +314,7 @@ impl Inner {
     }
 
     pub(super) async fn replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
-        let mailboxes: Vec<Post<Inbound>> = if groups.is_empty() {
+        let mailboxes: Vec<MailboxRef<Inbound>> = if groups.is_empty() {
             self.directory.mailboxes()
         } else {
             groups
@@ -326,7 +326,7 @@ impl Inner {
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
             // The mailbox bound can be ignored: one message per group and admin call, and few calls run concurrently.
-            mailbox.always(Inbound::Describe {
+            mailbox.force_send(Inbound::Describe {
                 in_detail,
                 answer: answer_tx,
             });

@@ -281,7 +281,10 @@ impl Inner {
             }
             if tokio::time::Instant::now() > until {
                 // The node keeps leading the queues that no other node can take over.
-                tracing::warn!(led, "drains, and still leads queues that no other node can lead");
+                tracing::warn!(
+                    led,
+                    "this node is draining, but still leads queues that no other node can lead"
+                );
                 return Ok(Vec::new());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -329,7 +332,7 @@ impl Inner {
         let named = named.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
         let text = format!(
             "Node {} is critical: {} queue(s) would lose their quorum without it: {}",
-            self.facts.name,
+            self.info.name,
             critical.len(),
             named.collect::<Vec<_>>().join(", ")
         );

@@ -20,14 +20,14 @@ use super::{Directory, SessionEvent};
 const PENDING_ENDS_MAX: usize = 65_536;
 
 /// A "session ended" notice: the queue that it is for, and the session.
-type Notice = (GroupId, SessionId);
+type PendingEnd = (GroupId, SessionId);
 
 /// The "session ended" notices that queues have not acknowledged yet.
 #[derive(Default)]
-pub(super) struct PendingEnds(Mutex<BTreeSet<Notice>>);
+pub(super) struct PendingEnds(Mutex<BTreeSet<PendingEnd>>);
 
 impl PendingEnds {
-    fn notices(&self) -> MutexGuard<'_, BTreeSet<Notice>> {
+    fn notices(&self) -> MutexGuard<'_, BTreeSet<PendingEnd>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,12 +56,12 @@ impl PendingEnds {
     }
 
     /// All pending notices, sorted by queue.
-    fn all(&self) -> Vec<Notice> {
+    fn all(&self) -> Vec<PendingEnd> {
         self.notices().iter().copied().collect()
     }
 }
 
-fn has_notice_for(notices: &BTreeSet<Notice>, group: GroupId) -> bool {
+fn has_notice_for(notices: &BTreeSet<PendingEnd>, group: GroupId) -> bool {
     let first = notices.range((group, SessionId::SYSTEM)..).next();
     first.is_some_and(|(other, _)| *other == group)
 }
@@ -85,7 +85,7 @@ impl Directory {
             if entry.leader.is_none() {
                 entry.leader = self.home(group);
             }
-            self.place(entry)
+            self.resolve_leader(entry)
         };
         for session in sessions {
             let sent = self.send(group, &leader, system(&Command::SessionDown(*session)));
@@ -153,7 +153,7 @@ impl Directory {
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
                 // The mailbox bound can be ignored: this message ends the session.
-                mailbox.always(SessionEvent::Close { reason: reason.into() });
+                mailbox.force_send(SessionEvent::Close { reason: reason.into() });
             }
         }
     }

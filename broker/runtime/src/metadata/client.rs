@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Request, View};
 
-use crate::mailbox::{Mailbox, Post};
+use crate::mailbox::{Mailbox, MailboxRef};
 
 /// The change may or may not take effect: no majority answered in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,17 +32,17 @@ pub struct Submit {
 #[derive(Clone)]
 pub struct MetadataClient {
     view: View,
-    run: NodeIncarnation,
-    actor: Post<Submit>,
+    node_incarnation: NodeIncarnation,
+    actor: MailboxRef<Submit>,
     next: Arc<AtomicU64>,
 }
 
 impl MetadataClient {
     /// Creates a handle on `actor` for this incarnation of the node.
-    pub fn new(view: View, run: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
+    pub fn new(view: View, node_incarnation: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
         Self {
             view,
-            run,
+            node_incarnation,
             actor: Arc::new(actor),
             next: Arc::new(AtomicU64::new(1)),
         }
@@ -55,8 +55,8 @@ impl MetadataClient {
 
     fn request(&self) -> Request {
         Request {
-            node: self.run.node,
-            incarnation: self.run.incarnation,
+            node: self.node_incarnation.node,
+            incarnation: self.node_incarnation.incarnation,
             id: self.next.fetch_add(1, Ordering::Relaxed),
         }
     }
@@ -74,7 +74,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: each channel and each admin call waits for its answer.
-        self.actor.always(Submit {
+        self.actor.force_send(Submit {
             request,
             command,
             answer: Some(answer),
@@ -87,7 +87,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
-        self.actor.always(Submit {
+        self.actor.force_send(Submit {
             request,
             command,
             answer: None,

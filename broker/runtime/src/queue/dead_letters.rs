@@ -21,19 +21,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_core::exchange::{Arrival, TURN_STEPS_MAX, Work};
+use warren_core::exchange::{RoutingInput, TURN_STEPS_MAX, Work};
 use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Purpose, Queue, Unroutable, View};
-use warren_core::queue::client::{ChannelId, Notice};
+use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
 use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_string, system};
 
 use self::outgoing::OutgoingMessage;
 use crate::directory::{Directory, SessionEvent};
-use crate::mailbox::Post;
-use crate::session::fanout::OwnedPublish;
+use crate::mailbox::MailboxRef;
+use crate::session::deferred::OwnedPublish;
 use crate::session::leaders::Leaders;
-use crate::session::{Queues, Unwritten};
+use crate::session::{OutputBacklog, Queues};
 
 mod outgoing;
 
@@ -103,7 +103,7 @@ struct PublisherSession {
     cycle_logged_ms: u64,
     /// Dead letters that the state machine can remove.
     delivered: Vec<u64>,
-    notices: Vec<Notice>,
+    notices: Vec<QueueNotice>,
     /// Whether this session was ended because this node was marked down. A new session must then replace it.
     is_lost: bool,
 }
@@ -169,7 +169,7 @@ impl DeadLetterPublisher {
         &mut self,
         source: &mut impl MessageSource,
         now_ms: u64,
-        mailbox: &Post<SessionEvent>,
+        mailbox: &MailboxRef<SessionEvent>,
     ) -> Option<Bytes> {
         if self.session.is_none() {
             if !source.machine().has_dead_letters() {
@@ -267,7 +267,7 @@ impl DeadLetterPublisher {
         };
         let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
         let catalog = self.view.catalog();
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
             properties: &outgoing.properties,
@@ -350,7 +350,7 @@ impl DeadLetterPublisher {
 
     fn flush(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else { return };
-        session.clients.flush(Unwritten::NONE, now_ms, &mut session.leaders);
+        session.clients.flush(OutputBacklog::NONE, now_ms, &mut session.leaders);
         session.copied_bytes = 0;
         for group in session.leaders.end_turn() {
             session.target_deleted(group);
@@ -388,7 +388,7 @@ impl DeadLetterPublisher {
             // The cluster has marked this node as down and ended its sessions.
             SessionEvent::Close { .. } => session.is_lost = true,
             // Only sessions with channels get direct replies.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueIs { .. } => {}
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
         }
         self.replace_lost_session();
     }
@@ -396,7 +396,7 @@ impl DeadLetterPublisher {
     /// If a target has ended the session, starts a new one, which sends all remaining dead letters again.
     fn replace_lost_session(&mut self) {
         if self.session.as_ref().is_some_and(|session| session.is_lost) {
-            tracing::warn!(queue = %self.queue.name, "a target has crashed, or took this node for dead: dead letters are sent again");
+            tracing::warn!(queue = %self.queue.name, "a target has crashed, or marked this node down: dead letters are sent again");
             self.stop();
         }
     }
@@ -499,13 +499,13 @@ impl PublisherSession {
         (!self.to_repeat.is_empty() && self.due.is_empty() && self.fanout.is_none()).then_some(self.repeat_ms)
     }
 
-    fn handle_notices(&mut self, notices: &mut Vec<Notice>, group: Option<GroupId>, now_ms: u64) {
+    fn handle_notices(&mut self, notices: &mut Vec<QueueNotice>, group: Option<GroupId>, now_ms: u64) {
         for notice in notices.drain(..) {
             match notice {
-                Notice::Confirmed(_, range) | Notice::Lost(_, range) => {
+                QueueNotice::Confirmed(_, range) | QueueNotice::Lost(_, range) => {
                     range.numbers().for_each(|id| self.on_confirmed(id, group))
                 }
-                Notice::Refused(_, range) => {
+                QueueNotice::Refused(_, range) => {
                     for id in range.numbers() {
                         if self.undelivered.remove(&id).is_some() {
                             self.to_repeat.insert(id);
@@ -514,14 +514,14 @@ impl PublisherSession {
                     }
                 }
                 // The target was told that this node's process had ended, and accepts nothing more from this session.
-                Notice::Forgotten => self.is_lost = true,
-                Notice::Answer(..)
-                | Notice::Ended(..)
-                | Notice::Crashed(..)
-                | Notice::TimedOut(..)
-                | Notice::ConsumerTimedOut(_)
-                | Notice::ReaderLost(_)
-                | Notice::MoreWaits(_) => {}
+                QueueNotice::Forgotten => self.is_lost = true,
+                QueueNotice::Answer(..)
+                | QueueNotice::Ended(..)
+                | QueueNotice::Crashed(..)
+                | QueueNotice::TimedOut(..)
+                | QueueNotice::ConsumerTimedOut(_)
+                | QueueNotice::ReaderLost(_)
+                | QueueNotice::MoreWaits(_) => {}
             }
         }
     }

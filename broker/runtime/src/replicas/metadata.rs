@@ -47,7 +47,7 @@ const BARRIER_TICKS: u32 = 50;
 const REPEAT_END_TICKS: u32 = 50;
 /// The interval in ticks at which the node reminds queues that have not confirmed the end of a session.
 const ENDS_TICKS: u32 = 10;
-/// Ticks after which [`Inbound::Leaves`] expires.
+/// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
 /// The leader checks whether the entry version can be raised once in this many periods of [`ENDS_TICKS`].
 const RAISE_ROUNDS: u32 = 3;
@@ -115,7 +115,7 @@ pub enum Decision {
 /// Events from other nodes, apart from Raft messages.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
-pub enum News {
+pub enum PeerEvent {
     /// The links report a peer's state.
     Peer {
         /// The node whose state is reported.
@@ -227,7 +227,7 @@ pub struct MetadataReplica {
     unlisted_ticks: u32,
     /// The membership conflict with the existing cluster that forces this node to stop, if any.
     conflict: Option<Conflict>,
-    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::Leaves`].
+    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
     ticks: u32,
     /// The number of periods of [`ENDS_TICKS`] that have passed.
@@ -359,7 +359,7 @@ impl MetadataReplica {
                 Output::Restored => {
                     applied = true;
                     self.restored(&mut round);
-                    self.find_own_run();
+                    self.find_own_incarnation();
                 }
                 Output::Machine(effect) => {
                     applied = true;
@@ -377,7 +377,7 @@ impl MetadataReplica {
     }
 
     /// Publishes the catalog of a round. Returns the decisions about queues, which the owner of this node's replicas
-    /// must apply before [`MetadataReplica::conclude`].
+    /// must apply before [`MetadataReplica::finish_round`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished {
             catalog,
@@ -395,7 +395,7 @@ impl MetadataReplica {
         for group in std::mem::take(&mut self.recovered_queues) {
             // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
             // them.
-            let reason = "a queue has gone on without the majority of its replicas";
+            let reason = "a queue went through a forced recovery";
             self.setup.directory.close_sessions_of_queue(group, reason);
         }
         self.answers = Some((index, answers));
@@ -403,7 +403,7 @@ impl MetadataReplica {
     }
 
     /// Ends a round after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
-    pub fn conclude(&mut self) {
+    pub fn finish_round(&mut self) {
         // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
         if self.joined {
             self.setup.directory.caught_up();
@@ -411,7 +411,7 @@ impl MetadataReplica {
         for drained in std::mem::take(&mut self.drains) {
             for mailbox in self.setup.directory.mailboxes() {
                 // The mailbox bound can be ignored: one message each time a node starts or stops draining.
-                mailbox.always(Inbound::Drains(drained));
+                mailbox.force_send(Inbound::DrainChanged(drained));
             }
         }
         if let Some((index, answers)) = self.answers.take() {
@@ -460,24 +460,28 @@ impl MetadataReplica {
             Effect::QueueDeleted(queue) => self.decisions.push(Decision::Deleted(queue.group)),
             Effect::NodeDrains(node) => self.drains.push(node),
             Effect::NodesChanged => self.nodes_changed = true,
-            Effect::NodeUp(run) => {
-                if run == self.setup.announce.0 {
+            Effect::NodeUp(node_incarnation) => {
+                if node_incarnation == self.setup.announce.0 {
                     self.mark_joined();
                 }
                 let known = self.shell.core().machine().catalog();
-                let known = known.nodes().find(|(_, node)| node.run == run);
+                let known = known.nodes().find(|(_, node)| node.run == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.marked_alive(run.node, run.incarnation, from);
-                self.run_ended(NodeIncarnation {
-                    node: run.node,
-                    incarnation: run.incarnation.saturating_sub(1),
+                self.setup
+                    .directory
+                    .marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
+                self.incarnation_ended(NodeIncarnation {
+                    node: node_incarnation.node,
+                    incarnation: node_incarnation.incarnation.saturating_sub(1),
                 });
                 // The node may be the last one that had to be upgraded, so try to raise the entry version.
                 self.raise_version();
             }
-            Effect::NodeDown(run) => {
-                self.run_ended(run);
-                if run.node == self.setup.announce.0.node && run.incarnation >= self.setup.announce.0.incarnation {
+            Effect::NodeDown(node_incarnation) => {
+                self.incarnation_ended(node_incarnation);
+                if node_incarnation.node == self.setup.announce.0.node
+                    && node_incarnation.incarnation >= self.setup.announce.0.incarnation
+                {
                     self.rejoin();
                 }
             }
@@ -491,29 +495,29 @@ impl MetadataReplica {
         for session in self.setup.directory.session_mailboxes().0 {
             // The mailbox bound can be ignored: only operators delete users and vhosts. Most connections ignore the
             // event.
-            session.always(SessionEvent::Deleted(deleted.clone()));
+            session.force_send(SessionEvent::Deleted(deleted.clone()));
         }
     }
 
     /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their connections and
     /// announces the node again.
     fn rejoin(&mut self) {
-        tracing::warn!("the cluster counted this node as down; its clients' sessions have ended");
+        tracing::warn!("the cluster marked this node down; its clients' sessions have ended");
         let (sessions, next) = self.setup.directory.session_mailboxes();
         // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
         self.sessions_from = next;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
             let reason = "the node was cut off from its cluster".into();
-            session.always(SessionEvent::Close { reason });
+            session.force_send(SessionEvent::Close { reason });
         }
         self.announce();
     }
 
     fn announce(&self) {
-        let (run, name, address) = self.setup.announce.clone();
+        let (node_incarnation, name, address) = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
-            run,
+            run: node_incarnation,
             name,
             address,
             directory: self.setup.io.data_dir_id,
@@ -535,7 +539,7 @@ impl MetadataReplica {
 
     /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
     /// it.
-    fn find_own_run(&mut self) {
+    fn find_own_incarnation(&mut self) {
         let own = self.setup.announce.0;
         let catalog = self.shell.core().machine().catalog();
         let known = catalog.nodes().find(|(id, _)| *id == own.node);
@@ -548,12 +552,14 @@ impl MetadataReplica {
         }
     }
 
-    fn run_ended(&self, run: NodeIncarnation) {
-        self.setup.directory.marked_down(run.node, run.incarnation);
+    fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
+        self.setup
+            .directory
+            .marked_down(node_incarnation.node, node_incarnation.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
-            mailbox.always(Inbound::RunEnded {
-                node: run.node,
-                incarnation: run.incarnation,
+            mailbox.force_send(Inbound::IncarnationEnded {
+                node: node_incarnation.node,
+                incarnation: node_incarnation.incarnation,
             });
         }
     }
@@ -587,7 +593,7 @@ impl MetadataReplica {
         if role != Role::Leader || was == Role::Leader {
             return;
         }
-        tracing::info!("leads the cluster's metadata");
+        tracing::info!("became metadata leader");
         if !self.shell.core().machine().catalog().is_bootstrapped() {
             self.setup
                 .client
@@ -734,13 +740,13 @@ impl MetadataReplica {
         let mut absent = std::mem::take(&mut self.unreachable_ticks);
         absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
         for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
-            let run = known.run;
+            let node_incarnation = known.run;
             let ended = match self.peers.get(&id) {
                 Some(PeerState::Up { .. }) => {
                     absent.remove(&id);
                     continue;
                 }
-                Some(PeerState::Dead { incarnation }) => *incarnation >= run.incarnation,
+                Some(PeerState::Dead { incarnation }) => *incarnation >= node_incarnation.incarnation,
                 Some(PeerState::Unreachable { .. }) | None => false,
             };
             let ticks = absent.entry(id).or_default();
@@ -753,7 +759,7 @@ impl MetadataReplica {
                 continue;
             };
             if since % REPEAT_END_TICKS == 0 {
-                self.end_run(run);
+                self.end_incarnation(node_incarnation);
             }
         }
         self.unreachable_ticks = absent;
@@ -764,7 +770,7 @@ impl MetadataReplica {
         match message {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Leaves(node) => drop(self.leaving.insert(node, 0)),
+            Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {
                     self.pending.push(bytes);
@@ -795,15 +801,15 @@ impl MetadataReplica {
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
             | Inbound::Resync(_)
-            | Inbound::RunEnded { .. }
+            | Inbound::IncarnationEnded { .. }
             | Inbound::LinkReset(_)
             | Inbound::LinkWritable(_)
             | Inbound::LeaderQuery(_)
             | Inbound::Configured(_)
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)
-            | Inbound::ReplicaIs { .. }
-            | Inbound::Drains(_)
+            | Inbound::ReplicaStatus { .. }
+            | Inbound::DrainChanged(_)
             | Inbound::Restart(_)
             | Inbound::Resume
             | Inbound::Retire(_) => {}
@@ -833,15 +839,15 @@ impl MetadataReplica {
     }
 
     /// Handles an event from another node. [`MetadataReplica::drive`] must follow.
-    pub fn news(&mut self, news: News) {
-        match news {
-            News::Peer { node, state } => self.peer_changed(node, state),
-            News::Introduced(other) => self.introduced(other),
-            News::BarrierAsked(node, barrier) => {
+    pub fn on_peer_event(&mut self, event: PeerEvent) {
+        match event {
+            PeerEvent::Peer { node, state } => self.peer_changed(node, state),
+            PeerEvent::Introduced(other) => self.introduced(other),
+            PeerEvent::BarrierAsked(node, barrier) => {
                 self.foreign_barriers.push((node, barrier));
                 self.answer_barriers();
             }
-            News::BarrierPassed(node, passed) => self.passed(node, passed.request),
+            PeerEvent::BarrierPassed(node, passed) => self.passed(node, passed.request),
         }
     }
 
@@ -854,13 +860,15 @@ impl MetadataReplica {
             }
         }
         if let PeerState::Dead { incarnation } = state {
-            self.end_run(NodeIncarnation { node, incarnation });
+            self.end_incarnation(NodeIncarnation { node, incarnation });
         }
     }
 
-    fn end_run(&self, run: NodeIncarnation) {
+    fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
         if self.role == Role::Leader {
-            self.setup.client.submit_later(Change::NodeDown { run });
+            self.setup
+                .client
+                .submit_later(Change::NodeDown { run: node_incarnation });
         }
     }
 }

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::exchange::{Arrival, Work};
-use warren_core::message::Facts;
+use warren_core::exchange::{RoutingInput, Work};
+use warren_core::message::MessageAttributes;
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_core::model::{Glance, Table};
+use warren_core::model::{PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
-use super::fanout::{Fanout, HiddenQueueTtls, OwnedPublish};
-use super::{BatchSender, Reason, Refusal, Session, Unwritten};
+use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
+use super::{BatchSender, OutputBacklog, Reason, Refusal, Session};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.
@@ -22,14 +22,14 @@ pub struct Message<'a> {
     /// The message's encoded properties, see [`warren_core::model::properties`].
     pub properties: &'a Bytes,
     /// The properties that the broker interprets.
-    pub facts: &'a Facts,
+    pub attributes: &'a MessageAttributes,
     pub body: &'a [Bytes],
 }
 
 impl Message<'_> {
     /// The properties to store: without the BCC header, which consumers must not see.
     fn stored_properties(&self) -> &Bytes {
-        match &self.facts.copies {
+        match &self.attributes.copies {
             Some(copies) => &copies.properties,
             None => self.properties,
         }
@@ -78,15 +78,15 @@ impl Session {
     }
 
     /// Checks the user's permissions and finds the message's queues.
-    pub fn route(&mut self, message: &Message<'_>, glance: &Glance) -> Result<Targets, Refusal> {
+    pub fn route(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<Targets, Refusal> {
         let exchange = message.exchange;
         self.allow(Access::Write, "exchange", exchange)?;
-        if let Some(user_id) = &glance.user_id {
+        if let Some(user_id) = &summary.user_id {
             self.allow_user_id(user_id)?;
         }
         self.allow_topic(Access::Write, exchange, message.routing_key)?;
-        let headers = glance.headers.as_ref();
-        let Some(copies) = &message.facts.copies else {
+        let headers = summary.headers.as_ref();
+        let Some(copies) = &message.attributes.copies else {
             let requesters = super::replies::requesters(exchange, message.routing_key, &[]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
                 return Ok(Targets {
@@ -149,7 +149,7 @@ impl Session {
         }
         // Malformed headers were refused when the properties were read.
         let headers = headers.and_then(|headers| Table::decode(headers).ok());
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             routing_keys,
             headers: headers.as_ref(),
             properties: message.properties,
@@ -205,13 +205,13 @@ impl Session {
         if groups.is_empty() {
             return sent;
         }
-        let facts = message.facts;
+        let attributes = message.attributes;
         let mut publish = Publish {
-            persistent: facts.persistent,
-            priority: facts.priority,
-            ttl_ms: facts.ttl_ms,
+            persistent: attributes.persistent,
+            priority: attributes.priority,
+            ttl_ms: attributes.ttl_ms,
             origin: None,
-            bcc: facts.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
             properties: message.stored_properties(),
@@ -224,8 +224,8 @@ impl Session {
             self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max
         };
         // Messages of a transaction must reach a queue in order, so those after a waiting message wait too.
-        if is_large || self.is_fanning_out(channel) {
-            self.push_fanout(Fanout {
+        if is_large || self.has_deferred_publish(channel) {
+            self.defer_publish(DeferredPublish {
                 channel,
                 confirm,
                 groups: Arc::clone(groups),
@@ -240,7 +240,7 @@ impl Session {
         let now_ms = self.now_ms;
         self.work += u32::try_from(groups.len()).unwrap_or(u32::MAX);
         for group in groups.iter() {
-            publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, facts.ttl_ms);
+            publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, attributes.ttl_ms);
             self.queues.client(*group).publish(&publish, confirm, now_ms);
         }
         sent
@@ -248,30 +248,30 @@ impl Session {
 
     /// Sends waiting batches to the queues' leaders, then copies of large messages and requests for a history while the
     /// limit allows it. Returns the channels whose messages were all sent, so that their held requests can be handled.
-    pub fn flush(&mut self, unwritten: Unwritten, sender: &mut impl BatchSender) -> Vec<ChannelId> {
+    pub fn flush(&mut self, unwritten: OutputBacklog, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
         self.copied_bytes = 0;
         let mut done = Vec::new();
-        while let Some(fanout) = self.fanouts.front_mut()
+        while let Some(deferred) = self.deferred_publishes.front_mut()
             && self.queues.unapplied_bytes() < max
         {
-            let mut publish = fanout.message.as_publish();
+            let mut publish = deferred.message.as_publish();
             // Send at least one copy, or a message above the limit would never be sent.
             let room = max - self.queues.unapplied_bytes();
             let count = (room / publish.payload_len()).max(1);
-            let end = fanout.groups.len().min(fanout.done + count);
-            let confirm = fanout.confirm.map(|number| (fanout.channel, number));
-            for group in &fanout.groups[fanout.done..end] {
-                publish.ttl_ms = fanout.hidden_ttls.ttl_ms(*group, fanout.message.ttl_ms);
+            let end = deferred.groups.len().min(deferred.done + count);
+            let confirm = deferred.confirm.map(|number| (deferred.channel, number));
+            for group in &deferred.groups[deferred.done..end] {
+                publish.ttl_ms = deferred.hidden_ttls.ttl_ms(*group, deferred.message.ttl_ms);
                 self.queues.client(*group).publish(&publish, confirm, now_ms);
             }
-            fanout.done = end;
-            if end == fanout.groups.len()
-                && let Some(Fanout { channel, message, .. }) = self.fanouts.pop_front()
+            deferred.done = end;
+            if end == deferred.groups.len()
+                && let Some(DeferredPublish { channel, message, .. }) = self.deferred_publishes.pop_front()
             {
-                self.fanout_bytes -= message.as_publish().payload_len();
-                if !self.is_fanning_out(channel) {
+                self.deferred_bytes -= message.as_publish().payload_len();
+                if !self.has_deferred_publish(channel) {
                     done.push(channel);
                 }
             }
@@ -287,7 +287,7 @@ impl Session {
 
     #[cold]
     fn trace_message(&mut self, channel: ChannelId, message: &Message<'_>, targets: &Targets) {
-        let copies = message.facts.copies.as_ref();
+        let copies = message.attributes.copies.as_ref();
         let mut keys = vec![message.routing_key];
         keys.extend(
             copies

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use warren_core::exchange::Arrival;
+use warren_core::exchange::RoutingInput;
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Publish, Stored, short_strings};
 
 use super::Session;
-use super::fanout::HiddenQueueTtls;
+use super::deferred::HiddenQueueTtls;
 
 /// The exchange that the copies are published to.
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -99,7 +99,7 @@ impl Session {
     #[cold]
     pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
         // Waiting copies pause the client's publishes but not its deliveries, so they would pile up without a bound.
-        if self.fanout_bytes >= self.limits.unread_bytes_max {
+        if self.deferred_bytes >= self.limits.unread_bytes_max {
             return;
         }
         let Ok(stored) = Stored::decode(payload) else { return };
@@ -150,11 +150,11 @@ impl Session {
         };
         let properties = properties.to_bytes();
         let routing_keys = [&*routing_key];
-        let arrival = Arrival {
+        let arrival = RoutingInput {
             properties: &properties,
             draw: self.random_number(),
             node: self.id.node,
-            ..Arrival::by_key(&routing_keys)
+            ..RoutingInput::by_key(&routing_keys)
         };
         let catalog = self.catalog();
         let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &arrival) else {

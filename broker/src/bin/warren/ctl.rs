@@ -20,7 +20,7 @@ use warren_broker::{
     joining::{self, Joined},
     json,
 };
-use warren_cluster::tls::{Callers, Credentials};
+use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{AdminError, Secret, admin_call};
 
 mod order;
@@ -112,7 +112,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             return Err(refused("the node has joined a cluster already: start it".to_owned()));
         }
         invocation
-            .set_directory(directory)
+            .set_data_dir_id(directory)
             .map_err(|error| refused(error.to_string()))?;
     }
     let exit = match reached {
@@ -320,12 +320,14 @@ async fn call(
     let secret = Secret::new(invocation.secret.reveal().to_owned());
     let tls = match &invocation.tls {
         None => None,
-        Some(files) => Some(
-            Credentials::read(files.clone(), Callers::Verified).map_err(|error| Failure::Refused {
-                status: status::CONFIG,
-                text: error.to_string(),
-            })?,
-        ),
+        Some(files) => {
+            Some(
+                Credentials::read(files.clone(), ClientAuth::Verified).map_err(|error| Failure::Refused {
+                    status: status::CONFIG,
+                    text: error.to_string(),
+                })?,
+            )
+        }
     };
     let rows = admin_call(node, &invocation.cluster, secret, tls, request)
         .await

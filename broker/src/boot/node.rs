@@ -6,9 +6,9 @@ use std::time::Duration;
 use actix::prelude::*;
 use tokio::sync::watch;
 use warren_cluster::NodeId;
-use warren_cluster::group::Options;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
+use warren_cluster::group::{CachesSize, Options};
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
@@ -374,13 +374,15 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
 /// on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
-    // A lagging follower holds the appends in flight in memory. On a small node, limit each queue's appends to
-    // 1/32 of the memory watermark.
+    // A lagging follower holds the appends in flight in memory. Each queue's appends, and the caches of all queues
+    // together, are limited to 1/32 of the memory watermark.
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let appends = node_memory.unwrap_or(u64::MAX) / 32 / defaults.append_bytes_max;
+    let share = node_memory.unwrap_or(u64::MAX) / 32;
+    let appends = share / defaults.append_bytes_max;
     Options {
         appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),
+        caches_size: Arc::new(CachesSize::with_limit(usize::try_from(share).unwrap_or(usize::MAX))),
         panics_on: std::env::var("WARREN_TEST_PANICS_ON").ok().map(Into::into),
         ..defaults
     }

@@ -32,8 +32,25 @@ const FULL_CACHES_MAX: usize = 32;
 const SMALL_CACHE_PART: usize = 16;
 
 /// The size of several groups' caches together, in bytes.
-#[derive(Debug, Default)]
-pub struct CachesSize(AtomicUsize);
+#[derive(Debug)]
+pub struct CachesSize {
+    bytes: AtomicUsize,
+    bytes_max: usize,
+}
+
+impl CachesSize {
+    /// Above a total of `bytes_max`, each group shrinks its cache, even if few caches are full.
+    pub fn with_limit(bytes_max: usize) -> Self {
+        let bytes = AtomicUsize::new(0);
+        Self { bytes, bytes_max }
+    }
+}
+
+impl Default for CachesSize {
+    fn default() -> Self {
+        Self::with_limit(usize::MAX)
+    }
+}
 
 /// One replica's log and the small state that goes with it.
 pub(super) struct LogView {
@@ -69,7 +86,7 @@ pub(super) struct LogView {
 
 impl Drop for LogView {
     fn drop(&mut self) {
-        self.caches_size.0.fetch_sub(self.counted_bytes, Ordering::Relaxed);
+        self.caches_size.bytes.fetch_sub(self.counted_bytes, Ordering::Relaxed);
     }
 }
 
@@ -206,11 +223,11 @@ impl LogView {
     /// Evicts cached entries that are persisted and applied, oldest first, until the cache is within its size limit.
     /// With `all`, evicts every such entry.
     pub(super) fn evict(&mut self, applied: u64, all: bool) {
+        let full_caches = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX);
+        let total_max = full_caches.min(self.caches_size.bytes_max);
         let keep = match all {
             true => 0,
-            false if self.count_cache() > self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX) => {
-                self.cache_bytes_max / SMALL_CACHE_PART
-            }
+            false if self.count_cache() > total_max => self.cache_bytes_max / SMALL_CACHE_PART,
             false => self.cache_bytes_max,
         };
         while self.cache_bytes > keep || all {
@@ -232,7 +249,7 @@ impl LogView {
     /// Updates this replica's part in the total size of all replicas' entry caches, and returns that total in bytes.
     fn count_cache(&mut self) -> usize {
         let before = std::mem::replace(&mut self.counted_bytes, self.cache_bytes);
-        let total = &self.caches_size.0;
+        let total = &self.caches_size.bytes;
         if self.cache_bytes >= before {
             let more = self.cache_bytes - before;
             total.fetch_add(more, Ordering::Relaxed) + more

@@ -31,6 +31,8 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 /// The bounds for a batch's size limit, which applies when more requests are queued than fit into one batch.
 const BATCH_BYTES_MIN: usize = 256 << 10;
 const BATCH_BYTES_MAX: usize = 8 << 20;
+/// The size limit until the disk's speed is known.
+const BATCH_BYTES_FIRST: usize = 1 << 20;
 
 /// The maximum number of waits that are skipped after an unsuccessful one.
 const SKIPPED_WAITS_MAX: u32 = 32;
@@ -46,7 +48,7 @@ pub(super) struct Gathering {
     penalty: u32,
     waits_to_skip: u32,
     batch_bytes_max: usize,
-    /// The average time of small batches: how long the disk takes regardless of the size.
+    /// The time of the quicker small batches: how long the disk takes regardless of the size.
     latency: Duration,
 }
 
@@ -60,7 +62,7 @@ impl Default for Gathering {
             sync: Duration::ZERO,
             penalty: 0,
             waits_to_skip: 0,
-            batch_bytes_max: BATCH_BYTES_MAX,
+            batch_bytes_max: BATCH_BYTES_FIRST,
             latency: Duration::ZERO,
         }
     }
@@ -72,7 +74,9 @@ impl Gathering {
         self.recent_bytes = [self.recent_bytes[1], bytes];
         self.sync = took;
         if bytes <= BATCH_BYTES_MIN {
-            self.latency = (self.latency * 7 + took) / 8;
+            // The estimate falls at once and rises slowly. On a busy machine many writes are slow for other reasons than
+            // the disk's latency, and larger batches would only add to the wait.
+            self.latency = took.min((self.latency * 7 + took) / 8);
         }
         // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
         if bytes >= self.batch_bytes_max / 2 {
@@ -185,7 +189,7 @@ mod tests {
         }
         let mut gathering = Gathering::default();
         gathering.synced(1_000, Duration::from_secs(1));
-        assert_eq!(gathering.batch_bytes_max(), BATCH_BYTES_MAX);
+        assert_eq!(gathering.batch_bytes_max(), BATCH_BYTES_FIRST);
     }
 
     #[test]
@@ -196,6 +200,19 @@ mod tests {
             gathering.synced(bytes, Duration::from_secs_f64(12e-3 + bytes as f64 / 300e6));
         }
         assert!(gathering.batch_bytes_max() > 4 * BATCH_BYTES_MIN, "{gathering:?}");
+    }
+
+    #[test]
+    fn occasional_slow_writes_do_not_make_batches_larger() {
+        let mut gathering = Gathering::default();
+        for _ in 0..50 {
+            for ms in [1, 20, 1] {
+                gathering.synced(1_000, Duration::from_millis(ms));
+            }
+            let bytes = gathering.batch_bytes_max();
+            gathering.synced(bytes, Duration::from_secs_f64(bytes as f64 / 100e6));
+        }
+        assert!(gathering.batch_bytes_max() < 1_100_000, "{gathering:?}");
     }
 
     #[test]

@@ -191,6 +191,11 @@ pub trait LogStore: Send + Sync + 'static {
     /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier writes durable.
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
 
+    /// The size in bytes that one call of [`LogStore::write`] should not exceed, unless a single request is larger.
+    fn batch_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Whether background work lags so far behind that further large writes would stall all writes. Ends by itself.
     fn is_congested(&self) -> bool {
         false

@@ -67,6 +67,7 @@ const DIRECT_BLOCK: usize = 4 << 10;
 pub struct RocksStore {
     path: PathBuf,
     db: Arc<DB>,
+    memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
     /// The thread that reclaims disk space. It holds a reference to the database, so it stops before the database is
@@ -94,10 +95,10 @@ impl RocksStore {
         Self::open_with_memory(path, identity, u64::MAX)
     }
 
-    /// Like [`RocksStore::open`], for a node that may use `node_memory` bytes. Below 1 GiB its memtables are smaller, so
+    /// Like [`RocksStore::open`], for a node that may use `node_memory` bytes. Below 1.5 GiB its memtables are smaller, so
     /// more entries are flushed before they are removed.
     pub fn open_with_memory(path: impl AsRef<Path>, identity: &Identity, node_memory: u64) -> Result<Self, Error> {
-        let memtable_bytes = (node_memory / 64).clamp(2 * MIB as u64, ENTRIES_BUFFER as u64) as usize;
+        let memtable_bytes = (node_memory / 96).clamp(2 * MIB as u64, ENTRIES_BUFFER as u64) as usize;
         let path = path.as_ref().to_path_buf();
         let exists = prepare_directory(&path)?;
         if exists {
@@ -115,6 +116,7 @@ impl RocksStore {
         let mut store = Self {
             path,
             db,
+            memtable_bytes,
             failed: OnceLock::new(),
             upkeep,
         };
@@ -471,6 +473,11 @@ impl LogStore for RocksStore {
             let error = no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string()));
             self.failed.get_or_init(|| error).clone()
         })
+    }
+
+    fn batch_bytes_max(&self) -> usize {
+        // RocksDB puts a whole batch into one memtable, even beyond its size limit.
+        self.memtable_bytes / 2
     }
 
     fn is_congested(&self) -> bool {

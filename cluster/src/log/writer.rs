@@ -233,7 +233,7 @@ fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + 
 
 fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     let mut batch = Batch::default();
-    let mut gathering = Gathering::default();
+    let mut gathering = Gathering::with_limit(store.batch_bytes_max());
     let mut admitted_all = Instant::now();
     loop {
         let holds_back = store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;

@@ -48,6 +48,8 @@ pub(super) struct Gathering {
     penalty: u32,
     waits_to_skip: u32,
     batch_bytes_max: usize,
+    /// The upper bound for `batch_bytes_max`.
+    limit: usize,
     /// The time of the quicker small batches: how long the disk takes regardless of the size.
     latency: Duration,
 }
@@ -63,12 +65,21 @@ impl Default for Gathering {
             penalty: 0,
             waits_to_skip: 0,
             batch_bytes_max: BATCH_BYTES_FIRST,
+            limit: BATCH_BYTES_MAX,
             latency: Duration::ZERO,
         }
     }
 }
 
 impl Gathering {
+    /// A policy for a store that takes batches of up to `limit` bytes.
+    pub(super) fn with_limit(limit: usize) -> Self {
+        Self {
+            limit: limit.clamp(BATCH_BYTES_FIRST, BATCH_BYTES_MAX),
+            ..Self::default()
+        }
+    }
+
     /// Records a sync.
     pub(super) fn synced(&mut self, bytes: usize, took: Duration) {
         self.recent_bytes = [self.recent_bytes[1], bytes];
@@ -84,7 +95,7 @@ impl Gathering {
             let in_time = bytes as f64 * intended.as_secs_f64() / took.as_secs_f64().max(1e-6);
             // If the store throttles writes, shrink the limit at once. It grows back slowly.
             let max = (in_time as usize).min((self.batch_bytes_max + in_time as usize) / 2);
-            self.batch_bytes_max = max.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
+            self.batch_bytes_max = max.clamp(BATCH_BYTES_MIN, self.limit);
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it. Invariants:
 //! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
-//! - The Raft messages of one group arrive in the order they were sent, and so do all envelopes of the other ports
-//!   together. If an envelope is lost, each end that is still running gets an [`Inbox::link_reset`].
+//! - The envelopes of one [`Flow`] arrive in the order they were sent. If one is lost, each end that is still running
+//!   gets an [`Inbox::link_reset`].
 //! - Nothing more is delivered from an incarnation that is `Dead`.
 //! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
 

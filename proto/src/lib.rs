@@ -13,6 +13,9 @@ pub type NodeId = u64;
 /// The id of a replicated group. Never reused.
 pub type GroupId = u64;
 
+/// The group that replicates the cluster's metadata to every node.
+pub const METADATA_GROUP: GroupId = 1;
+
 /// Generated from `schema/transport.proto`: links between nodes, snapshot transfers, operators' calls, the state of
 /// replicas.
 #[cfg(feature = "grpc")]

@@ -67,7 +67,7 @@ mod snapshot;
 mod view;
 
 /// The id of the Raft group that replicates the metadata.
-pub const GROUP: GroupId = 1;
+pub const GROUP: GroupId = warren_proto::METADATA_GROUP;
 
 /// The result of a change.
 #[derive(Clone, Debug)]

@@ -141,7 +141,7 @@ impl Member {
             // frames.
             unfinished_bytes_max: messages_of_largest_size(3),
             buffers: NodeMemory::new(client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
-            in_flight: NodeMemory::new((client_max / 2).clamp(BUFFER_BYTES_MAX / 4, BUFFER_BYTES_MAX)),
+            in_flight: NodeMemory::new((client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX)),
             unread: NodeMemory::new(client_max.max(messages_of_largest_size(4))),
             declared: NodeMemory::new(client_max),
             topology_bytes_max: client_max,

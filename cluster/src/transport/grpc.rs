@@ -23,7 +23,7 @@ use wire::transport_server::{Transport as Service, TransportServer};
 
 use super::handshake::{Authenticated, PeerRegistry, Refusal};
 use super::listener::{Clock, Meter, accept};
-use super::send_queue::{BATCH_LEN, Queue};
+use super::send_queue::Queue;
 use super::tls::Connector;
 use super::{
     AdminHandler, Envelope, Error, Identity, Inbox, LinkStats, Options, OutgoingSnapshot, Peer, PeerState, SendError,
@@ -32,12 +32,11 @@ use super::{
 use crate::NodeId;
 use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
-/// The size limit for a gRPC message. It leaves room for a batch: about `BATCH_LEN` bytes of payload, plus 64 bytes for
-/// each envelope.
-pub(super) const MESSAGE_LEN_MAX: usize = 4 * BATCH_LEN;
+/// The size limit for a gRPC message. It leaves room for a link's batch, a part of a snapshot or an operator's document.
+pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
 /// The HTTP/2 flow control window. It limits the bytes that have left the send queue, which nothing can overtake any
 /// more.
-const STREAM_WINDOW: u32 = 4 << 20;
+const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;

@@ -20,7 +20,7 @@ use crate::liveness::Event;
 /// A link that was open for at least this long reconnects without backoff when it breaks.
 const STEADY_MS: u64 = 500;
 /// A shorter payload is copied even if its batch is short too, because batches can share a receive buffer.
-const SHARED_LEN_MIN: usize = 64 << 10;
+const SHARED_LEN_MIN: usize = 16 << 10;
 
 /// Keeps an outgoing stream open until the peer is removed.
 pub(super) async fn keep(shared: Arc<Shared>, link: Arc<Link>) {

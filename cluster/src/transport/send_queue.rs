@@ -19,9 +19,9 @@ use warren_proto::transport as wire;
 use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError};
 use crate::GroupId;
 
-/// A batch is complete once it has this many payload bytes. Longer payloads are split into fragments of at most this
-/// size.
-pub(super) const BATCH_LEN: usize = 1 << 20;
+/// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An express envelope may
+/// have to wait for a whole batch.
+const BATCH_LEN: usize = 256 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
 /// The queue's limits while the link is down: enough for the one-off messages at startup.
@@ -37,16 +37,16 @@ const EXPRESS_BYTES_MAX: usize = 128 << 10;
 /// Envelopes that must arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Flow {
-    /// The Raft messages of one group.
+    /// The Raft messages of one group, other than the metadata group.
     Raft(GroupId),
-    /// All other envelopes.
+    /// All other envelopes. A metadata entry that deletes a group must not overtake that group's last replies.
     Other,
 }
 
 impl Flow {
     /// The flow of an envelope for mailbox `to` of `port`.
     pub fn of(port: Port, to: u64) -> Self {
-        if port == Port::RAFT {
+        if port == Port::RAFT && to != warren_proto::METADATA_GROUP {
             Self::Raft(to)
         } else {
             Self::Other

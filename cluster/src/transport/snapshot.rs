@@ -18,9 +18,12 @@ use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 use super::grpc::{Failure, Link, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
-use super::send_queue::{BATCH_LEN, total_len};
+use super::send_queue::total_len;
 use super::{BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, SnapshotError, SnapshotOffer, SnapshotPart};
 use crate::NodeId;
+
+/// The most bytes of a snapshot in one gRPC message.
+const FRAGMENT_LEN: usize = 1 << 20;
 
 type DoneCallback = Box<dyn FnOnce(Result<(), SnapshotError>) + Send>;
 type Chunks = Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>;
@@ -163,7 +166,7 @@ fn feed(
             .blocking_send(wire::SnapshotRequest { kind: Some(kind) })
             .is_ok()
     };
-    if header.message.len() > BATCH_LEN {
+    if header.message.len() > FRAGMENT_LEN {
         return Err(SnapshotError::Source(
             "the message that announces it is too long".into(),
         ));
@@ -189,7 +192,7 @@ fn feed(
         }
         let mut encoded = Bytes::from(part.encode_to_vec());
         while !encoded.is_empty() {
-            let data = encoded.split_to(encoded.len().min(BATCH_LEN));
+            let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
             let fragment = wire::Fragment {
                 data,
                 rest: encoded.len() as u64,

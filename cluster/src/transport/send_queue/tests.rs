@@ -159,16 +159,19 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
         let sent = envelope(to, len);
         queue.push(Envelope { port, ..sent }).expect("room");
     };
-    let (long_append, heartbeat) = ((Port::RAFT, 1, 2 * BATCH_LEN + 1), (Port::RAFT, 1, 10));
+    let (long_append, heartbeat) = ((Port::RAFT, 4, 2 * BATCH_LEN + 1), (Port::RAFT, 4, 10));
     let (short_append, confirm) = ((Port::RAFT, 2, 10), (Port::SESSION, 1, 10));
-    let (long_batch, notice) = ((Port::QUEUE, 3, EXPRESS_LEN_MAX + 1), (Port::NODE, 0, 10));
+    let (long_batch, deletion) = (
+        (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1),
+        (Port::RAFT, warren_proto::METADATA_GROUP, 10),
+    );
     push(long_append);
     assert_eq!(arriving(), []);
-    for envelope in [heartbeat, confirm, long_batch, notice, short_append] {
+    for envelope in [heartbeat, confirm, long_batch, deletion, short_append] {
         push(envelope);
     }
     assert_eq!(arriving(), [confirm, short_append]);
-    assert_eq!(arriving(), [long_append, heartbeat, long_batch, notice]);
+    assert_eq!(arriving(), [long_append, heartbeat, long_batch, deletion]);
     for envelope in [(Port::RAFT, 2, 2 * BATCH_LEN), heartbeat] {
         push(envelope);
     }

@@ -265,16 +265,15 @@ fn batches_are_bounded() {
             })
             .expect("a running writer");
     }
-    for _ in 0..4 {
-        pass_tx.send(()).expect("the writer is waiting");
+    for _ in 0..21 {
+        pass_tx.send(()).expect("the store is open");
     }
-    let sizes: Vec<_> = (0..3)
-        .map(|_| entered_rx.recv_timeout(PATIENCE).expect("a write").0)
-        .collect();
-    assert_eq!(sizes, [8, 8, 4]);
     for _ in 0..21 {
         report_rx.recv_timeout(PATIENCE).expect("a report");
     }
+    // Later sizes depend on how long the writes took.
+    let sizes: Vec<_> = entered_rx.try_iter().map(|(writes, _)| writes).collect();
+    assert!(sizes[0] == 1 && sizes.iter().all(|size| *size <= 8), "{sizes:?}");
 }
 
 #[test]

@@ -24,7 +24,7 @@ export function limit(what, value, max, unit, isEnforced = true) {
   if (isOver && isEnforced) exceeded.push(line);
 }
 
-/** A limit that depends on the load of the machine. */
+/** Like `limit`, for timings. They depend on the load of the host, so it is enforced only with CONSOLE_STRICT=1. */
 export const timingLimit = (what, value, max, unit) => limit(what, value, max, unit, IS_STRICT);
 
 /** Waits until `condition` holds, which may throw until then. */

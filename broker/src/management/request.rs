@@ -103,7 +103,7 @@ impl Fields {
         if missing.is_empty() {
             return Ok(());
         }
-        // RabbitMQ puts each key on its own line if they do not fit on one.
+        // Match RabbitMQ's error text: one missing key per line if the list does not fit on a single line.
         let in_line = missing.join(",");
         let joined = if in_line.len() < 77 {
             in_line

@@ -12,7 +12,7 @@ const SLEW_DIVISOR: u64 = 100;
 pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
     at_ms: u64,
-    /// How far the group's time was ahead at that reading, in units of 1/[`SLEW_DIVISOR`] ms.
+    /// How far the group's time was ahead of the node's clock at `at_ms`, in units of 1/[`SLEW_DIVISOR`] ms.
     ahead: u64,
 }
 

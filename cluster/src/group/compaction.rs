@@ -219,8 +219,8 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// Restores the machine from the stored snapshot, if there is one. Returns the snapshot's size in bytes and its stamp.
-/// Fails if this node does not support its version.
+/// Restores the machine from the stored snapshot, if there is one. Returns the snapshot's size in bytes, and the
+/// highest version and last timestamp of the entries that it covers. Fails if this node does not support its version.
 pub(super) fn restore<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,

@@ -59,7 +59,8 @@ const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
 // extra command, which acknowledges received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
 
-/// Identifies a channel. Channel numbers are reused after a channel is closed; the pair is unique.
+/// Identifies a channel within its connection. `number` alone does not, because it is reused after a channel is closed;
+/// `number` and `opening` together are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ChannelId {
     /// The channel's number in the protocol.

@@ -107,8 +107,9 @@ impl History {
             return groups.into_iter().map(|group| Request::Stat { group }).collect();
         }
         let group = self.group;
-        // The first round only measures the oldest message. A short history of small messages is then read in a single
-        // round, so that concurrent publishes cannot shift its positions and cause a gap.
+        // The first round of requests fetches the oldest message only to learn its size; it is not copied. The next
+        // round starts at position 1 again, so a short history of small messages is read all at once. That avoids gaps:
+        // between two rounds, a publish can push out the oldest message and shift the positions of the rest.
         let Some(largest) = self.largest else {
             return vec![Request::Get { group, position: 1 }];
         };

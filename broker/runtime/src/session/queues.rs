@@ -44,7 +44,9 @@ impl OutputBacklog {
         is_node_full: false,
     };
 
-    /// Computes the limit for an output that holds `bytes`. `unread` is the client's part of [`Limits::unread`].
+    /// Describes a connection with `bytes` waiting for its socket. `unread` tracks its use of the node's memory for
+    /// such output ([`Limits::unread`]). `max` is [`Limits::unread_bytes_max`], capped by [`HeldMemory::share`], if
+    /// any.
     pub fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
         Self {
@@ -209,7 +211,9 @@ impl Queues {
         self.held_bytes
     }
 
-    /// Whether messages may be held for consumers, so that [`Queues::tick`] has to be called soon.
+    /// Whether the session might hold read-ahead messages: deliveries beyond a consumer's prefetch limit that the
+    /// client was not sent yet. If so, [`Queues::tick`] has to be called soon: it returns them to their queue if the
+    /// client has stopped settling.
     pub(crate) fn is_holding(&self) -> bool {
         self.holding > 0
     }

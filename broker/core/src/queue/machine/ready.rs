@@ -172,7 +172,7 @@ pub(super) struct Ready {
     /// The priority of messages without the priority property.
     default_priority: u8,
     base: Level,
-    /// The levels of all other priorities that were ever used.
+    /// The ready messages of each priority other than `default_priority`. A priority's entry stays when it is empty.
     others: BTreeMap<u8, Level>,
     len: usize,
     /// Total size of the messages' publish payloads, in bytes.

@@ -298,7 +298,7 @@ fn another_node_is_asked_whether_its_requester_exists() {
     let replier = broker.channel();
     let name = with_other_node(&mut broker);
     assert_eq!(broker.call(replier, 1, &inspect(&name)), []);
-    // Further methods wait for the answer.
+    // The client's next method is held back until the other node answers whether the requester exists.
     assert_eq!(broker.call(replier, 1, &inspect(QUEUE)), []);
     broker.answer_replies(true);
     let received = broker.clients[replier].methods();

@@ -67,7 +67,8 @@ impl QueueReplica {
             };
             report(core.machine(), replica)
         });
-        // An idle replica has emptied its read cache already, and would otherwise keep the head's entry.
+        // Reading the first message for its timestamp may have put its log entry into the cache. The cache is emptied
+        // when a replica becomes idle, so one that is idle already must empty it again here.
         if has_read && !self.needs_ticks() {
             self.release_memory();
         }

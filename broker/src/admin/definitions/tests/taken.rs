@@ -79,7 +79,7 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
     assert!(users(&world).is_empty());
     assert!(world.catalog().queue("/", "oak").is_some());
 
-    // Nothing that the file lists is deleted first, since another node may already depend on it.
+    // The default user and its permissions are updated in place here: deleting them could fail another node's import.
     let file = json!({
         "users": [{"name": "guest", "password": "other", "tags": []}],
         "permissions": [{"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"}],

@@ -144,7 +144,8 @@ FILE
   done
 }
 
-# A node that was killed may hold its ports for a moment after its first thread has ended.
+# Waits up to 5 s for a port to become free, and exits if it does not. A node that was killed may hold its ports for a
+# moment after its first thread has ended.
 check_port() {
   local until=$((SECONDS + 5))
   while (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null && [ $SECONDS -lt $until ]; do sleep 0.1; done

@@ -97,7 +97,7 @@ record() {
   summary+=("$(printf '%-18s %5d passed, %d failed%s' "$name" "$p" "$f" "$note")")
 }
 
-# suite NAME COMMAND...: runs it, shows its output, records its counts.
+# suite NAME COMMAND...: runs COMMAND, shows its output, and records its counts of passed and failed tests.
 suite() {
   local name=$1 status=0 log=$WORK/$1.log
   shift
@@ -106,7 +106,8 @@ suite() {
   record "$name" "$status" "$log"
 }
 
-# Runs the tests inside the crates, unoptimized: optimizing a second copy of the broker would take longer than they do.
+# Runs the tests inside the crates, unoptimized: optimizing a second copy of the broker would take longer than running
+# the tests.
 crate_tests() {
   local crate options=()
   for crate in core runtime perf broker; do
@@ -152,8 +153,8 @@ simulation() {
   cargo test --release --workspace --no-fail-fast --test simulation -- --nocapture --test-threads=1
 }
 
-# --workspace matches the build: a single package would resolve other features and be rebuilt. The tests mostly wait, so
-# several run at once.
+# With --workspace, cargo reuses the earlier build: for a single package it would resolve other features and rebuild.
+# The tests mostly wait, so several run at once.
 conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
 durability() { cargo test --release --workspace --no-fail-fast --test durability -- --test-threads=3; }
 interop() { python3 tests/interop/run.py; }

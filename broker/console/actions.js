@@ -1,4 +1,4 @@
-// The dialog that confirms a change, and the equivalent command lines. The first view needs neither.
+// The dialog that confirms a change, and the equivalent command lines. The console's first page loads without either.
 import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
 import { send } from "./api.js";
 import { session } from "./session.js";
@@ -35,7 +35,10 @@ function ctlLine(ctl) {
   return commands.map((words) => ["warrenctl", ...words].map(quoted).join(" ")).join(" && ");
 }
 
-/** The words of a command that runs with the user's permissions. Empty options are left out, and `true` stands for a flag. */
+/**
+ * The `warrenctl` arguments for a command that runs with the signed-in user's permissions. Empty options are left out,
+ * and `true` stands for a flag.
+ */
 export function asUser(vhost, command, names, options = {}) {
   const words = Object.entries({ user: session.value?.name, ...options }).flatMap(([name, value]) => {
     if (!value || JSON.stringify(value) === "{}") return [];

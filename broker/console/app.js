@@ -27,7 +27,7 @@ const PLACES = {
 
 const visible = () => Object.entries(PLACES).filter(([, { isFor }]) => isFor?.value ?? true);
 
-/** What Ctrl-K offers besides the menu: name, address, parameters, and who sees it. */
+/** The command palette's (Ctrl-K) entries besides the menu's: label, page, URL parameters, and who sees the entry. */
 const SHORTCUTS = [
   ["New queue", ["queues"], { new: true }],
   ["New exchange", ["exchanges"], { new: true }],

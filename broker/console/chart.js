@@ -185,7 +185,7 @@ export function Spark({ values }) {
 
 const samplesOf = (details) => (details?.samples ?? []).toReversed();
 
-/** Series of gauges from an object of the API: `names` are `[key, label, colour, isFilled]`. */
+/** Chart series from the gauges of an API object. Each of `names` is `[key, label, colour, isFilled]`. */
 export function gauges(object, names) {
   const times = samplesOf(object?.[`${names[0][0]}_details`]).map(({ timestamp }) => timestamp / 1000);
   const series = names.map(([key, label, name, isFilled]) => ({

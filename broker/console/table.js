@@ -2,7 +2,7 @@
 import { h, html, useRef, useSignal } from "./lib.js";
 import { Empty, usePainted } from "./ui.js";
 
-/** The CSS selector for a table in use. It omits `:hover` on touch screens, where that sticks after a tap. */
+/** The CSS selector for a hovered or focused table. It omits `:hover` on touch screens, where it sticks after a tap. */
 const IN_USE = matchMedia("(pointer: coarse)").matches ? ":has(:focus-visible)" : ":hover, :has(:focus-visible)";
 
 const ROW_PX = 34;

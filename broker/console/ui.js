@@ -80,7 +80,7 @@ export const Facts = ({ of }) =>
       .map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}
   </dl>`;
 
-/** How much of a limit is used. */
+/** A bar that shows how much of a limit is used. */
 export function Meter({ label, value, max, text }) {
   const part = max > 0 ? Math.min(1, value / max) : 0;
   const tone = part > 0.9 ? "bad" : part > 0.7 ? "warn" : "";
@@ -95,7 +95,7 @@ export function Meter({ label, value, max, text }) {
 const notes = signal([]);
 let noteNumber = 0;
 
-/** Tells the user something for some seconds. */
+/** Shows a notification for six seconds. */
 export function tell(text, tone = "good") {
   const note = { text, tone, key: (noteNumber += 1) };
   notes.value = [...notes.value, note];

@@ -1,7 +1,7 @@
 //! Answers the requests of the command-line tools. [`protocol`] defines the requests and answers.
 //!
-//! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in one round. A
-//! node that does not answer in time is left out of their listings; for the HTTP API, see `last_seen`.
+//! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in parallel. A
+//! node that does not answer in time is left out of the tools' listings; for the HTTP API, see `last_seen`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -437,7 +437,8 @@ impl Inner {
             }
         }
         self.rounds().remove(&request);
-        // Record the silent nodes. Outside of `with_one_timeout` there is no such record, so the error is ignored.
+        // Record the nodes that did not answer, so that the request's later queries do not wait for them. Outside of
+        // `with_one_timeout` there is no such record, so the error is ignored.
         let _ = TIMED_OUT.try_with(|nodes| nodes.borrow_mut().extend(awaited));
         gathered
     }

@@ -30,8 +30,8 @@ mod stopped;
 pub use self::data::open_replicas;
 pub use self::stopped::run_stopped;
 
-/// Runs the node until a signal or an operator stops it. Returns the process's next stage, or `None` if the process
-/// should end.
+/// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process restarts (serving,
+/// stopped or leaving), or `None` if the process should end.
 pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     // Read the certificates first: the operator has to fix invalid files before the node can do anything else.
     let certificates = Certificates::read(&config)?;

@@ -453,7 +453,8 @@ impl Config {
         )
     }
 
-    /// Merges the layers. `check` gets the result, and the origin of `cluster.secret`.
+    /// Merges defaults, file, environment variables and flags into one configuration. `check` validates it, and is also
+    /// told where `cluster.secret` was set.
     fn gather(
         flags: sources::Flags,
         env: impl IntoIterator<Item = (String, String)>,

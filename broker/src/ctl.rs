@@ -97,7 +97,7 @@ pub enum Next {
     Exit(Exit),
     /// Pause and retry. If the timeout expires, exit with the given status and output.
     Again(Exit),
-    /// Wait until that process has ended, then exit.
+    /// Wait until the node's process has ended, then exit.
     AwaitEnd(ProcessRow, Exit),
 }
 
@@ -191,7 +191,8 @@ impl Invocation {
         Ok(invocation)
     }
 
-    /// The request that finds the address of the named node, to be sent to [`Invocation::node`] before the actual one.
+    /// The request that looks up the target node's address by its name. It is sent to [`Invocation::node`] before the
+    /// command's own request.
     pub fn node_lookup(&self) -> Option<Request> {
         let name = self.lookup_name.clone()?;
         Some(Request::FindNode { name })
@@ -328,7 +329,7 @@ impl Invocation {
         }
     }
 
-    /// Where the answer goes, if not to standard output.
+    /// The file to write the exported definitions to; `None` if the output goes to standard output.
     pub fn output_file(&self) -> Option<&str> {
         match &self.plan.show {
             Show::Document { file } => file.as_deref(),
@@ -379,7 +380,7 @@ impl Invocation {
         }
     }
 
-    /// Whether the tool resolves the request's host name itself.
+    /// Whether the tool resolves the host name itself, without calling a node (`resolve_hostname --offline`).
     pub fn resolves_offline(&self) -> bool {
         matches!(self.plan.show, Show::Addresses { offline: true, .. })
     }

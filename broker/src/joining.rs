@@ -23,7 +23,7 @@ use warren_runtime::reset;
 use crate::admin::protocol::{JoinedRow, MemberRow, Request, status};
 use crate::config::{Address, Config};
 
-/// The pause between two rounds of join requests to the seeds.
+/// The pause before a node that no seed has admitted sends its join requests again.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for moving a leaving node's replicas to other nodes.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(240);

@@ -10,7 +10,7 @@ const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;
 /// Parses one JSON value. Trailing data is an error.
 pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let mut reader = Deserializer::from_str(text);
-    // For deeper input, serde_json's own recursion limit produces the error.
+    // Input nested deeper than `LEVELS_MAX` keeps serde_json's own recursion limit, which then rejects it.
     if shape(text).levels <= LEVELS_MAX {
         reader.disable_recursion_limit();
     }

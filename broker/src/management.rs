@@ -85,7 +85,7 @@ struct CachedQuery<T> {
 
 const TTL_FACTOR: u32 = 5;
 const TTL_MAX: Duration = Duration::from_secs(2);
-/// How long statistics are cached. Equal to the interval at which queues report them.
+/// How long queues' statistics are cached. Equal to the interval at which queues report them.
 const STATISTICS_TTL: Duration = Duration::from_secs(1);
 
 impl<T> CachedQuery<T> {
@@ -124,14 +124,15 @@ pub(crate) struct Api {
     node_facts: CachedQuery<Vec<NodeFacts>>,
     queue_lists: Cache<queues::ListKey>,
     scrapes: Cache<metrics::ScrapeKey>,
-    /// Held while a scrape of many queues is rendered: each takes memory, and scrapes need no credentials.
+    /// Lets only one Prometheus scrape of many queues be rendered at a time: each takes memory, and scrapes need no
+    /// credentials.
     scraping: Mutex<()>,
     replicas: CachedQuery<Replicas>,
     leaders: CachedQuery<figures::Leaders>,
-    /// The latest result of `leaders`, and when it was stored.
+    /// The latest cached statistics of the queues' leaders, and when they were stored.
     latest_leaders: RefCell<Option<(Instant, Rc<figures::Leaders>)>>,
     queue_table: console::queues::Table,
-    /// Each running replay holds one.
+    /// Limits the number of concurrent replays, per user and in total: each running replay holds one permit.
     replays: Permits<UserName>,
 }
 
@@ -174,7 +175,7 @@ impl Api {
         self.queue_table.forget();
     }
 
-    /// The field `arguments` of a declaration or binding.
+    /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Answer> {
         let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;
         client::check_arguments(&arguments, &self.internal_sessions.shared().limits)?;

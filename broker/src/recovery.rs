@@ -60,7 +60,7 @@ pub enum Error {
 
 /// A forced recovery that has been checked, but not carried out yet.
 pub struct Plan {
-    /// For the operator: what may be lost.
+    /// A text for the operator that describes which data the recovery may lose.
     pub report: String,
     kept: RecoveryRecord,
     placement_epoch: u64,
@@ -87,7 +87,8 @@ impl Plan {
             return Err(Error::NoCluster(shown).into());
         }
         let (names, left) = check(&config.node.name, survivors, catalog)?;
-        // Deterministic: a second call before the node starts gets the same result, and so does the other survivor.
+        // The new cluster id and epoch are deterministic: a second call before the node starts gets the same ones, and
+        // so does the other survivor.
         let (cluster_id, placement_epoch) = recovered_cluster_id(catalog.cluster_id(), node_id(&names.join(",")));
         let own = node_id(&config.node.name);
         let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));

@@ -37,7 +37,7 @@ pub(crate) struct StoppedNode {
     pub(crate) tls: Option<Credentials>,
     /// The store is opened for each call that needs it, because a reset deletes it and a forced recovery locks it.
     pub(crate) open_replicas: OpenReplicas,
-    /// Why the last command failed. It is reported once.
+    /// Why the last operator command failed. The next retry by the command-line tool takes this reason.
     pub(crate) failed: Option<String>,
 }
 

@@ -15,7 +15,7 @@ const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
 /// The sources of `warren_cluster`.
 const CLUSTER: &str = "../cluster/src";
 
-/// For each of these crates, the only dependencies that it may have outside its tests.
+/// Pairs of a crate and the only dependencies that it may have outside its tests.
 const MAY_DEPEND_ON: [(&str, &str); 2] = [
     (
         "core",
@@ -27,7 +27,7 @@ const MAY_DEPEND_ON: [(&str, &str); 2] = [
 /// Parts of a module that count as modules of their own, because they know nothing of the module around them.
 const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 
-/// For each of these modules, the only other modules that it may use.
+/// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "data_dir files"),
     ("amqp", "model"),

@@ -60,8 +60,8 @@ fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
 const ELECTION_TICKS: usize = 10;
 /// How many ticks the other members of a new group wait, so that the preferred leader campaigns first.
 const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
-/// How often the election backoff doubles while elections keep failing. With three members it reaches at most 11 s, and
-/// half of that on average.
+/// How many times the election backoff may double while elections keep failing. With three members it reaches at most
+/// 11 s, and half of that on average.
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 /// After a vote request, a follower forgets its leader unless it hears from the leader within this many ticks.
 const LEADER_EXPIRY_TICKS: u32 = 30;
@@ -76,7 +76,7 @@ struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// How often the pause between heartbeats may double. The longest pause is 3.2 s.
+    /// How many times the pause between heartbeats may double. The longest pause is 3.2 s.
     const DOUBLINGS_MAX: u32 = 5;
 
     /// Advances the timer. Returns whether a heartbeat is due.
@@ -183,8 +183,8 @@ impl<M: Machine> GroupCore<M> {
             Some(state) if !state.removed => state,
             known => {
                 let state = match known {
-                    // The tombstone predates a forced recovery, which voids its promises. To be safe, the
-                    // replica only votes once it has caught up.
+                    // The tombstone predates a forced recovery, which voids its restrictions on this replica's votes.
+                    // To be safe, the replica only votes once it has caught up.
                     Some(state) if state.recovery_epoch < options.recovery_epoch => ReplicaState {
                         term: state.term,
                         vote: state.vote,
@@ -569,7 +569,8 @@ impl<M: Machine> GroupCore<M> {
             // tick, following that leader forever.
             self.leader_expiry_ticks.get_or_insert(LEADER_EXPIRY_TICKS);
         } else if stands && (message.log_term, message.index) < (self.raw.raft.raft_log.last_term(), last_index) {
-            // The candidate's log is behind, so it cannot get this replica's vote, but it can vote for this replica.
+            // The candidate's log is behind, so it cannot get this replica's vote. This replica could get the
+            // candidate's vote, so it campaigns sooner.
             self.expedite_election();
         }
         if stands && !self.may_vote_for(&message) {
@@ -605,7 +606,8 @@ impl<M: Machine> GroupCore<M> {
             self.leader_expiry_ticks = None;
         }
         if self.leader() == Some(from) && self.unreachable.contains(&from) {
-            // A delayed message from a leader whose node is down. No second `PeerDown` would come to clear it.
+            // The message was delayed, and comes from a leader whose node is down. Forget that leader now, because no
+            // second `PeerDown` will arrive.
             self.forget_leader();
         }
     }
@@ -778,7 +780,7 @@ impl<M: Machine> GroupCore<M> {
         self.restart_election_timer();
     }
 
-    /// Called when messages to that peer may have been lost. A leader probes the peer's log; a candidate resets its
+    /// Called when messages to `peer` may have been lost. A leader probes the peer's log; a candidate resets its
     /// backoff.
     fn probe_peer(&mut self, peer: NodeId) {
         if self.elections_without_result > 0 {

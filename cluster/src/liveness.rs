@@ -135,7 +135,7 @@ struct Peer {
     heard_ms: u64,
     /// The number of open streams of the current incarnation.
     streams: u32,
-    /// When `streams` last became 0; meaningless while it is not.
+    /// When the number of open `streams` last dropped to 0. Meaningless while a stream is open.
     broken_ms: u64,
     /// The peer's host closed a stream of this incarnation, and none was opened since.
     ended_by_peer: bool,

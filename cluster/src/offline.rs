@@ -16,7 +16,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Opens the log in that directory, which must belong to the node with that identity.
+    /// Opens the log in the directory `log`, which must belong to the node with `identity`.
     pub fn open(log: impl AsRef<Path>, identity: &Identity) -> Result<Self, log::Error> {
         let store = RocksStore::open(log, identity)?;
         Ok(Self { store })

@@ -141,12 +141,13 @@ pub trait Inbox: Send + Sync + 'static {
     /// the old incarnation, then `link_reset`, then `Up`.
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
-    /// Envelopes to or from that node may have been lost. Those that [`Transport::send`] accepts after this call arrive
-    /// in order, or else both ends get another call. Each end gets a call when its stream ends. The receiver gets one
-    /// more when the next stream opens, because the sender may have noticed the break later.
+    /// Envelopes to or from `node` may have been lost. Envelopes that [`Transport::send`] accepts after this call
+    /// arrive in order, or else this method is called again on both nodes. Each node gets a call when its end of the
+    /// stream closes. The receiver gets one more when the next stream opens, because the sender may have noticed the
+    /// break later.
     fn link_reset(&self, node: NodeId);
 
-    /// The link to that node has opened, or has room again after a send was refused as full.
+    /// The link to the given node has opened, or has room again after a send was refused as full.
     fn link_writable(&self, _node: NodeId) {}
 
     /// An authenticated peer reports that the cluster has permanently removed this node.
@@ -162,7 +163,7 @@ pub trait Inbox: Send + Sync + 'static {
 
 /// Sends to other nodes. Never blocks.
 pub trait Transport: Send + Sync {
-    /// Queues the envelope for that node. While the link is down, the queue's limits are much lower.
+    /// Queues the envelope for the given node. While the link is down, the send queue's limits are much lower.
     fn send(&self, to: NodeId, envelope: Envelope) -> Result<(), SendError>;
 
     /// All peers that have authenticated since this node started, ordered by id.

@@ -65,7 +65,7 @@ pub trait Machine: 'static {
     /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
 
-    /// The stamp of the last applied entry, or the default if the machine does not track it.
+    /// The version and time of the last applied entry, or the default if the machine does not track them.
     fn stamp(&self) -> Stamp {
         Stamp::default()
     }

@@ -321,8 +321,8 @@ pub enum Command<'a> {
     /// Changes how many messages beyond its prefetch limit a consumer may hold, and returns those that its client was
     /// not sent.
     ReadAhead(queue::ReadAhead),
-    /// The session has received all replies up to a sequence number, so the queue can forget which publishes up to it
-    /// were refused.
+    /// The session has received all replies up to a sequence number, so the queue can forget which of the session's
+    /// publishes up to that number it refused.
     RepliesReceived(queue::RepliesReceived),
     /// A session has ended (system command).
     SessionDown(SessionId),
@@ -333,8 +333,8 @@ pub enum Command<'a> {
         /// The last incarnation that has ended.
         incarnation: u64,
     },
-    /// A node has been unreachable for longer than the queue waits, though its process may still run: the queue
-    /// requeues what the sessions of that process hold (system command).
+    /// A node has been unreachable for longer than the queue's timeout, though its process may still run: the queue
+    /// requeues the unsettled messages of that process's sessions (system command).
     NodeUnreachable {
         /// The node that is unreachable.
         node: u64,

@@ -77,7 +77,7 @@ memory() {
 
 wants() { [[ $workloads == *"$1"* ]]; }
 
-# A light queue alone, and beside one that is published to and consumed from as fast as the broker can.
+# Measures a lightly loaded queue twice: alone, and beside another queue under full load.
 fairness() {
   local light=(--size 1024 --confirm 100 --rate 500 "$@") beside ACKS=(--prefetch 500 --ack-every 1)
   timed kalone "${light[@]}"

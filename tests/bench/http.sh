@@ -87,7 +87,7 @@ broker=warren http=127.0.0.1:$WARREN_HTTP_BASE metrics=127.0.0.1:$WARREN_METRICS
 requests
 say "-- $broker: the CPU time for ten pollers"
 python3 "$REQUESTS" cost "$http" "$metrics" "${pids[@]}" >"$out/runs/$broker-cost.json"
-# This also warms the nodes up for the rounds.
+# Profiling also warms the nodes up for the throughput measurements.
 profile || say "The cost of statistics is NOT MEASURED: that needs Linux's perf, and binutils."
 rm -f "$BENCH/profile"
 throughput "$rounds"

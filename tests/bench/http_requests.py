@@ -33,7 +33,8 @@ HEADERS = {"authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "content-type": "applicati
 CLIENTS = 10
 POLL_INTERVAL_S = 5
 IMPORT_BATCH = 250
-# A slow broker gets fewer queues and fewer samples, so that the run ends in time.
+# Time limits for creating queues and for sampling a request. A slow broker gets fewer of both, so that the run ends in
+# time.
 FILL_MAX_S = 75
 SAMPLING_MAX_S = 5
 
@@ -99,7 +100,7 @@ def ask(api, metrics, *pids):
         Path("/proc/%s/clear_refs" % pids[0]).write_text("5")
         memory, cpu, deadline = memory_kib(pids[0], "VmRSS"), cpu_s(pids), time.monotonic() + SAMPLING_MAX_S
         while len(seconds) < samples and (began := time.monotonic()) < deadline:
-            # The extra parameter keeps the response from coming out of a cache.
+            # The `sample` parameter makes each URL unique, so that the response does not come from a cache.
             client.request("GET", "%s%ssample=%d" % (path, "&" if "?" in path else "?", len(seconds)))
             seconds.append(time.monotonic() - began)
         ordered = sorted(seconds)

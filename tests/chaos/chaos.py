@@ -48,7 +48,7 @@ class Configuration(NamedTuple):
     dead_letters: bool
 
 
-# Every kind of partition with every kind of consumer, both sizes of a group, with and without dead-lettering.
+# Combines every kind of partition with every kind of consumer, with 3 and 5 replicas, with and without dead-lettering.
 CONFIGURATIONS = [
     Configuration("random-halves", "asynchronous", 3, False),
     Configuration("random-halves", "mixed", 5, False),
@@ -105,8 +105,9 @@ class Cluster:
 
     def unwire(self):
         for node in range(1, NODES + 1):
-            # Closing sockets can keep a deleted namespace and its link alive for minutes. When a link vanishes, browsers
-            # on this machine abort their requests, so it must not outlive this suite.
+            # Delete the veth interface explicitly: sockets that are still closing can keep it and its deleted namespace
+            # alive for minutes. It must not outlive this suite, because browsers on this machine abort their requests
+            # when an interface vanishes.
             subprocess.run(["ip", "link", "delete", f"{BRIDGE}v{node}"], capture_output=True, check=False)
             subprocess.run(["ip", "netns", "delete", self.space(node)], capture_output=True, check=False)
         subprocess.run(["ip", "link", "delete", BRIDGE], capture_output=True, check=False)
@@ -193,7 +194,7 @@ class Cluster:
                 if node != deaf:
                     self.block(node, deaf)
             return f"{deaf} hears nobody"
-        # Each node sees a majority, and no two the same one.
+        # A ring: each node reaches a majority of the nodes, but no two nodes reach the same majority.
         chance.shuffle(nodes)
         for index, node in enumerate(nodes):
             seen = {nodes[(index + step) % NODES] for step in (-1, 0, 1)}

@@ -13,7 +13,7 @@ const AMQP = (process.env.WARREN_TEST_AMQP ?? "127.0.0.1:5672").split(",");
 const PATIENCE_MS = 90_000;
 const IS_STRICT = process.env.CONSOLE_STRICT === "1";
 
-/** The limits that the current case has exceeded. It fails at its end, so that all figures are printed. */
+/** The limits that the current case has exceeded. The case fails only at its end, so that all figures are printed. */
 const exceeded = [];
 
 /** Prints a figure, and fails the case if it is over `max`. */
@@ -24,10 +24,12 @@ export function limit(what, value, max, unit, isEnforced = true) {
   if (isOver && isEnforced) exceeded.push(line);
 }
 
-/** Like `limit`, for timings. They depend on the load of the host, so it is enforced only with CONSOLE_STRICT=1. */
+/**
+ * Like `limit`, for timings. Timings depend on the host's load, so the limit is enforced only with CONSOLE_STRICT=1.
+ */
 export const timingLimit = (what, value, max, unit) => limit(what, value, max, unit, IS_STRICT);
 
-/** Waits until `condition` holds, which may throw until then. */
+/** Waits until `condition` holds. If it throws, it is retried. */
 export async function until(condition, what) {
   const end = Date.now() + PATIENCE_MS;
   for (;;) {
@@ -79,7 +81,8 @@ export class Stage {
   async open({ base = this.address(), at = "", user = "guest", password = "guest", pollsFaster = true, ...options } = {}) {
     const context = await this.browser.newContext({ viewport: { width: 1280, height: 900 }, reducedMotion: "reduce", ...options });
     this.#contexts.push(context);
-    // The console refetches when its tab becomes visible. This saves the cases from waiting for its five-second polls.
+    // The console refetches when its tab becomes visible. Fake that event every second, so that the cases need not wait
+    // for the console's five-second polls.
     if (pollsFaster) await context.addInitScript(() => setInterval(() => document.dispatchEvent(new Event("visibilitychange")), 1000));
     return this.tab(context, { base, at, user, password });
   }
@@ -173,7 +176,7 @@ export class Stage {
   async vhost(name = `console ${Date.now()}`) {
     const path = `vhosts/${encodeURIComponent(name)}`;
     await this.api("PUT", path, {});
-    // The deletion can fail just after a node's restart, and leftover queues would show in later cases.
+    // Retry the deletion: it can fail just after a node's restart, and leftover queues would show in later cases.
     const remove = async () => {
       if ((await this.api("GET", "vhosts?columns=name")).some((vhost) => vhost.name === name)) await this.api("DELETE", path);
       return true;

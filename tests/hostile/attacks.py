@@ -538,7 +538,7 @@ def flood_with_unacknowledged(end, data):
     connection.consume(BACKLOG, 30_000)
     for _ in range(30_000):
         tag = connection.expect(60, 60)
-    # Without its consumer, the channel gets no further messages.
+    # Cancel the consumer, so that the channel gets no further messages.
     connection.call(method(1, 60, 30, tag[: 1 + tag[0]] + b"\0"), 60, 31)
     flood(end, connection, data * 1000)
 

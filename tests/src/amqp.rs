@@ -37,11 +37,11 @@ const UNASKED: [(u16, u16); 8] = [
 /// A message's properties as bytes, and its body.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Content {
-    /// Flags and values exactly as received.
+    /// The property flags and values, exactly as received in the content header.
     pub raw_properties: Vec<u8>,
-    /// The frames' payloads joined.
+    /// The message body: the concatenated payloads of its body frames.
     pub body: Vec<u8>,
-    /// How many body frames it came in.
+    /// The number of body frames that the message arrived in.
     pub body_frames: usize,
 }
 
@@ -136,7 +136,7 @@ pub struct Closed {
     pub code: u16,
     /// Reply text.
     pub text: String,
-    /// The method at fault, (0, 0) for none.
+    /// The class and method id of the method that caused the close; (0, 0) if none did.
     pub id: (u16, u16),
 }
 
@@ -263,7 +263,7 @@ pub fn credentials() -> (String, String) {
     (or_guest("WARREN_TEST_USER"), or_guest("WARREN_TEST_PASSWORD"))
 }
 
-/// A PLAIN response.
+/// Builds the SASL response for the PLAIN mechanism.
 pub fn plain(user: &str, password: &str) -> Vec<u8> {
     format!("\0{user}\0{password}").into_bytes()
 }
@@ -419,7 +419,8 @@ impl Client {
         self.socket.send(&Frame::method(channel, method).bytes());
     }
 
-    /// Sends a method and awaits its answer; deliveries and the like that come before it are kept.
+    /// Sends a method and waits for its reply. Deliveries and other unsolicited methods that arrive first stay
+    /// buffered.
     #[track_caller]
     pub fn call<C: Call>(&mut self, channel: u16, method: &C) -> C::Reply {
         self.try_call(channel, method)

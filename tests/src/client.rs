@@ -234,7 +234,7 @@ impl Session {
     }
 }
 
-/// The event that a method stands for. A reply is an error, because no call waits for it.
+/// Converts an unsolicited method into an event. A reply is an error here, because no call is waiting for one.
 fn event(incoming: Incoming) -> Result<Event, End> {
     let tags = |tag, multiple| Tags { tag, multiple };
     if let Some(deliver) = incoming.get::<BasicDeliver>() {

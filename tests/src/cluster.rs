@@ -144,7 +144,7 @@ impl Cluster {
 
     fn write_configuration(&self, node: usize, seeds: &[usize]) {
         fs::write(self.file(node), self.configuration(node, seeds)).expect("the directory can be written");
-        // The file holds the cluster's secret.
+        // Make the configuration file private, because it holds the cluster's secret.
         fs::set_permissions(self.file(node), fs::Permissions::from_mode(0o600)).expect("the file was written");
     }
 
@@ -415,7 +415,7 @@ impl Cluster {
         }
     }
 
-    /// The rows of a listing.
+    /// Runs a `warren ctl` listing command against a node, and returns its rows as JSON.
     pub fn rows(&self, node: usize, arguments: &[&str]) -> Result<Vec<Value>, String> {
         let mut all = vec!["--formatter", "json"];
         all.extend(arguments);
@@ -678,7 +678,8 @@ fn free_ports() -> u16 {
     for _ in 0..200 {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
         let needed = u16::try_from(3 * SLOTS).unwrap_or(PORTS_EACH);
-        // Probing with a listener could block the port: a child that another thread starts holds it until its exec.
+        // Probe by connecting, not by binding: a child process that another thread forks would inherit the listener,
+        // and block the port until its exec.
         if (first..first + needed).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
             return first;
         }

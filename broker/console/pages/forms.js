@@ -5,8 +5,9 @@ import { Card, Failure, tell } from "../ui.js";
 import { Same } from "../actions.js";
 
 /**
- * `fields`: `{ name, label, type, hint, options, isWide, isRequired }`; `request` and `ctl` map the values to the
- * properties of `Same`. What was typed stays if the node refuses it.
+ * A form that sends a change to the node. `fields`: `{ name, label, type, hint, options, isWide, isRequired }`.
+ * `request` and `ctl` turn the entered values into the API request and the `warrenctl` command, which `Same` shows. The
+ * input is kept if the node refuses the change.
  */
 export function Form({ title, fields, start = {}, button, request, ctl, done, children }) {
   const empty = Object.fromEntries(fields.map(({ name }) => [name, start[name] ?? ""]));

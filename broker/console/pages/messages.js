@@ -9,7 +9,7 @@ import { asUser, Same } from "../actions.js";
 import { endedReplays, mayReplay, replay, Replays } from "./replay.js";
 
 const SCREEN = 50;
-/** How far back a search from the end goes. */
+/** How many of a queue's newest messages a search from the end scans. */
 const BACK = 20_000;
 
 /** Keeps numbers as they were written: a 64-bit id would otherwise be rounded. */

@@ -20,7 +20,7 @@ const Names = ({ queues, all }) =>
     </ul>
   </details>`;
 
-/** What would become of the queues without a node, in sentences. */
+/** Describes what would happen to the queues if a node failed. */
 export function Loss({ loss }) {
   const successors = Object.entries(loss.successors).map(([node]) => node);
   const lines = [
@@ -141,7 +141,9 @@ function Role({ role, lag }) {
   return html`<${Badge} tone=${tone}>${role}<//> ${role !== "leader" && lag !== null && html`<span class="muted number">lag ${count(lag)}</span>`}`;
 }
 
-/** Queues by nodes: where the leaders and replicas are, and how many log entries each replica lags behind. */
+/**
+ * A table of queues and nodes: where the leaders and replicas are, and how many log entries each replica lags behind.
+ */
 function Placement({ nodes, search, state }) {
   const { data, where } = state.value;
   const columns = [
@@ -173,7 +175,7 @@ export default function Nodes({ names }) {
   const state = usePoll(path(["nodes"], spans("node_stats")));
   const search = useSignal("");
   const queues = usePoll(path(["warren", "queues"], { search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
-  // The counts by node cover only the matching queues, so a search needs a second request for the totals.
+  // The per-node counts cover only queues that match the search, so the totals need a second, unfiltered request.
   const unfiltered = usePoll(search.value ? path(["warren", "queues"], { count: 0, replicas: true }) : null);
   const totals = useRef();
   const source = search.value ? unfiltered.value : queues.value;

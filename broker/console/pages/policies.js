@@ -38,7 +38,7 @@ const POLICIES = [
   },
 ];
 
-/** What the policy would apply to, before it is saved. */
+/** Previews the queues and exchanges that a policy would apply to, before it is saved. */
 function Matches({ vhost, pattern, kind }) {
   const found = useSignal(null);
   useEffect(() => {

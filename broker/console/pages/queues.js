@@ -15,7 +15,7 @@ import { Queue } from "./queue.js";
 
 const SCREEN = 50;
 
-/** One badge for the most serious state, so that the row keeps its height. */
+/** Shows only a queue's most serious problem as a badge, so that the table row keeps its height. */
 function Attention({ names }) {
   const titles = names.map((name) => ATTENTION[name][1]);
   return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;

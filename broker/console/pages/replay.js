@@ -8,7 +8,10 @@ import { ask, asUser, Same } from "../actions.js";
 
 const options = signal({});
 
-/** Scans a whole queue, and yields `{ groups, scanned, next }` for each part. */
+/**
+ * Scans a whole queue in several requests, grouping dead letters by origin. Yields each response: `{ groups, scanned,
+ * next }`.
+ */
 export async function* scanOrigins(vhost, queue, signal) {
   let from = 0;
   while (from !== null) {

@@ -11,7 +11,7 @@ const KEY = "warren.restart";
 /** When the rolling restart began. It is stored, because the user may leave the page and come back. */
 const began = () => Number(sessionStorage.getItem(KEY)) || 0;
 
-/** A node's step, derived from its observed state so that the page cannot get out of sync. */
+/** A node's step in the rolling restart, derived from its observed state so that the page cannot get out of sync. */
 function stepOf(node, start) {
   const isNew = node.running && Date.now() - node.uptime > start;
   if (!node.running) return "away";

@@ -102,7 +102,7 @@ function graph(exchanges, bindings, queues) {
     else if (shown.has(key)) line(queue(name), queue(key), key, { isDead: true, rate: 0 });
   }
   for (const { name, arguments: given, message_stats: stats } of exchanges) {
-    // An exchange without bindings matters most when messages are published to it.
+    // Show an exchange even without bindings if messages that are published to it are unroutable.
     if (unroutable(stats) > 0) exchange(name);
     const alternate = given["alternate-exchange"];
     if (typeof alternate === "string" && boxes.has(`e ${name}`)) line(exchange(name), exchange(alternate), "alternate", { isDead: true, rate: 0 });
@@ -117,7 +117,7 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   const isQueue = box.kind === "queue";
   const stats = box.of?.message_stats ?? {};
   const lost = unroutable(stats);
-  // Dead letters are not counted here, so a rate of 0 does not mean that the exchange is idle.
+  // The publish rate excludes dead letters, so 0 does not mean that the exchange is idle.
   const published = stats.publish_in_details?.rate ?? 0;
   const note = isQueue
     ? `${short(box.of?.messages ?? 0)} waiting · ${rate(box.of?.rate_out ?? 0)} out`

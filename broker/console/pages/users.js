@@ -21,7 +21,7 @@ const setTags = (user, ...tags) => ["set_user_tags", user, ...tags.filter(Boolea
 /** The highest console role among a user's tags. */
 const roleOf = ({ tags }) => TAGS.findLast(([tag]) => tags.includes(tag))?.[0] ?? "";
 
-/** The user's tags with another console role. Tags such as impersonator stay. */
+/** The user's tags, with the console role replaced by `role`. Other tags, such as impersonator, stay. */
 const withRole = (user, role) =>
   role === roleOf(user) ? user.tags : [role, ...user.tags.filter((tag) => !TAGS.some(([known]) => known === tag))].filter(Boolean);
 

@@ -215,7 +215,7 @@ pub enum Matcher {
     ConsistentHash(ConsistentHash),
     ModulusHash(ModulusHash),
     Random(Random),
-    /// Returns all targets. The caller chooses one of them, because only it knows where their leaders are.
+    /// Matches all bound targets. The caller chooses one, because only it knows where the queues' leaders are.
     LocalRandom(Fanout),
     JmsTopic(JmsTopic),
     /// Stands in for a matcher that could not be built. Messages that reach it must be refused.

@@ -53,7 +53,7 @@ impl MessageAttributes {
         })
     }
 
-    /// Copies what is a slice of the message's properties, so that the attributes do not keep their buffer in memory.
+    /// Copies the properties in `copies`, so that the attributes do not keep the socket's read buffer in memory.
     pub fn detach(mut self) -> Self {
         if let Some(copies) = &mut self.copies {
             copies.properties = Bytes::copy_from_slice(&copies.properties);
@@ -121,7 +121,7 @@ impl Copies {
         std::iter::once(own).chain(others).collect()
     }
 
-    /// The memory of the keys and the properties.
+    /// The bytes of memory that the CC and BCC routing keys and the properties take.
     pub fn bytes(&self) -> usize {
         let keys: usize = self.routing_keys.iter().map(String::len).sum();
         keys + self.routing_keys.capacity() * size_of::<String>() + self.bcc.capacity() + self.properties.len()

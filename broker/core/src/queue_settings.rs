@@ -76,9 +76,9 @@ pub struct DelayedRetry {
     pub failed: bool,
     /// Whether to delay messages that were returned without a failure.
     pub returned: bool,
-    /// The delay is this multiplied by the number of failed deliveries, or by 1 if there were none.
+    /// The base retry delay. It is multiplied by the number of failed deliveries, or by 1 if there were none.
     pub min_ms: u64,
-    /// The longest delay.
+    /// The longest retry delay.
     pub max_ms: u64,
 }
 

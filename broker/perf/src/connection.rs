@@ -233,7 +233,7 @@ impl Connection {
             Method::ConnectionOpenOk {} => {}
             other => return Err(Error::Unexpected(other.name())),
         }
-        // Replacing the buffer loses nothing: the server is waiting for the next method.
+        // Replacing the read buffer loses no input: the server sends nothing until it gets the client's next method.
         self.input = Input::new(self.frame_max);
         Ok(())
     }

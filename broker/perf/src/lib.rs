@@ -1,12 +1,12 @@
 //! A load generator for any AMQP 0-9-1 broker: `warren-perf`.
 //!
 //! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
-//! and only its stamp is updated, and frames are parsed in place. Rare operations that must be exact (declarations,
-//! errors) use the regular codec in [`warren_core::amqp`].
+//! and only its timestamp and sequence number are updated, and frames are parsed in place. Rare operations that must be
+//! exact (declarations, errors) use the regular codec in [`warren_core::amqp`].
 //!
 //! ```text
 //! options -> run: declares, starts one task and one connection per publisher and per consumer
-//!              publisher --(stamp in the body)--> broker --> consumer
+//!              publisher --(timestamp in the body)--> broker --> consumer
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!

@@ -50,7 +50,7 @@ pub(super) struct Meter {
 /// Latencies of messages that were published while measuring.
 pub(super) struct Record {
     latencies: Mutex<Latencies>,
-    /// Messages published before this time are ignored.
+    /// The latencies of messages published before this time are not recorded.
     from_ns: AtomicU64,
 }
 

@@ -109,7 +109,7 @@ impl Benchmark<'_> {
             self.until(end, &mut progress).await?;
             to = Some((now_ns(), self.totals(), self.cpu()));
         }
-        // Dropping the senders stops the tasks.
+        // Dropping the senders of the stop signals stops the publisher and consumer tasks.
         self.stop_publishers.clear();
         self.join(self.stop_consumers.len(), &mut progress).await?;
         self.stop_consumers.clear();
@@ -214,7 +214,8 @@ impl Benchmark<'_> {
             }
             let queues = options.queues_of(index, options.consumers);
             for &queue in &queues {
-                // The replies are interleaved with the first deliveries, so the consumer task awaits them.
+                // The basic.consume-ok replies are interleaved with the first deliveries, so the consumer task awaits
+                // them.
                 connection.output.put(
                     CHANNEL,
                     &Method::BasicConsume {
@@ -251,7 +252,8 @@ impl Benchmark<'_> {
                     return Err(self.stalled("the server has not answered basic.consume"));
                 }
             }
-            // A failed consumer drops its sender, which also ends the wait. Return its error.
+            // A failed consumer task drops the sender of its ready signal, which also ends the wait above. Return that
+            // task's error.
             while let Some(result) = self.tasks.try_join_next() {
                 result.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
             }
@@ -512,7 +514,7 @@ async fn declare(control: &mut Connection, options: &Options) -> Result<u64, Err
     for first in (0..bindings).step_by(BINDINGS_AT_ONCE as usize) {
         let batch = first..bindings.min(first.saturating_add(BINDINGS_AT_ONCE));
         for index in batch.clone() {
-            // Alternate between a literal word and the two wildcards.
+            // The last word of the binding key alternates between a literal, `*` and `#`.
             let last = ["event", "*", "#"][index as usize % 3];
             let method = bind(options, index % options.queues, &format!("perf.{index}.{last}"))?;
             control.output.put(CHANNEL, &method);

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Replaces the timestamp of a message that was confirmed while an earlier one is still unconfirmed.
+/// Stands in the window in place of the timestamp of a message that was confirmed while an earlier one is still
+/// unconfirmed.
 const SETTLED: u64 = 0;
 
 /// The timestamps of sent messages, starting at the oldest unconfirmed one. Tags count from 1, as on a channel.

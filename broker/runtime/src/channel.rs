@@ -99,7 +99,8 @@ pub(crate) struct Channel {
     /// The broker has sent channel.close and waits for channel.close-ok.
     is_closing: bool,
     assembly: Option<Assembly>,
-    /// The address and properties of the partly received message were copied out of the read buffer.
+    /// Whether the exchange name, routing key and properties of the partly received message were copied out of the read
+    /// buffer.
     is_detached: bool,
     waiting: Option<Waiting>,
     /// Frames that were received while the channel was waiting.
@@ -176,7 +177,8 @@ impl Channel {
         self.is_closing
     }
 
-    /// Whether a new frame must be held, because the channel waits or holds earlier frames.
+    /// Whether a new frame must be buffered for later, because the channel waits for an answer or has buffered earlier
+    /// frames.
     pub(crate) fn must_hold_frames(&self) -> bool {
         self.is_waiting() || !self.held.is_empty()
     }
@@ -196,7 +198,7 @@ impl Channel {
         self.held.push_back(frame);
     }
 
-    /// The next held frame, unless the channel waits.
+    /// The next buffered frame; `None` while the channel still waits for an answer.
     pub(crate) fn next_held(&self) -> Option<Frame> {
         self.held.front().filter(|_| !self.is_waiting()).cloned()
     }

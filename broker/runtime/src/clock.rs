@@ -3,9 +3,9 @@
 //! Setting the wall clock causes no jump, and so triggers no deadlines. Instead the node's clock slews towards the wall
 //! clock by at most one part in [`SLEW_DIVISOR`].
 //!
-//! A node that was started with a wrong wall clock uses the time of the other nodes. They report their time before it
-//! can lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that it
-//! leads to other replicas, see `queue/placement.rs`.
+//! A node that was started with a wrong wall clock uses the time of the other nodes. They report their time before that
+//! node can lead a queue, so that no message expires too early. Such a node is *skewed*: it also hands the queues that
+//! it leads to other replicas, see `queue/placement.rs`.
 //!
 //! A wall clock that is set wrong later drags the node's clock along, so the nodes also query each other's time
 //! periodically. Only prompt answers count: see [`offset_ms`].
@@ -28,8 +28,8 @@ const JUMP_WARN_MS: u64 = 60_000;
 /// The system's uptime at process start, and the clock.
 static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wall_ms())));
 
-/// The smallest clock skew between nodes that is corrected, in milliseconds. Less is left to the operators, because
-/// network delay distorts the measurement.
+/// The smallest clock skew between nodes that is corrected, in milliseconds. Smaller skew is left to the operators,
+/// because network delay distorts the measurement.
 const SKEW_MIN_MS: u64 = 10_000;
 /// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has drifted to
 /// [`SKEW_MIN_MS`] would change its state with every measurement.
@@ -69,7 +69,7 @@ pub(crate) fn offset_ms(asked_ms: u64, time_ms: u64, answered_ms: u64) -> Option
 }
 
 /// Records that the clock of `node` is `off_ms` ahead, and updates this node's correction. Returns the skewed nodes,
-/// which may include this node, `own`. `was_skewed` tells the result of the previous comparison.
+/// which may include this node, `own`. `was_skewed` returns whether a node was skewed in the previous comparison.
 pub(crate) fn compare(own: NodeId, node: NodeId, off_ms: i64, was_skewed: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     others.insert(node, off_ms);
@@ -119,7 +119,7 @@ fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>, was_skewed: impl Fn(NodeI
 fn correction(others: &BTreeMap<NodeId, i64>, before_ms: i64) -> i64 {
     let mut all: Vec<i64> = others.values().copied().chain([0]).collect();
     all.sort_unstable();
-    // Of two medians, take the one closer to zero.
+    // With an even number of nodes there are two medians: take the one closer to zero.
     let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
     let median = middle.into_iter().min_by_key(|off_ms| off_ms.abs()).unwrap_or_default();
     if median.unsigned_abs() < skew_limit_ms(before_ms != 0) {
@@ -131,7 +131,7 @@ fn correction(others: &BTreeMap<NodeId, i64>, before_ms: i64) -> i64 {
     }
 }
 
-/// The offset from which on a clock counts as skewed.
+/// The smallest offset at which a clock counts as skewed.
 fn skew_limit_ms(was_skewed: bool) -> u64 {
     if was_skewed { SKEW_END_MS } else { SKEW_MIN_MS }
 }
@@ -258,7 +258,8 @@ mod tests {
         // First the asking node is frozen for 30 s, then the answering one.
         assert_eq!(offset_ms(50_000, 50_010, 80_000), None);
         assert_eq!(offset_ms(50_000, 80_000, 80_010), None);
-        // The answer to an earlier incarnation, whose clock was ahead.
+        // The query was sent by an earlier incarnation of this node, whose clock was ahead, so the round trip seems
+        // negative.
         assert_eq!(offset_ms(90_000, 50_010, 50_020), None);
     }
 

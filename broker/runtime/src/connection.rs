@@ -140,7 +140,7 @@ pub struct Connection {
     channels: FxHashMap<u16, Channel>,
     /// Number of channel.open methods so far.
     openings: u32,
-    /// Size of the frames that channels hold.
+    /// Total size of the frames that channels buffer while they wait for an answer.
     held_bytes: usize,
     /// The memory of this connection's buffers, counted towards the node-wide limit [`Limits::buffers`].
     buffers: HeldMemory,
@@ -157,7 +157,7 @@ pub struct Connection {
     requests: requests::Requests,
     /// The channel of the last frame.
     last_channel: u16,
-    /// Channels that may handle their held frames at the end of the turn.
+    /// Channels that have stopped waiting, and may handle their buffered frames at the end of the turn.
     resumable: Vec<u16>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
@@ -310,7 +310,8 @@ impl Connection {
         self.received_ms = self.client.session.now_ms;
         self.counters.bytes_in += read as u64;
         loop {
-            // Frames behind an unfinished fan-out wait too: a connection.close among them must not overtake publishes.
+            // Input also waits while a large message has not been sent to all its queues: a later connection.close must
+            // not overtake the publish.
             let must_pause = self.client.session.work >= TURN_STEPS_MAX || self.client.session.has_deferred_publishes();
             self.has_input_left = must_pause && !input.is_empty();
             if self.has_input_left {
@@ -565,7 +566,8 @@ impl Connection {
         }
         self.block();
         self.flush(sender);
-        // The flush may have completed a large message, so the frames behind it are handled in a further turn.
+        // The flush may have sent a large message to the last of its queues. If so, handle the frames that waited
+        // behind the message in a further turn.
         if !self.resumable.is_empty() && self.client.session.work < TURN_STEPS_MAX {
             return self.end_turn(sender);
         }

@@ -144,12 +144,13 @@ struct Ended {
     certain: u64,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
-    /// The latest incarnation that was marked alive, and the session number below which its sessions have ended.
+    /// The latest incarnation that was marked alive, and a session number: that incarnation's sessions with lower
+    /// numbers have ended.
     returned: (u64, u64),
 }
 
-/// A recovery epoch and a term. The leader with the greater pair is the current one. The term alone is not enough,
-/// because replicas that a forced recovery abandoned may have higher terms.
+/// A leader's (recovery epoch, term). Of two leaders, the one with the greater tuple is the current one. The term alone
+/// is not enough, because replicas that a forced recovery abandoned may have higher terms.
 pub type LeaderEpoch = (u64, u64);
 
 #[derive(Default)]
@@ -384,7 +385,7 @@ impl Directory {
         }
     }
 
-    /// Removes the group's entry if it has no watchers and no local actor.
+    /// Removes the directory's record of the group if no session watches the group and it has no local actor.
     fn forget(&self, group: GroupId) {
         if let Entry::Occupied(entry) = self.groups().entry(group)
             && entry.get().watchers.is_empty()

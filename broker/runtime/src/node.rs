@@ -136,7 +136,7 @@ impl NodeInbox {
         }
     }
 
-    /// Records that the clock of `node` is `off_ms` ahead. Queues only hear of it if the set of skewed nodes changes.
+    /// Records that the clock of `node` is `off_ms` ahead. Queues are only notified if the set of skewed nodes changes.
     fn compare_clocks(&self, node: NodeId, off_ms: i64) {
         let was_skewed = |node| self.directory.is_skewed(node);
         let skewed = clock::compare(self.directory.node(), node, off_ms, was_skewed);

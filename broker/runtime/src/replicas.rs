@@ -56,8 +56,8 @@ pub enum State {
         /// What to do once the data is deleted.
         next: Next,
     },
-    /// The queue was deleted, and its actor deletes the data. This state is only kept until this incarnation has joined
-    /// its cluster, because the store is searched for leftovers then.
+    /// The queue was deleted, and its actor deletes the data. When this incarnation joins its cluster, it deletes
+    /// leftover data from the store; this state makes it skip the group. After that, the state is not used.
     Deleting,
 }
 
@@ -72,7 +72,7 @@ pub enum Next {
     Delete,
 }
 
-/// What the store holds of a group whose replica is still a member.
+/// The epochs that this node has stored for a replica that was not retired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
     /// The latest placement epoch that the replica knew.
@@ -121,8 +121,8 @@ pub enum Effect {
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
-    /// A forced recovery abandoned this node's replica. Tell the other replicas, because only this one may have known
-    /// that some sessions ended.
+    /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that their leader checks
+    /// its sessions again: the abandoned replica may have been the only one to learn that some of them ended.
     AnnounceAbandoned(Arc<Queue>),
 }
 

@@ -73,7 +73,7 @@ pub fn is_blank(data_dir: &Path) -> bool {
 
 /// Records that the node is a member of a cluster, by removing the marker file that a reset leaves.
 pub fn mark_joined(data_dir: &Path) {
-    // Usually there is no such file. If it stays, it has no effect, because the node has data.
+    // Errors are ignored: usually there is no marker file, and a leftover one has no effect on a node that has data.
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
@@ -89,7 +89,8 @@ pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
 /// Called after the cluster has removed this node: restarts the process with the node stopped and its data deleted.
 /// Returns only if the restart fails.
 pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
-    // The files are still open here, so the restarted process deletes them.
+    // This process still has the data files open, so it only writes the reset marker. The restarted process deletes
+    // them.
     match mark(data_dir) {
         Ok(()) => Stage::Stopped { failed: None }.enter().into(),
         Err(error) => error,

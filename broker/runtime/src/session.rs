@@ -414,7 +414,7 @@ impl Session {
         }
     }
 
-    /// Sends a queue a command that it answers. The channel gets the answer.
+    /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
     pub fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
         let now_ms = self.now_ms;
         self.queues.client(group).ask(channel, asked, command, now_ms);

@@ -75,7 +75,8 @@ impl Stage {
     pub(crate) fn start_again(free: u64) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {
-            // Without the variable, the new process knows that no operator's command waits for its result.
+            // Without the stage's environment variable, the new process knows that no operator's command waits for its
+            // result.
             process.env_remove(VARIABLE);
         }
         process.env(DISK_FREE, free.to_string()).exec()

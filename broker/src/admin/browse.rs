@@ -25,7 +25,7 @@ use super::{Failure, Inner, Rows, json};
 
 /// After this time a scan returns its results so far. The requesting node does not wait much longer.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The memory limit for the bodies, properties and origins in one answer, in bytes.
+/// The memory limit for the message bodies, properties and dead-letter origins in a scan's result, in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 20;
 const COUNT_MAX: u64 = 500;
 /// The maximum number of search terms. Each takes a pass over every message.
@@ -39,7 +39,8 @@ const KEYS_MAX: usize = 3;
 pub(super) enum Projection {
     /// One page ([`BrowsedRow`]) of up to `count` messages, with bodies truncated to `body_max` bytes.
     Messages { count: u64, body_max: u64 },
-    /// The dead letters, counted by origin, in one [`DeadLettersRow`].
+    /// The dead letters, counted by origin (the queue, exchange and reason of their first dead-lettering), in one
+    /// [`DeadLettersRow`].
     Origins,
 }
 

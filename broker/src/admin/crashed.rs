@@ -46,7 +46,8 @@ impl Inner {
         }
     }
 
-    /// Replicas must stay equal, so an entry can only be skipped if none of them has applied it.
+    /// Fails if a replica of the queue may have applied the log entry `entry`. Replicas must stay equal, so an entry
+    /// can only be skipped if none of them has applied it.
     async fn check_not_applied(&self, queue: &Queue, entry: u64) -> Result<(), Failure> {
         let group = queue.group;
         let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();

@@ -65,7 +65,8 @@ pub(super) struct Staged {
     change: Change,
     /// The entry's label, for error messages.
     entry: String,
-    /// Whether a refusal is tolerated, because the same change may have been made concurrently.
+    /// Whether the import continues if the metadata refuse this change, because the same change may have been made
+    /// concurrently.
     may_exist: bool,
 }
 
@@ -181,8 +182,8 @@ impl Staged {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {
-            // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether that one was
-            // harmless.
+            // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
+            // refusal was harmless.
             Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
                 Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
             }

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const KEPT_MAX: usize = 500;
 /// Equal events that different nodes record within this time count as one.
 const DUPLICATE_WINDOW_MS: u64 = 15_000;
-/// A queue counts as new for this many polls.
+/// A queue counts as new for this many polls of the cluster's state. Its leader election is not reported meanwhile.
 const NEW_QUEUE_POLLS: usize = 10;
 /// Maximum number of queues that an event lists by name. Beyond that, it gives their count.
 const NAMED_MAX: usize = 3;
@@ -96,7 +96,7 @@ fn declared(catalog: &Catalog) -> Declared {
     seen
 }
 
-/// The kind and text of an event for each difference between the two views.
+/// The kind and text of an event for each difference between `before` and `now`.
 fn differences(before: &Observation, now: &Observation) -> Vec<(&'static str, String)> {
     let mut events = Vec::new();
     let mut changed = |old: &BTreeSet<String>, new: &BTreeSet<String>, came: Text, went: Text| {

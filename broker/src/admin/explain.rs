@@ -374,7 +374,8 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
                 said.push((source, policy.set.name.clone(), value.clone()));
             }
         }
-        // Any string matches the effective `max-age`, because the same age can be written in different units.
+        // Find the source (argument or policy) of the effective value. For `max-age` any string matches, because the
+        // same age can be written in different units.
         let is_it = |said: &Value| *said == value || (*name == "max-age" && said.is_string());
         let winner = said.iter().position(|(_, _, said)| is_it(said));
         let (source, policy, _) =

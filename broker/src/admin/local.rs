@@ -45,11 +45,11 @@ pub(super) enum Question {
     Trace { vhost: String, on: bool },
     /// Asks for the cluster events that the node has recorded, as [`EventRow`](super::protocol::EventRow)s.
     Events,
-    /// Asks for the progress of the replays that the node knows, as [`ReplayRow`]s.
+    /// Asks for the progress of the dead-letter replays that the node knows of, as [`ReplayRow`]s.
     Replays,
-    /// Tells the node to stop the replay with this id. The answer has no rows.
+    /// Tells the node to stop the dead-letter replay with this id. The answer has no rows.
     StopReplay { id: u32 },
-    /// Tells the node to keep a copy of a replay's progress. The answer has no rows.
+    /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
     /// Asks for the node's record of a console sign-in, after merging `copy` into it. The answer has one row with the
     /// [`SignIn`], if the node has it.
@@ -122,7 +122,7 @@ pub(crate) struct Replica {
 #[serde(default)]
 pub(crate) struct Crash {
     pub(crate) reason: String,
-    /// The log entry on which it crashed, if there was one.
+    /// The index of the log entry on which the replica crashed, if there was one.
     pub(crate) entry: Option<u64>,
 }
 
@@ -387,7 +387,7 @@ impl Inner {
             ssl_protocol: of_tls(|tls| tls.protocol),
             ssl_key_exchange: of_tls(|tls| tls.key_exchange),
             ssl_cipher: of_tls(|tls| tls.cipher),
-            // All supported cipher suites are AEAD.
+            // All supported cipher suites are AEAD, so none has a separate MAC hash to report.
             ssl_hash: of_tls(|_| "aead"),
             peer_cert_subject: of_peer(|peer| &peer.subject),
             peer_cert_issuer: of_peer(|peer| &peer.issuer),

@@ -10,9 +10,9 @@ use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, SessionId};
 use warren_runtime::directory::{Directory, Leader, SessionEvent};
 
-/// The interval at which the command is resent.
+/// The interval at which the operator's command is resent to the queue until a reply arrives.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for the reply.
+/// How long to wait for the queue's reply to the operator's command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a command to the queue's leader on any node. Returns `None` on timeout, or if the queue is deleted meanwhile.
@@ -52,7 +52,7 @@ struct Question {
 impl Question {
     fn send(&self) {
         if let Some((_, batch, leader)) = &self.asked {
-            // If sending fails, the timer retries it.
+            // Ignore a failed send: the command is resent every `RESEND_INTERVAL`.
             let _ = self.directory.send(self.group, leader, batch.clone());
         }
     }

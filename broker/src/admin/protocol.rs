@@ -113,7 +113,7 @@ pub enum Request {
     ListCertificates,
     ListFeatureFlags,
     EnableFeatureFlag {
-        /// A flag's name, or `all`.
+        /// A feature flag's name, or `all`.
         name: String,
     },
     QuorumStatus {
@@ -433,7 +433,8 @@ pub struct MemberRow {
 #[serde(default)]
 pub struct JoinedRow {
     pub cluster_id: String,
-    /// The epoch of the command that added the node; `u64::MAX` if the node was part of the cluster before.
+    /// The placement epoch that added the node to the metadata group; `u64::MAX` if the node was part of the cluster
+    /// before.
     pub placement_epoch: u64,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
@@ -471,7 +472,7 @@ impl QueueKind {
     }
 }
 
-/// One kind of row. Its fields' names are the columns that can be asked for, in the order of the fields.
+/// A row type of a listing. Its field names, in declaration order, are the columns that an operator can ask for.
 pub trait Row: Default + Serialize + DeserializeOwned {
     fn columns() -> Vec<String> {
         match serde_json::to_value(Self::default()) {
@@ -575,7 +576,7 @@ pub struct VhostRow {
     pub metadata: VhostMetadata,
 }
 
-/// RabbitMQ's column `metadata`; the same values are columns of their own.
+/// The `metadata` column of RabbitMQ's vhost listing. Each of its fields is also a separate column of the listing.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VhostMetadata {
@@ -733,7 +734,7 @@ pub struct ClusterStatusRow {
     pub alarms: Vec<String>,
     /// The cluster's tags, as an object of strings. As in rabbitmqctl, an empty list if there are no tags.
     pub cluster_tags: Value,
-    /// The members that the answering node cannot reach, keyed by its own name.
+    /// Maps the answering node's name to the members that it cannot reach; empty if it reaches all members.
     pub partitions: BTreeMap<String, Vec<String>>,
     pub maintenance_status: BTreeMap<String, String>,
     pub listeners: BTreeMap<String, Vec<Listener>>,
@@ -747,7 +748,7 @@ pub struct ClusterStatusRow {
 pub struct Version {
     pub product_name: String,
     pub product_version: String,
-    /// `RabbitMQ`, which scripts look for.
+    /// Always `RabbitMQ`, because scripts look for that name.
     pub rabbitmq_name: String,
     pub rabbitmq_version: String,
 }
@@ -836,7 +837,8 @@ impl From<&Table> for Arguments {
     }
 }
 
-/// RabbitMQ's name for the type, and the value in JSON. Bytes that are not text show as U+FFFD.
+/// Returns RabbitMQ's name for an AMQP field's type, and the field's value as JSON. Bytes that are not text show as
+/// U+FFFD.
 fn typed(field: &Field) -> (&'static str, Value) {
     match field {
         Field::Bool(value) => ("bool", json!(value)),

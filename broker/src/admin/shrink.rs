@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn an_intact_survivor_may_recover() {
         assert_eq!(check(1, &[1, 2, 3], &[1, 4], &[replica(1, 9, 7)]), Ok(()));
-        // Two of five survive, and this one has every entry that the other knows to be committed.
+        // Two of five replicas survive, and node 1 has every entry that node 2 knows to be committed.
         let both = [replica(1, 9, 7), replica(2, 12, 9)];
         assert_eq!(check(1, &[1, 2, 3, 4, 5], &[1, 2], &both), Ok(()));
     }

@@ -162,8 +162,8 @@ pub(super) fn revocations<'a>(changes: impl IntoIterator<Item = &'a Change>) -> 
 }
 
 impl Inner {
-    /// Ends sign-ins on all reachable nodes. Callers run it alongside the change, not after it: a change can commit
-    /// although its request has timed out or was cancelled.
+    /// Ends these users' sign-ins on all reachable nodes. Callers run this concurrently with the password change or
+    /// user deletion, not after it: such a change can commit although its request has timed out or was cancelled.
     pub(super) async fn revoke_sign_ins(&self, users: Revocations) {
         if !users.is_empty() {
             Box::pin(self.ask_all(Question::RevokeSignIns { users })).await;
@@ -194,7 +194,7 @@ impl Admin {
     pub(crate) async fn valid_sign_in(&self, id: &str) -> Option<SignIn> {
         let (sign_ins, now) = (&self.inner.sign_ins, clock::wall_ms());
         match sign_ins.get(id, now) {
-            // Known tokens are not throttled, so an ended one must not cause a query of all nodes.
+            // Requests with a known token are not throttled, so an ended sign-in must not cause a query of all nodes.
             Some(entry) if entry.sign_in.has_ended => {}
             Some(entry) if now.abs_diff(entry.synced_at) < SYNC_INTERVAL_MS => {}
             Some(entry) => self.sync_sign_in(id, Some(entry.sign_in)).await,

@@ -77,7 +77,7 @@ pub(super) struct Shared {
 pub(super) enum Joining {
     /// This incarnation is marked as alive in the metadata.
     Member(Member),
-    /// The node stops before it has become a member. Holds the process's next stage, if any.
+    /// The node stops before it has become a member. Holds the [`Stage`] in which the process restarts, if it does.
     Stops(Option<Stage>),
 }
 
@@ -86,7 +86,7 @@ struct InitialPeers {
     /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
-    /// The epoch of the command that added this node to the cluster: see [`Environment`].
+    /// The placement epoch that added this node to the metadata group: see [`Environment`].
     placement_epoch: u64,
     /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was none.
     recovery_epoch: u64,
@@ -147,7 +147,7 @@ impl Node {
         let own = config.cluster.advertised_address(&name).to_string();
         let others = InitialPeers::of(config, &data);
         let versions = match config.cluster.version_max {
-            // Tests of rolling upgrades let this build stand in for the next one.
+            // For tests of rolling upgrades, this build claims to support the next entry version too.
             0 if std::env::var_os("WARREN_TEST_NEXT_VERSION").is_some() => Versions::new(version::NEXT),
             0 => Versions::default(),
             most => Versions::new(most),

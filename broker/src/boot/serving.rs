@@ -40,7 +40,8 @@ impl Member {
         Self { shared }
     }
 
-    /// Serves clients until a signal or an operator stops the node. Returns the next stage of the process.
+    /// Serves clients until a signal or an operator stops the node. Returns the [`Stage`] in which the process
+    /// restarts, if it does.
     pub(super) async fn serve(
         mut self,
         config: &Config,

@@ -24,8 +24,8 @@ use crate::stopped::StoppedNode;
 /// The maximum number of operators' calls that may be queued while another one is handled.
 const CALLS_MAX: usize = 16;
 
-/// Answers calls until an operator starts or resets the node, and returns the process's next stage. Returns `None` if
-/// the process should end.
+/// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which the process
+/// restarts. Returns `None` if the process should end.
 pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = config.cluster.tls_files();
     let tls = tls.map(|files| Credentials::read(files, ClientAuth::Verified));

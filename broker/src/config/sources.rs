@@ -255,7 +255,7 @@ pub(super) struct Flags {
     pub(super) settings: Vec<Setting>,
 }
 
-/// The flags among `args`, which do not begin with the program's name.
+/// Parses the command-line flags. `args` excludes the program's name.
 pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, Error> {
     let mut matches = command()
         .try_get_matches_from(args)

@@ -122,7 +122,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
             };
             let text = format!("RabbitMQ on node {node} is {state}");
             match check {
-                // `is_running` only reports the state.
+                // Unlike `check_running`, the command `is_running` succeeds even if the node is not running.
                 Diagnostic::IsRunning => CheckResult {
                     json: json!({"result": row.is_running, "message": text}),
                     ..good(text)

@@ -50,7 +50,7 @@ pub(super) enum Expression {
     ClusterStatus,
     /// The node's memory usage, as a property list.
     Memory,
-    /// A setting of RabbitMQ.
+    /// The value of the named setting of the `rabbit` application.
     Setting(String),
 }
 

@@ -74,7 +74,7 @@ impl Style {
         }
         let headings = self.headings.then_some(columns.names.as_slice());
         match formatter {
-            // As in rabbitmqctl, this format has a header even with `-s`.
+            // As in rabbitmqctl, `pretty_table` has a header even with `-s`.
             Formatter::PrettyTable => framed(Some(&columns.names), &lines),
             Formatter::Csv => joined(headings, &lines, ",", |text| {
                 format!("\"{}\"", text.replace('"', "\"\""))

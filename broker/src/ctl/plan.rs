@@ -58,7 +58,7 @@ pub(super) enum Show {
     Tracking(Columns),
     /// A message's properties, one per row.
     Message,
-    /// A hint for interactive use, or nothing.
+    /// The output of a command without a result: a hint for interactive use, or an empty string.
     Done(String),
     /// The command's result, printed even with `-q`. `{node}` stands for the node's name.
     Result(String),
@@ -93,10 +93,10 @@ pub(super) enum Show {
     /// Fails if a certificate expires within `seconds`.
     Certificates {
         seconds: i64,
-        /// The period as given on the command line.
+        /// The period in which no certificate may expire, as the operator wrote it on the command line.
         within: String,
     },
-    /// A hash of the cluster's secret, without a call.
+    /// Prints a hash of the cluster's secret, without calling a node.
     SecretHash,
     /// The output of a command that ends the node's process.
     Ended {
@@ -120,7 +120,7 @@ pub(super) enum Show {
 #[derive(Debug)]
 pub(super) struct Columns {
     pub(super) names: Vec<String>,
-    /// Shown with a frame unless another formatter is asked for.
+    /// Whether the table is drawn with a frame if the command line names no formatter.
     pub(super) framed: bool,
 }
 
@@ -293,7 +293,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             plan
         }
         Command::ListBindings { columns } => {
-            // No space before the dots, as in rabbitmqctl.
+            // As in rabbitmqctl, this banner has no space before its `...`.
             let banner = format!("Listing bindings for vhost {vhost}...");
             Plan::rows::<BindingRow>(Request::ListBindings { vhost }, columns, &[])?.with_banner(banner)
         }

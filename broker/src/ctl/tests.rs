@@ -434,7 +434,7 @@ fn definitions_come_from_a_file_and_go_to_one() {
         (export.output_file(), export.wants_document()),
         (Some("out.json"), None)
     );
-    // The chunks are joined, and nothing else goes to standard output.
+    // The tool concatenates the pieces of the exported document, and prints nothing else to standard output.
     check(&["export_definitions"], &json!(["{\"a\":", "1}"]), "{\"a\":1}\n");
 }
 

@@ -30,7 +30,7 @@ const FREE_FAILURES: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(60);
 /// The interval between password checks for a throttled address.
 const THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
-/// How many requests from one address may wait for a check. Further ones are refused.
+/// How many requests from one throttled address may wait for a password check. Further ones are refused.
 const WAITING_MAX: u32 = 16;
 /// How long credentials are exempt from throttling after a successful login.
 const EXEMPTION_TTL: Duration = Duration::from_secs(600);
@@ -57,7 +57,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    /// The text for the OpenAPI description.
+    /// Describes this access level for the OpenAPI document.
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::Anybody => "No credentials needed.",

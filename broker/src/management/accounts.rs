@@ -48,7 +48,8 @@ pub(super) async fn user(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&row(&*known(&api.admin.catalog(), &call)?)))
 }
 
-/// The password hash for the request body. `None` clears the user's password.
+/// The password hash that the request body sets, through `password` or `password_hash`. `None` clears the user's
+/// password.
 async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Answer> {
     match (fields.get("password"), fields.get("password_hash")) {
         (Some(_), Some(_)) => Err(Answer::bad_request("both_password_and_password_hash_are_provided")),

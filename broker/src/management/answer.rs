@@ -19,7 +19,7 @@ pub(super) struct Answer {
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
-    /// The permit of an expensive response, held until the response is written.
+    /// The semaphore permit that limits concurrent expensive responses. It is held until this response is written.
     pub(super) permit: Option<Rc<Permit>>,
 }
 

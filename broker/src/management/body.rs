@@ -27,7 +27,7 @@ use super::permits::Permit;
 pub(super) const CHUNK_LEN: usize = 64 << 10;
 /// The minimum body size for compression, in bytes.
 const COMPRESSED_MIN: usize = 1 << 10;
-/// How long a client may take to read a response that holds a permit.
+/// How long a client may take to read an expensive response, which holds a [`Permit`] that other requests may need.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken (back-pressure).
@@ -111,7 +111,7 @@ pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet
 /// Runs a handler to completion and returns its document in gzip format. Yields to other requests between chunks.
 pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &ChunkSink) -> Result<Bytes, Answer> {
     let mut handler = pin!(handler);
-    // Created with the first chunk, so that a waiting request holds no encoder memory.
+    // The gzip encoder is created only for the first chunk, so that a waiting request holds no encoder memory.
     let mut gzip = None;
     loop {
         let next = poll_fn(|context| match handler.as_mut().poll(context) {
@@ -164,7 +164,7 @@ pub(super) struct Body {
     /// The encoder for `first` and `rest`; `None` if they are sent unchanged.
     gzip: Option<GzEncoder<Vec<u8>>>,
     is_compressed: bool,
-    /// The permit of an expensive response, and the deadline for reading the response.
+    /// The semaphore permit that limits concurrent expensive responses, and the deadline for reading this response.
     permit: Option<(Rc<Permit>, Instant)>,
 }
 

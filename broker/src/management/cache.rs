@@ -17,8 +17,8 @@ use super::body::{self, ChunkSink};
 
 /// Responses about at most this many queues are cheap, and are not cached.
 pub(super) const UNCACHED_QUEUES_MAX: usize = 500;
-/// How long a response is cached. Less than the sample interval, so that a monitor that polls once per interval never
-/// gets the same response twice.
+/// How long a response is cached. Less than the interval at which statistics are sampled, so that a monitor that polls
+/// once per interval never gets the same response twice.
 const LIFETIME: Duration = Duration::from_millis(4_750);
 const ENTRIES_MAX: usize = 16;
 

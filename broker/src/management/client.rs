@@ -50,7 +50,7 @@ pub(super) struct Received {
     pub(super) redelivered: bool,
     pub(super) exchange: String,
     pub(super) routing_key: String,
-    /// Ready messages that are left.
+    /// The number of ready messages left in the queue.
     pub(super) message_count: u64,
     pub(super) properties: Properties,
     pub(super) body: Bytes,
@@ -178,7 +178,7 @@ impl Client {
         self.wait(|state| state.is_over().then_some(())).await
     }
 
-    /// Changes the state, unless the session has failed.
+    /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
         self.handle.wake_task.notify_one();
         self.handle.with(|state| {
@@ -192,7 +192,8 @@ impl Client {
         found.ok_or_else(|| unavailable("the cluster does not answer in time"))
     }
 
-    /// Calls `poll` now and after each turn of the task, until it returns something or the session fails.
+    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the session fails. Returns
+    /// `None` on timeout.
     async fn wait_within<T>(
         &self,
         within: Duration,

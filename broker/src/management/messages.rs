@@ -193,10 +193,11 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     fetched.write(&call.outlet).await
 }
 
-/// The messages of one get, until the client has read them. They count as unread output of the node.
+/// The messages that one HTTP request has fetched. Until the client has read them, their memory counts towards the
+/// node's unread output.
 struct Fetched {
     messages: Vec<Shown>,
-    /// What counts towards [`BYTES_MAX`].
+    /// The total size of the messages in bytes, which is checked against [`BYTES_MAX`].
     len: usize,
     unread: HeldMemory,
 }
@@ -205,7 +206,7 @@ struct Fetched {
 struct Shown {
     /// The start of the message's JSON object: the fields before `payload`.
     head: String,
-    /// Not escaped yet, because escaping can make it six times as long.
+    /// The message body. It is not JSON-escaped yet, because escaping can make it six times as long.
     payload: String,
     encoding: &'static str,
 }

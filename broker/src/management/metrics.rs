@@ -51,7 +51,7 @@ const LINK_IS_UP: u64 = 3;
 const PARAMETERS_MAX: usize = 1_000;
 /// The maximum length of the regular expression in the parameter `queue`, in bytes.
 const FILTER_LEN_MAX: usize = 1_024;
-/// The memory limit for that expression once it is compiled, and for the cache of its matcher.
+/// The memory limit for the compiled regular expression of the parameter `queue`, and for the cache of its matcher.
 const FILTER_BYTES_MAX: usize = 256 << 10;
 
 /// The endpoint and the parameters of a scrape.
@@ -155,7 +155,8 @@ fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
     if enables_unicode(text) {
         return Err(Answer::bad_request("queue may not have the flag u"));
     }
-    // A set has no capture groups. A `Regex` would need memory for each group in each state while it matches.
+    // Use a `RegexSet`, which has no capture groups. A `Regex` would need memory for each group in each state while it
+    // matches.
     RegexSetBuilder::new([text])
         .unicode(false)
         .size_limit(FILTER_BYTES_MAX)
@@ -415,7 +416,8 @@ impl Scrape {
         self.put(RAFT, metadata.chain(each), None).await
     }
 
-    /// Writes a series for each queue whose head message has a timestamp. A 0 for the others would fire alerts on age.
+    /// Writes a series for each queue whose head message has a timestamp. Reporting 0 for the other queues would fire
+    /// alerts on message age.
     async fn head_timestamps(&mut self, queues: &[Queue]) {
         if !self.wanted.per_object || !self.wanted.has("queue_metrics") {
             return;

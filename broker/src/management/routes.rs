@@ -254,8 +254,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
 };
 
-/// A path with more segments matches no route, even if each of its names is a decoded `%2F`. This bounds the recursion
-/// of [`find`], which runs before authentication.
+/// The maximum number of segments in a path. No route needs more, even if a proxy has decoded a `%2F` in place of each
+/// path parameter. The limit bounds the recursion of [`find`], which runs before authentication.
 const SEGMENTS_MAX: usize = 16;
 
 /// Path parameters: the name and value of each `{name}` placeholder.
@@ -396,7 +396,7 @@ mod tests {
             let route = ROUTES.iter().find(|route| route.path == path).expect("a route");
             assert_eq!(route.is_heavy, is_heavy, "{path}");
         }
-        // Permits are counted by user.
+        // Permits for heavy routes are counted per user, so every heavy route must require authentication.
         assert!(
             !ROUTES
                 .iter()

@@ -167,7 +167,7 @@ struct Caller {
     counted: RefCell<Counted>,
 }
 
-/// The limit that a connection counts against.
+/// Which of the two connection limits a connection counts against: unauthenticated or authenticated.
 enum Counted {
     /// The limit for unauthenticated connections, which can be evicted.
     Anonymous {
@@ -179,7 +179,7 @@ enum Counted {
 }
 
 impl Caller {
-    /// Protects the connection from eviction, if a permit is free.
+    /// Counts the connection as authenticated, which protects it from eviction, unless all `permits` are taken.
     fn has_authenticated(&self, permits: &Arc<Semaphore>) {
         let mut counted = self.counted.borrow_mut();
         if let Counted::Anonymous { .. } = *counted
@@ -196,7 +196,8 @@ struct Server {
     authenticated: Arc<Semaphore>,
     large_bodies: Permits<UserName>,
     heavy: Permits<UserName>,
-    /// Separate from `heavy`, so that unauthenticated clients cannot use up the permits of users.
+    /// Permits for per-object scrapes. Separate from `heavy`, so that unauthenticated clients cannot use up the permits
+    /// of users.
     scrapes: Permits<IpAddr>,
     /// Whether `/metrics` has a series for each queue, exchange, connection and channel instead of totals.
     metrics_per_object: bool,
@@ -395,7 +396,8 @@ impl Server {
                 permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
             }
         }
-        // Parse the query only after the wait: its parameters can take far more memory than its text.
+        // Parse the query only after waiting for the body and the permit: the parsed parameters can take far more
+        // memory than the query's text.
         call.query = uri.query().map(parameters).unwrap_or_default();
         let run = |call: Call| {
             let outlet = call.outlet.clone();

@@ -9,7 +9,8 @@ struct Rule {
     roots: &'static [&'static str],
     /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by spaces.
     names: &'static str,
-    /// The modules, with their submodules, that may use `names`. Each must use one, so that a rename fails the rule.
+    /// The modules, with their submodules, that may use `names`. Each must use at least one of the names, so that
+    /// renaming an identifier fails the test instead of disabling the rule.
     only_in: &'static [&'static str],
 }
 

@@ -16,7 +16,8 @@ use crate::{GroupId, NodeId};
 /// amplification from snapshots.
 const SNAPSHOT_SHARE: u64 = 8;
 
-/// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the normal threshold.
+/// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the amount that made the
+/// snapshot due.
 const HOLD_SHARE: u64 = 4;
 
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
@@ -72,8 +73,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Removes the compacted entries among the freed ones; a later snapshot removes the others. The last removal goes
-    /// into `writes`, and any before it into `out` as requests of their own.
+    /// Removes the freed entries that lie in the compacted part of the log; a later snapshot removes the other freed
+    /// entries. The last `Write::Remove` goes into `writes`, and any before it into `out` as separate requests.
     fn remove_freed(&mut self, writes: &mut Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
         let group = self.group;
         let state = &mut self.raw.mut_store().state;
@@ -115,7 +116,7 @@ impl<M: Machine> GroupCore<M> {
                 sync: false,
                 number: None,
             });
-            // Stay active, so that the next heartbeat makes the leader retry the transfer.
+            // Stay active, so that the next heartbeat makes the leader try again to send the snapshot.
             self.active_ticks = ACTIVE_TICKS;
         }
     }

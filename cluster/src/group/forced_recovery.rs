@@ -33,7 +33,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().state.recovery_epoch
     }
 
-    /// Whether to accept a message with that recovery epoch.
+    /// Whether to accept a Raft message whose sender has the given `recovery_epoch`.
     pub(super) fn accepts_recovery_epoch(&mut self, from: NodeId, recovery_epoch: u64) -> bool {
         let own = self.recovery_epoch();
         let passes = recovery_epoch == own || (recovery_epoch > own && self.await_existing_group(recovery_epoch));

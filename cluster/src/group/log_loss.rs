@@ -67,10 +67,10 @@ pub(super) struct LogLoss {
     report_due: bool,
     /// In the log-loss state: the last leader or candidate that assumed this replica still had its log.
     contacted_by: Option<NodeId>,
-    /// A single peer that must get a log report: a partner with log loss, which may not know that they are a pair, or a
-    /// leader that overestimates this replica's log.
+    /// A single peer that must get a log report: either the only other voter, which has lost its log and may not know
+    /// that the group has just two voters, or a leader that overestimates this replica's log.
     report_to: Option<NodeId>,
-    /// In the log-loss state: the other voter of a pair, which has reported that its log is intact.
+    /// In the log-loss state, in a group of two voters: the other voter, once it has reported that its log is intact.
     intact_partner: Option<NodeId>,
     /// While waiting for an existing group: the voters that this replica would have bootstrapped with. They may not
     /// know that the group exists.
@@ -124,7 +124,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether the only other voter is intact. It then has all committed entries, and is part of every quorum.
+    /// Whether the only other voter has reported an intact log. That voter then has all committed entries, and is part
+    /// of every quorum.
     fn votes_with_partner(&self) -> bool {
         self.members.len() == 2
             && self
@@ -141,7 +142,7 @@ impl<M: Machine> GroupCore<M> {
             && self.members.len() == 2
             && self.members.contains(&self.node)
             && self.applied >= state.commit
-            // An unapplied change may promote a learner, and the partner may have committed it already.
+            // An unapplied change may promote a learner, and the other voter may have committed that change already.
             && (self.learners.is_empty() || !self.has_unapplied_conf_change())
     }
 
@@ -182,13 +183,14 @@ impl<M: Machine> GroupCore<M> {
         (log.last_term(), log.last_index()) < (state.promised_term, state.promised_index)
     }
 
-    /// Called while there is no known leader. Sends a log report to all peers if the log lacks promised entries: an
-    /// idle leader that mistakes this replica for its predecessor would never contact it.
+    /// Called while there is no known leader. Sends a log report to all peers if the log lacks entries that an earlier
+    /// replica on this node had acknowledged: an idle leader that mistakes this replica for the earlier one would never
+    /// contact it.
     pub(super) fn report_missing_entries(&mut self) {
         self.log_loss.report_due |= !self.may_have_lost_log() && self.lacks_promised_entries();
     }
 
-    /// Schedules a log report to that peer, whether or not this replica has lost its log.
+    /// Schedules a log report to `leader`, whether or not this replica has lost its log.
     pub(super) fn report_log_to(&mut self, leader: NodeId) {
         self.log_loss.report_to = Some(leader);
     }
@@ -206,9 +208,10 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Lets the intact partner of a pair get this replica's vote even with a shorter log. The partner has all committed
-    /// entries; any extra ones here are entries that it sent as leader but did not persist. This does not apply during
-    /// a membership change, because a new voter may have committed them together with this replica.
+    /// In a group of two voters, lets the other voter (the partner) get this replica's vote even with a shorter log, if
+    /// that log is intact. The partner has all committed entries; any extra ones here are entries that it sent as
+    /// leader but did not persist. This does not apply during a membership change, because a new voter may have
+    /// committed them together with this replica.
     pub(super) fn defer_to_partner(&self, message: &mut Message) {
         let log = &self.raw.raft.raft_log;
         let own = (log.last_term(), log.last_index());
@@ -250,8 +253,8 @@ impl<M: Machine> GroupCore<M> {
         let mut pair = [report.from, self.node];
         pair.sort_unstable();
         let lags_behind = self.may_have_lost_log() && self.raw.raft.raft_log.last_index() <= report.applied;
-        // Trust the peer's report that the two are the only voters: this replica only knows the initial members, or
-        // those of a snapshot, and the group may have shrunk since.
+        // Trust the peer's report that it and this replica are the only voters: this replica only knows the initial
+        // members, or those of a snapshot, and the group may have shrunk since.
         if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
             self.set_members(&ConfState {
                 voters: pair.to_vec(),
@@ -297,7 +300,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Handles a report from a replica without log loss. If its log is shorter than it had acknowledged, it was removed
-    /// and recreated before the group noticed. It has inherited its predecessor's promises, and needs the whole log.
+    /// and recreated before the group noticed. It has inherited the tombstone of its predecessor, and needs the whole
+    /// log.
     fn handle_intact_report(&mut self, report: &LogReport) {
         let raft = &self.raw.raft;
         let matched = raft.prs().get(report.from).map_or(0, |progress| progress.matched);
@@ -404,8 +408,8 @@ impl<M: Machine> GroupCore<M> {
         self.log_loss.initial_voters.clear();
     }
 
-    /// Whether that member has reported log loss in this term, and its commit index has not reached its readmission
-    /// entry yet.
+    /// Whether `member` has reported log loss in this term, and its commit index has not reached its readmission entry
+    /// yet.
     pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
         let readmission = self
@@ -426,7 +430,8 @@ impl<M: Machine> GroupCore<M> {
         if let Some(known) = known.filter(|known| report.applied < known.index) {
             let progress = self.raw.raft.prs().get(report.from);
             if progress.is_some_and(|progress| progress.matched >= known.index) {
-                // In a pair, the peer already has the entry, but only an append can tell it the commit index.
+                // In a group of two voters, the peer already has its readmission entry, but only an append can tell it
+                // the commit index.
                 self.raw.raft.send_append(report.from);
             }
             return;
@@ -503,7 +508,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Leaves the log-loss state. This takes effect only once it is persisted, because peers rely on this replica's
-    /// promises even after a crash.
+    /// votes and acknowledgements even after a crash.
     pub(super) fn clear_log_loss(&mut self) {
         if self.log_loss.exit.is_none() {
             self.raw.mut_store().state.may_have_lost_log = false;

@@ -141,7 +141,7 @@ impl<M: Machine> GroupCore<M> {
         false
     }
 
-    /// Transfers leadership to that voter once it has the whole log. The transfer times out after a second. Does
+    /// Transfers leadership to the voter `to` once it has the whole log. The transfer times out after a second. Does
     /// nothing if this replica is not the leader, or `to` is not a voter.
     pub fn transfer_leadership(&mut self, to: NodeId) {
         if self.raw.raft.state == StateRole::Leader && to != self.node && self.members.contains(&to) {
@@ -150,7 +150,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether that replica is reachable, lags only slightly, and is not in the log-loss state.
+    /// Whether the replica on `member` is reachable, lags only slightly, and is not in the log-loss state.
     pub fn has_caught_up(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
@@ -161,7 +161,7 @@ impl<M: Machine> GroupCore<M> {
         member == self.node || (has_most && !self.unreachable.contains(&member) && !self.is_readmitting(member))
     }
 
-    /// Whether that node is known not to be reachable.
+    /// Whether `node` is known to be unreachable.
     pub fn is_down(&self, node: NodeId) -> bool {
         self.unreachable.contains(&node)
     }

@@ -113,7 +113,7 @@ impl<M: Machine> GroupCore<M> {
                     number: Some(number),
                 });
             } else if let Some((written, _)) = self.writes_in_flight.iter().rev().nth(1).copied() {
-                // This `Ready` has nothing to write, so it completes with the previous write.
+                // This `Ready` has nothing to write, so it counts as persisted once the previous write is.
                 self.writes_in_flight.pop_back();
                 self.retag(number, written);
             }

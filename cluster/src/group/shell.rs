@@ -365,7 +365,8 @@ fn parts(
         }
         (!part.is_empty()).then(|| Ok(SnapshotPart::Entries(part)))
     });
-    // Fail if the generation was dropped meanwhile, because its missing entries would be mistaken for freed ones.
+    // Fail if the snapshot's generation was dropped during the transfer, because its missing entries would be mistaken
+    // for freed ones.
     let end = std::iter::once_with(move || match end_store.state(group) {
         Ok(Some(state)) if state.generation == generation => None,
         Ok(_) => Some(Err("this replica has since installed a snapshot from a peer".into())),

@@ -203,7 +203,7 @@ impl Drop for Staging {
                 group: self.group,
                 generation: self.generation,
             }];
-            // The writer refuses only after it has stopped and reported why; then the whole node stops.
+            // Submitting fails only if the writer has stopped. It has then reported why, and the node is shutting down.
             let _ = self.writer.submit(Request {
                 writes,
                 sync: false,

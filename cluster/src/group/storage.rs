@@ -135,13 +135,13 @@ impl LogView {
         self.failed.take().map_or(Ok(()), Err)
     }
 
-    /// Drops the held payloads and cached range reads at the end of a poll.
+    /// At the end of a poll, drops the payloads that were kept for raft-rs's placeholders, and the cached range reads.
     pub(super) fn release_payloads(&mut self) {
         self.held_payloads.clear();
         self.recent_reads.get_mut().clear();
     }
 
-    /// Converts entries from raft-rs to log entries, replacing placeholders with the held payloads.
+    /// Converts entries from raft-rs to log entries, replacing each placeholder with its payload from `held_payloads`.
     pub(super) fn attach_payloads(&mut self, entries: Vec<Entry>) -> Vec<LogEntry> {
         let with_payload = |entry: Entry| {
             let entry_id = EntryId::of(&entry);

@@ -80,7 +80,7 @@ pub struct RocksStore {
 #[derive(Default)]
 struct Removals {
     has_single_deletes: bool,
-    /// The bounds of the range tombstones.
+    /// The key ranges that the batch's range tombstones cover.
     ranges: Vec<Range<Vec<u8>>>,
 }
 
@@ -152,7 +152,7 @@ impl RocksStore {
             reason: "its identity is corrupt".into(),
         };
         let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
-        // Every format version starts this record with the version number.
+        // Every format version starts the identity record with the version number.
         let version = record.try_get_u32_le().map_err(|_| damaged())?;
         if version < FORMAT_VERSION_MIN {
             return Err(Error::OlderFormat {

@@ -155,7 +155,7 @@ fn conflicting_tail(store: &dyn LogStore) {
     assert_eq!(store.entry(1, 1, 7), Ok(Some(entry(7, 8, 20))));
     write(store, &[remove(1, 1, 1..8)]);
     assert_eq!(indexes(store, 1, 1), [0; 0]);
-    // A bound that is too high is harmless.
+    // A `stored_last` that is too high is harmless.
     write(store, &[append(1, 8..10, 9, 300)]);
     assert_eq!(indexes(store, 1, 1), [8, 9]);
 }

@@ -8,8 +8,8 @@
 //! share for every group: see `writer/sharing.rs`. So the requests of one group are carried out and reported in the
 //! order of submission, but not those of different groups.
 //!
-//! While the store is congested, the writer holds back the groups that have much waiting and writes for the others. The
-//! store's own write stall would delay all groups alike.
+//! While the store is congested, the writer delays the groups that have many bytes queued, and keeps writing for the
+//! other groups. The store's own write stall would delay all groups alike.
 //!
 //! A failed write is fatal: the writer reports it once, does not retry, and refuses all further requests.
 
@@ -32,8 +32,8 @@ mod sharing;
 const SLOW: Duration = Duration::from_secs(1);
 /// How often the writer checks whether a congested store has recovered.
 const CONGESTION_POLL: Duration = Duration::from_millis(2);
-/// The longest time that requests are held back. A store that has failed in the background stays congested, and only
-/// reports its error to a write.
+/// The longest time that the writer delays requests for a congested store. A store that has failed in the background
+/// stays congested, and only reports its error to a write.
 const HOLD_BACK_MAX: Duration = Duration::from_secs(1);
 
 /// Writes of one group that are persisted atomically.
@@ -269,8 +269,8 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
 /// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
 /// empty.
 ///
-/// With `holds_back`, only takes the requests of groups that have little waiting. If there are none, waits briefly and
-/// leaves the batch empty.
+/// With `holds_back`, only takes the requests of groups that have few bytes queued. If there are none, waits briefly
+/// and leaves the batch empty.
 fn next_batch(shared: &Shared, gathering: &mut Gathering, holds_back: bool, batch: &mut Batch) -> bool {
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {

@@ -130,7 +130,8 @@ pub(super) async fn serve(
             return;
         }
     };
-    // Held until the tool has received the whole answer, because a stopping node waits for these permits.
+    // Hold the permit until the tool has received the whole answer, because a stopping node waits for these permits to
+    // let admin calls finish.
     let permit = Arc::clone(&shared.admin_calls).try_acquire_owned();
     let error = match &permit {
         Ok(_) => answer(&shared, call, &responses).await,

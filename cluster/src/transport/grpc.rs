@@ -34,8 +34,8 @@ use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
 /// The size limit for a gRPC message. It leaves room for a link's batch, a part of a snapshot or an operator's document.
 pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
-/// The HTTP/2 flow control window. It limits the bytes that have left the send queue, which nothing can overtake any
-/// more.
+/// The HTTP/2 flow control window. It limits the bytes in flight: once they have left the send queue, an express
+/// envelope can no longer overtake them.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
@@ -394,7 +394,7 @@ impl Shared {
         &self.handlers().1
     }
 
-    /// The link to that node, or `None` if it is not a peer.
+    /// The link to the given node, or `None` if that node is not a peer.
     pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.links.load().get(&node).cloned()
     }
@@ -484,7 +484,7 @@ impl Shared {
         }
     }
 
-    /// A new connection to that address.
+    /// Opens a new connection to the given address.
     pub(super) async fn connect(&self, address: &str) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
         let unreachable_after = Duration::from_millis(self.options.unreachable_after_ms.max(1));
         let endpoint = endpoint(address)

@@ -19,7 +19,8 @@ use crate::liveness::Event;
 
 /// A link that was open for at least this long reconnects without backoff when it breaks.
 const STEADY_MS: u64 = 500;
-/// A shorter payload is copied even if its batch is short too, because batches can share a receive buffer.
+/// A received payload below this length is always copied, even if it makes up most of its batch: several batches can
+/// share a receive buffer, and a slice would keep that whole buffer allocated.
 const SHARED_LEN_MIN: usize = 16 << 10;
 
 /// Keeps an outgoing stream open until the peer is removed.

@@ -40,7 +40,7 @@ pub enum Relation {
 }
 
 impl MembershipView {
-    /// Whether that node is a member of the cluster; `None` if this view cannot tell.
+    /// Whether the given node is a member of the cluster; `None` if this view cannot tell.
     pub fn lists(&self, node: NodeId) -> Option<bool> {
         let is_one = self.nodes.contains(&node);
         (!self.cluster_id.is_empty() && (is_one || self.is_up_to_date)).then_some(is_one)

@@ -90,7 +90,7 @@ struct State {
     bytes: usize,
     token: StreamToken,
     open: bool,
-    /// A send was refused since `writable` was last reported.
+    /// A send was refused as full, and no batch has reported since then that the queue is writable again.
     refusing: bool,
     counters: Counters,
 }

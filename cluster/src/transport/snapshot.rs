@@ -121,7 +121,7 @@ async fn transfer(
     loop {
         let before = moved.load(Ordering::Relaxed);
         tokio::select! {
-            // Poll the source first: if it failed, that is the cause of the peer's error.
+            // Poll the snapshot's source first: if reading the snapshot failed, that is the cause of the peer's error.
             biased;
             outcome = &mut source, if !fed => match outcome {
                 Ok(Ok(())) => fed = true,
@@ -253,7 +253,7 @@ async fn receive(
     let (steps_tx, steps_rx) = mpsc::channel(2);
     let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx));
     let passed = pass(requests, &steps_tx, stall).await;
-    // If `End` was not sent, this makes the thread drop the sink.
+    // Close the channel to the sink's thread. If `End` was not sent, that thread drops the sink unfinished.
     drop(steps_tx);
     let sunk = sink
         .await

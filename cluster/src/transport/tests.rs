@@ -378,9 +378,9 @@ fn unknown_peers_and_payloads_too_long_are_handed_back() {
 struct Process(Child);
 
 impl Process {
-    /// The environment variable with the two addresses. Only set in the child process.
+    /// The environment variable with the child's listen address and its peer's address. Only set in the child process.
     const ADDRESSES: &str = "WARREN_TEST_NODE";
-    /// The test whose first line is [`Process::run_if_child`].
+    /// The test that the child process runs. Its first line must call [`Process::run_if_child`].
     const ENTRY: &str = "transport::tests::a_killed_process_is_dead_without_having_been_silent";
 
     fn start(listen: SocketAddr, peer: SocketAddr) -> Self {

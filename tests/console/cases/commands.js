@@ -4,13 +4,13 @@ import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { until } from "../stage.js";
 
-/** Runs the line in a shell, as a user who has copied it would. */
+/** Runs the displayed warrenctl command in a shell, as a user who has copied it would. */
 async function runLine(scope) {
   const line = await scope.locator("code[aria-label=warrenctl]").textContent();
   await promisify(execFile)("sh", ["-c", `warrenctl() { "$WARREN_TEST_NODES" ctl "$@"; }; ${line}`]);
 }
 
-/** Opens a button's dialog, and runs its line instead of confirming. */
+/** Opens a button's dialog, and runs the warrenctl command that it shows instead of confirming. */
 async function runDialog(scope, button) {
   await scope.getByRole("button", { name: button }).click();
   const dialog = scope.page().getByRole("dialog");

@@ -6,9 +6,9 @@ import { limit, timingLimit, until } from "../stage.js";
 const QUEUES = 10_000;
 const CHANNELS = 48;
 const ROUNDS = 5;
-/** The time between a result and the next action. No user is quicker. */
+/** The pause between one interaction's result and the next interaction. No real user reacts faster. */
 const REACTION_MS = 100;
-/** The polling rounds over which the cost of open pages is measured. */
+/** The number of polls over which the nodes' CPU time for open pages is measured. */
 const POLLS = 3;
 
 const FIRST_ROW = "tbody td a";
@@ -98,7 +98,8 @@ async function measureFirstView(page, session) {
   // Sizes are keyed by URL, so that a repeated poll counts once.
   const sizes = new Map(await page.evaluate(() => performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0])));
   limit("first view, files", sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000, 100, "KB");
-  // This counts as a timing limit, because the data includes cluster events, and a busy machine produces more.
+  // This size limit is enforced only like a timing limit (with CONSOLE_STRICT=1), because the data includes cluster
+  // events, and a busy machine produces more of them.
   timingLimit("first view, files and data", sum([...sizes.values()]) / 1000, 100, "KB");
   timingLimit("first view", ms, 1000, "ms");
 }
@@ -126,7 +127,7 @@ async function measureMemory(stage, session) {
   const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
   const rendererKib = Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib));
   assert.ok(rendererKib > 0, "the renderer's memory could not be read");
-  // The renderer's memory use depends on when the browser returns freed memory.
+  // Enforced only with CONSOLE_STRICT=1, because the figure depends on when the browser returns freed memory.
   timingLimit("private memory of the renderer process", (rendererKib * 1024) / 1e6, 100, "MB");
 }
 
@@ -143,7 +144,10 @@ function readProc(path) {
 
 const cpuMs = (pid) => sum(readdirSync(`/proc/${pid}/task`).map((task) => Number(readProc(`${pid}/task/${task}/schedstat`).split(" ")[0]))) / 1e6;
 
-/** The CPU time of all nodes in ms per second while these pages poll, and the snapshots of the queue list that they were served. */
+/**
+ * Measures the CPU time of all nodes, in ms per second, while `pages` poll. Also tracks the distinct snapshots of the
+ * queue list that the pages receive.
+ */
 async function cost(pages, pids) {
   const isPoll = (response) => response.url().includes("api/warren/queues?");
   const snapshots = new Set();

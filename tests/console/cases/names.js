@@ -23,7 +23,7 @@ export default {
       channel.publish(name, HOSTILE[0], Buffer.from(HOSTILE[1]), { headers: { [HOSTILE[0]]: HOSTILE[1] }, type: HOSTILE[2] });
     }
     await channel.waitForConfirms();
-    // A small link in the row below the long name, whose clipped lines must not cover it.
+    // This queue is listed right below the one with the long name, whose clipped lines must not cover its small link.
     await channel.assertQueue("M", { durable: true });
     const [of, markup, long] = [vhost, HOSTILE[0], HOSTILE.at(-1)].map(encodeURIComponent);
     await stage.api("PUT", `users/${markup}`, { password: "x", tags: [HOSTILE[1]] });

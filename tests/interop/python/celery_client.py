@@ -14,7 +14,8 @@ from celery import chain, group
 from celery_tasks import add, app, fail, flaky, total
 from common import check, equal, give_up_after, name
 
-# Number of ETA tasks. Since kombu 5.7 a worker raises its prefetch limit for them only with RabbitMQ 3.
+# Number of ETA tasks. Since kombu 5.7 a worker raises its prefetch limit for ETA tasks only if the broker is RabbitMQ
+# 3, so there is just one then.
 LATE = 9 if kombu.VERSION[:2] < (5, 7) else 1
 
 give_up_after(100)

@@ -79,7 +79,8 @@ def main():
     check(" - 20" in row["peer_cert_validity"] and row["ssl_cipher"].startswith(("aes", "chacha")), row)
     connection.close()
 
-    # EXTERNAL fails with the node's own certificate, because no user has the name in it.
+    # These logins must fail. EXTERNAL fails even with the node's own certificate, because the name in that certificate
+    # is not a user.
     for kinds, credentials, errors in (
         (dict(client=None), external, (exceptions.AMQPConnectionError,)),
         (dict(client="node"), external, (exceptions.AMQPConnectionError,)),

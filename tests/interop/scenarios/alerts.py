@@ -45,7 +45,7 @@ if upstream.DIRECTORY:
     RULES = originals
 # This rule extrapolates from seconds to a day, so any disk write can fire it on a healthy cluster.
 PREDICTION = "LowDiskWatermarkPredicted"
-# Neither Warren nor RabbitMQ 4 has this alarm.
+# This rule never fires, because neither Warren nor RabbitMQ 4 has a file descriptor alarm.
 NEVER_FIRES = "RabbitmqFileDescriptorAlarm"
 # The paths that RabbitMQ's Kubernetes operator scrapes.
 JOBS = ("aggregated", "detailed")
@@ -73,7 +73,7 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
     until("the queue is scraped", lambda: query(address, "rabbitmq_detailed_queue_messages"))
     until("no rule fires on a healthy cluster", lambda: not firing())
 
-    # The original rule ignores churn below 100 connections.
+    # RabbitMQ's own HighConnectionChurn rule ignores churn below 100 connections.
     connections = [connect() for _ in range(100)]
     channel = connections[0].channel()
 

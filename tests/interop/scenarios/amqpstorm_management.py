@@ -14,7 +14,7 @@ at = urlsplit(url())
 nodes = os.environ["WARREN_TEST_AMQP"].split(",")
 node = nodes.index("%s:%d" % (at.hostname, at.port))
 http = os.environ["WARREN_TEST_HTTP"].split(",")[node]
-# Without these variables, the tests connect to a public server.
+# Without these variables, AMQPStorm's tests connect to a public server.
 os.environ.update(
     AMQP_HOST=at.hostname, AMQP_USERNAME=at.username, AMQP_PASSWORD=at.password, AMQP_URI=url(), AMQP_HTTP_URL="http://" + http,
 )
@@ -63,7 +63,8 @@ else:
     modules, count_min = ["management.test_" + name for name in HTTP] + ["test_" + name for name in AMQP], 112
 found = tests(unittest.defaultTestLoader.loadTestsFromNames(["amqpstorm.tests.functional." + name for name in modules]))
 if RELIABILITY:
-    # These subclasses repeat each test with another system call in the client.
+    # Skip the `Select` and `Poll` subclasses: they only repeat each test with another polling system call in the
+    # client.
     found = [test for test in found if not type(test).__name__.endswith(("Select", "Poll"))]
 chosen = [test for test in found if test.id().rpartition(".")[2] not in LEFT_OUT]
 for name, reason in LEFT_OUT.items():

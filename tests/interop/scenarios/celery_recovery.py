@@ -42,7 +42,7 @@ try:
     node_command("kill", 0)
     after = [slow.delay(number) for number in range(40, 60)]
     node_command("start", 0)
-    # Earlier results may be lost with the killed node, but their tasks are not.
+    # The results of tasks sent before the kill may be lost with the node, but those tasks must still run.
     equal([result.get(timeout=40) for result in after], list(range(40, 60)), "results after the node")
     until("the worker answers again", lambda: app.control.ping(destination=[node], timeout=1))
 

@@ -159,7 +159,7 @@ def bad_requests_are_refused(cluster):
     for query in ("lengths_age=x&lengths_incr=5", "msg_rates_age=60&msg_rates_incr=0"):
         equal(cluster.request("GET", "/overview?" + query)[0], 400, query)
     with socket.create_connection(("127.0.0.1", 15672), PATIENCE) as connection:
-        # Send exactly the header size limit: bytes that the server leaves unread would reset the connection.
+        # Send no more than the header size limit: if the server left bytes unread, closing would reset the connection.
         connection.sendall(b"GET /mq/ HTTP/1.1\r\nx: ".ljust(64 << 10, b"x"))
         equal(connection.makefile("rb").readline().split()[1], b"431", "the status for oversized headers")
 
@@ -265,7 +265,7 @@ def without_a_majority_reads_work_and_writes_say_why_not(cluster):
     until("writes work again", lambda: cluster.request(*WRITES[0])[0] < 300)
 
 
-# Nodes count as down only after the 2 s that a request waits for them.
+# silence_ms is set so that a node counts as down only after the 2 s that an HTTP request waits for it.
 with Cluster({"management.path_prefix": "/mq", "cluster.silence_ms": 5000, "amqp.publish_timeout_ms": 10000}) as nodes:
     for step in (
         an_import_spreads_leaders,

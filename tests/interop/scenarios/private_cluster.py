@@ -16,7 +16,7 @@ from common import check, until
 
 NODES = (1, 2, 3)
 PATIENCE = 60
-# Proxies cannot be reached from the namespace.
+# Bypass HTTP proxies, which cannot be reached from the scenario's network namespace.
 os.environ.update(no_proxy="*", NO_PROXY="*")
 
 

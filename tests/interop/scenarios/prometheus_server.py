@@ -14,10 +14,10 @@ from common import check
 
 PROGRAMS = Path(os.environ["PROMETHEUS"])
 PATIENCE = 60
-# Each path is a job of its own, as the dashboards expect.
+# Each metrics path is a separate Prometheus job, as the dashboards expect.
 JOBS = {"aggregated": "/metrics", "per-object": "/metrics/per-object", "detailed": "/metrics/detailed"}
 FAMILIES = ["queue_coarse_metrics", "queue_metrics"]
-# An alert rule counts the nodes by this metric, so a second path must not repeat it.
+# An alert rule counts the nodes by rabbitmq_build_info, so the `detailed` job drops its duplicate of that metric.
 DROP_BUILD_INFO = {"source_labels": ["__name__"], "regex": "rabbitmq_build_info", "action": "drop"}
 
 

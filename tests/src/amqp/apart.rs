@@ -13,8 +13,8 @@ pub fn asked() -> bool {
     std::env::var_os("WARREN_TEST_APART").is_some_and(|value| value == "1")
 }
 
-/// Sends the declaration to the next node first, if it is for a shareable queue or a delayed exchange. The reply is
-/// ignored, because the test's own declaration gets the same one.
+/// Sends a declaration to the next node first, if it is for a named, non-exclusive queue or a delayed exchange. The
+/// reply is ignored, because the test's own declaration gets the same reply.
 pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
     if !asked() {
         return;

@@ -12,7 +12,7 @@ pub fn durable(queue: &str) -> QueueDeclare {
     }
 }
 
-/// A durable queue of a type, with arguments.
+/// Builds the declaration of a durable queue of type `kind`, with additional arguments.
 pub fn with(queue: &str, kind: &str, arguments: Table) -> QueueDeclare {
     let mut all = Table::from([("x-queue-type", kind)]);
     all.0.extend(arguments.0);

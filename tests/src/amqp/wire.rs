@@ -2,7 +2,7 @@
 //!
 //! Deliberately independent of the broker's codec, so that a codec bug cannot cancel itself out in tests.
 
-/// Arguments being written; consecutive bits share an octet, lowest first.
+/// An encoder for method arguments. Consecutive bits share an octet, lowest first.
 #[derive(Default)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -149,7 +149,7 @@ impl Table {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
     }
 
-    /// The pairs without the length in front, as the AMQPLAIN mechanism sends them.
+    /// Encodes the table's fields without the length prefix, as the AMQPLAIN mechanism sends them.
     pub fn body(&self) -> Vec<u8> {
         let mut out = Writer::default();
         for (name, value) in &self.0 {

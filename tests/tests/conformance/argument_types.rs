@@ -15,7 +15,7 @@ const SEGMENT_MAX: i64 = 3_000_000_000;
 enum Rule {
     /// Minimum, maximum, and the error term for a value out of range, in which `N` stands for the value.
     Integer(i64, i64, &'static str),
-    /// The accepted words, and the error term for any other.
+    /// The accepted words, and the error term for any other word.
     Word(&'static [&'static str], &'static str),
     /// A free-form longstr: valid examples, invalid examples, and the error term.
     Text(&'static [&'static str], &'static [&'static str], &'static str),

@@ -330,7 +330,7 @@ fn deleting_a_queue_cancels_its_consumers() {
     client.call(channel, &consume(&queue, "mine"));
     client.close();
 
-    // A client without the capability gets no basic.cancel.
+    // A client without the `consumer_cancel_notify` capability gets no basic.cancel.
     let mut old = Login {
         properties: Table::default(),
         ..Login::default()

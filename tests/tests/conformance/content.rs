@@ -63,7 +63,7 @@ fn an_empty_body_needs_no_body_frame_and_may_not_have_a_full_one() {
         (delivery.content.body.len(), delivery.content.body_frames, left),
         (0, 0, 1)
     );
-    // The broker expects a method next, not a body.
+    // After a content header with body size 0, the broker expects a method frame, not a body frame.
     let publish = BasicPublish {
         routing_key: queue.clone(),
         ..Default::default()

@@ -402,7 +402,8 @@ fn at_least_once_waits_for_a_target() {
     };
     client.send(channel, &reject);
     assert_eq!(counts(&mut client, channel, &queue).0, 0);
-    // No queue was bound when the message was dead-lettered. First try a target queue that is full.
+    // No queue was bound when the message was dead-lettered, so the source queue retries. Bind two targets now: one
+    // that is full, and one that has room.
     if !differs("at-least-once-retry") {
         let full = case.queue("full");
         let mut arguments = Table::from([("x-overflow", "reject-publish")]);

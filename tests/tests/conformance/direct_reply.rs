@@ -131,7 +131,7 @@ fn a_reply_comes_back_from_every_node_to_every_node() {
                 assert_eq!(reply.content.properties(), properties);
                 assert_eq!(reply.content.body, body);
             }
-            // Nothing was returned, and everything is confirmed.
+            // No reply came back with basic.return, and every reply is confirmed.
             replier.confirmed(replying);
             requester.close();
             replier.close();

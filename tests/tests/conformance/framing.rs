@@ -6,7 +6,7 @@ use warren_tests::amqp::{BODY, Client, Closed, End, Frame, HEADER, HEARTBEAT, ME
 
 use crate::case::{Case, differs, durable, passive, prefetch};
 
-/// The close that follows when `bytes` are sent on a connection with channel 1 open.
+/// Sends `bytes` on a connection with channel 1 open, and returns the broker's connection.close.
 #[track_caller]
 fn answer(bytes: &[u8]) -> Closed {
     let mut client = Client::connect(0);
@@ -123,7 +123,8 @@ fn a_body_announced_over_512_mib_is_refused() {
 
 #[test]
 fn a_content_header_cut_short_is_refused() {
-    // One header announces a content type but omits it. The other is truncated before the flags.
+    // The first content header announces a content type but omits it. The second is truncated before the property
+    // flags.
     let no_value = Frame::header(1, 60, 0, &[0x80, 0x00]).bytes();
     let no_flags = Frame::new(HEADER, 1, [0, 60, 0, 0, 0, 0]).bytes();
     for header in [no_value, no_flags] {

@@ -438,7 +438,7 @@ fn the_smallest_frames_carry_any_message() {
     let body = vec![b'x'; 100_000];
     client.publish(channel, "", &queue, &Default::default(), &body);
     client.confirmed(channel);
-    // The client checks that no frame it reads is over the limit.
+    // The client checks that no frame it reads exceeds the negotiated `frame_max`.
     let (delivery, _) = client.get(channel, &queue, true).expect("the message just confirmed");
     assert_eq!(delivery.content.body, body);
     assert!(delivery.content.body_frames >= body.len() / (frame_max as usize - 8));

@@ -257,7 +257,7 @@ fn a_delivery_limit_by_policy() {
         };
         client.send(consuming, &reject);
     }
-    // The first message has exceeded its delivery limit, so the next delivery is the new one.
+    // The poison message has exceeded its delivery limit, so the next delivery is the message published now.
     fill(&mut client, &queue, &["good"]);
     let delivery = client.delivery(consuming);
     assert_eq!(delivery.text(), "good");

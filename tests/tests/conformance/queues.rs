@@ -459,7 +459,7 @@ fn an_auto_delete_queue_goes_with_its_last_consumer() {
     consumer.socket.abandon();
     gone(&mut watcher, by_connection);
 
-    // A queue that never had a consumer stays, whatever else happens to it.
+    // An auto-delete queue that never had a consumer is not deleted, even after basic.get and connection.close.
     fill(&mut client, never, &["kept"]);
     assert_eq!(drain(&mut client, channel, never), ["kept"]);
     client.close();

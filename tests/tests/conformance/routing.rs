@@ -334,7 +334,7 @@ fn exchanges_bound_to_exchanges_are_walked_once_each() {
     client.call(channel, &bind(&topic, &first, ""));
     client.call(channel, &e2e(&second, &first, "not used by fanout"));
     client.call(channel, &e2e(&third, &second, "#"));
-    // A cycle does no harm.
+    // A cycle of exchange-to-exchange bindings does not duplicate messages.
     client.call(channel, &e2e(&first, &third, "a.b"));
     publish(&mut client, channel, &first, "a.b", &Properties::default());
     assert_eq!(drain(&mut client, channel, &topic), ["a.b"]);

@@ -22,8 +22,8 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
-/// Declares a stream with the messages 0, 1, 2, ... They are published one by one, because RabbitMQ delivers a chunk
-/// from its start.
+/// Declares a stream with the messages 0, 1, 2, ... They are published one by one, because RabbitMQ stores a batch as
+/// one chunk and delivers a chunk from its start.
 #[track_caller]
 pub(crate) fn filled(case: &Case, client: &mut Client, label: &str, messages: usize) -> String {
     let channel = client.channel();

@@ -238,7 +238,8 @@ fn what_a_silent_consumer_held_reaches_another_one_after_the_queues_patience() {
         arguments: Table::from([
             ("x-queue-type", Value::from("quorum")),
             ("x-consumer-disconnected-timeout", 1_000.into()),
-            // A single failed delivery would drop the message.
+            // With a delivery limit of 0, a message is dropped if the frozen consumer's timeout counts as a failed
+            // delivery.
             ("x-delivery-limit", 0.into()),
         ]),
         ..Default::default()

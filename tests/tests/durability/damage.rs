@@ -103,7 +103,7 @@ fn start(what: &str, cluster: &mut Cluster, node: usize, others: &[usize]) -> Fa
             let log = cluster.log(node).split_off(before);
             let error = log.lines().rfind(|line| line.contains("ERROR")).unwrap_or_default();
             println!("{what}: {} refused ({status}): {error}", name(node));
-            // The exit status is 70 if raft-rs detected the loss first.
+            // The exit status is 74 (store failure), or 70 (violated invariant) if raft-rs detected the log loss first.
             assert!(
                 matches!(status.code(), Some(70 | 74)),
                 "{what}: ended with {status}: {log}"
@@ -209,7 +209,7 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     injure(&cluster);
     cluster.spawn(2);
     cluster.spawn(1);
-    // If the two wrongly form a quorum, they will have done so by this deadline.
+    // If the damaged node and the lagging node wrongly form a quorum, they will have done so by this deadline.
     let deadline = Instant::now() + ALONE;
     while cluster.runs(1) && Instant::now() < deadline && cluster.is_ready(1).is_err() {
         pause();

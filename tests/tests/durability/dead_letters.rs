@@ -13,7 +13,7 @@ use crate::load::{await_confirms, take_each_once};
 const SOURCE: &str = "dead.source";
 const TARGET: &str = "dead.target";
 const ROUNDS: usize = 4;
-/// Messages per round. Some are published before the leader is killed, and some right after.
+/// Messages per leader kill. Some are published before the kill, and some right after.
 const EACH: u64 = 400;
 
 fn publish(session: &mut Session, messages: u64) {

@@ -11,7 +11,7 @@ use crate::load::{await_confirms, take_each_once};
 
 const TARGET: &str = "delays.target";
 const ROUNDS: usize = 3;
-/// Messages of each round.
+/// Messages published before each leader kill.
 const EACH: u64 = 600;
 /// The minimum delay. A few messages fall due per millisecond, both while the leader is down and after it restarts.
 const DELAY_MS: u64 = 300;
@@ -71,7 +71,7 @@ fn each_comes_once_and_in_time_whoever_leads() {
         cluster.kill(victim);
         println!("round {round}: {} killed with all confirmed", name(victim));
         if round + 1 == ROUNDS {
-            // All of these messages fall due while the node is down.
+            // Do not restart the last killed node, so that its remaining delayed messages fall due while it is down.
             break;
         }
         cluster.start_node(victim);

@@ -39,7 +39,7 @@ impl World {
         Self { cluster, client }
     }
 
-    /// A quorum queue that the victim leads.
+    /// Declares a quorum queue whose leader is on `VICTIM`, the node that will be killed.
     #[track_caller]
     fn queue(&mut self, queue: &str, arguments: &[(&str, Value)]) -> String {
         let mut there = self.cluster.login(VICTIM).connect();
@@ -259,7 +259,7 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     }
     let expected: Vec<String> = (0..50).map(|number| format!("{committed}.{number}")).collect();
     let channel = world.client.channel();
-    // A message requeued after the rollback keeps its original position.
+    // The message whose ack was rolled back is requeued when its channel closes, and keeps its original position.
     let back = world.next(channel, &queues[0]);
     assert_eq!((back.text().as_str(), back.redelivered), ("kept", true));
     world.client.send(channel, &ack(back.tag));

@@ -10,7 +10,7 @@ use crate::history::{History, Sending, check};
 use crate::load::{body, publisher, take_until_empty};
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Extra time for the reply to arrive after the timeout.
+/// Extra time for a nack to arrive after the publish timeout.
 const SLACK: Duration = Duration::from_secs(4);
 /// Time limit for a node without a quorum to answer a request.
 const ANSWER: Duration = Duration::from_secs(45);
@@ -152,7 +152,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     println!("{what}: a declare meanwhile: {declared:?}");
     assert!(declared.is_err(), "{what}: a minority declared a queue");
 
-    // These publishes wait for the other nodes, which restart before the timeout.
+    // These publishes stay unconfirmed until the killed nodes restart, which is before the publish timeout.
     let mut waiting = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
     for node in &dead {
         cluster.spawn(*node);

@@ -72,7 +72,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
         await_members(&cluster);
     }
     assert_eq!(ctl(&cluster, 1, &["-s", "list_queues"]), "kept\t1\n");
-    // Both restart as empty single-node clusters.
+    // The two nodes that left restart as empty single-node clusters.
     for node in [0, 2] {
         ctl(&cluster, node, &["start_app"]);
         assert_eq!(vhosts(&cluster, node), "/\n");
@@ -134,7 +134,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
     ctl(&cluster, 2, &["start_app"]);
     await_members(&cluster);
 
-    // Both commands stop the process, and return once it has exited.
+    // Both `shutdown` and `stop` end the node's process, and return once it has exited.
     for (node, word, says) in [(1, "shutdown", "successfully shut down"), (2, "stop", "")] {
         let shown = ctl(&cluster, node, &[word]);
         assert!(shown.contains(says), "{shown}");

@@ -69,7 +69,7 @@ fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
         }
         for (queue, _) in QUEUES {
             await_ready(&cluster, queue, limit);
-            // The limit also applies to later messages.
+            // The policy's length limit also applies to messages published later.
             fill(&mut session, queue, 3);
             await_ready(&cluster, queue, limit);
         }

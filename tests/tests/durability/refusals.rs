@@ -11,7 +11,7 @@ use warren_tests::cluster::{Cluster, PATIENCE, name};
 const QUEUE: &str = "refusals";
 const LEN_MAX: i32 = 300;
 const ROUNDS: usize = 4;
-/// Publishes per round. The queue has room for half of them, and is drained after each round.
+/// Publishes per leader kill. The queue has room for half of them, and is drained before the next batch.
 const EACH: u64 = 600;
 
 fn publish(session: &mut Session, messages: u64) {

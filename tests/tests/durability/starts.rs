@@ -158,7 +158,7 @@ fn a_node_with_another_secret_is_refused_and_both_sides_say_so() {
     cluster.finish();
 }
 
-/// Restarts the bad node with settings that its peers must refuse. All nodes log the reason, and only the peers serve
+/// Restarts node `BAD` with settings that its peers must refuse. All nodes log the reason, and only the peers serve
 /// clients.
 fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
     assert!(cluster.stop(BAD).success());

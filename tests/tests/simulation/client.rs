@@ -38,9 +38,9 @@ pub(crate) enum Purpose {
 enum Phase {
     Offline,
     Opening,
-    /// Holds the number of declarations answered so far.
+    /// The client is declaring queues; the value is the number of declarations answered so far.
     Declaring(usize),
-    /// In the routing workload: holds the number of declarations and bindings that are not answered yet.
+    /// The client is setting up the routing workload; the value is the number of unanswered declarations and bindings.
     Preparing(usize),
     Running,
     /// A subscriber waits for the answer to a change of its bindings.

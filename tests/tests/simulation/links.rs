@@ -30,7 +30,7 @@ impl World {
             }
             return;
         }
-        // An envelope can only overtake those of other flows on the same stream.
+        // An envelope can only overtake envelopes on the same stream that belong to another `Flow` (ordering class).
         let flow = Flow::of(envelope.port, envelope.to);
         let overtakes = |(other_us, stream, other): &&(u64, u64, Envelope)| {
             self.options.overtakes

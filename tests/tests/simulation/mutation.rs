@@ -127,7 +127,8 @@ impl Mutation {
         match (self, &message) {
             (Self::KeepsDeadSessions, Inbound::IncarnationEnded { .. } | Inbound::LinkReset(_)) => return,
             (Self::PurgesTransient, Inbound::Batch { .. }) => {
-                // The queue ends this unknown session at once, so each purge needs another id.
+                // Inject a purge from a made-up session. The queue ends that session at once, so each purge needs a new
+                // session id.
                 let mut batch = BatchWriter::new(
                     SessionId {
                         node,

@@ -78,7 +78,7 @@ pub(crate) struct Node {
     pub(crate) starting: bool,
     /// The node joins an existing cluster instead of bootstrapping one.
     pub(crate) is_late: bool,
-    /// The result of joining an existing cluster, with the data directory that joined.
+    /// The reply to this node's successful join request, including the id of the data directory that joined.
     pub(crate) joined: Option<Joined>,
     /// The forced recovery that an operator recorded on this node.
     pub(crate) recovery: Option<Recovery>,
@@ -472,7 +472,7 @@ impl NodeRun {
         self.client.submit_later(change);
     }
 
-    /// Whether the quorum depends on that node.
+    /// Whether `node` is one of only two voters of the metadata group, which then has no quorum without it.
     pub(crate) fn is_needed(&self, node: NodeId) -> bool {
         let core = self.metadata.core();
         core.is_pair() && core.members().contains(&node)
@@ -569,7 +569,7 @@ impl NodeRun {
                 continue;
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
-            // If an earlier timer is armed, the next one is armed when it fires.
+            // If the queue already has a timer that fires earlier, this deadline is armed only after that timer fires.
             if alarm
                 .armed_us
                 .is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us)
@@ -618,7 +618,8 @@ impl NodeRun {
         let limits = Limits {
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
-            // Some connections skip deliveries all the time, as if their clients read slowly.
+            // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client
+            // read slowly.
             unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
@@ -782,7 +783,8 @@ impl Shell for Session {
                     let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
                     self.core.on_password_checked(is_right);
                 }
-                // All connections run on one thread, so they have read their input already.
+                // No need to wait for the node's other connections to read their input: all run on one thread and have
+                // done so.
                 Effect::CatchUp(channel) => self.core.on_caught_up(channel),
                 Effect::Reply(reply) => directory.send_reply(*reply),
                 Effect::AskReply(channel, token) => {

@@ -109,7 +109,7 @@ pub(crate) struct Options {
     pub(crate) panics_on: Option<bytes::Bytes>,
     /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
-    /// Envelopes can overtake those of other flows, as in a link's express lane.
+    /// Whether envelopes can overtake those of another `Flow` (ordering class), as small ones do on a real link.
     pub(crate) overtakes: bool,
     /// Minimum and maximum latency of a synced write, in microseconds.
     pub(crate) disk_us: (u64, u64),
@@ -203,7 +203,8 @@ impl Options {
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
             panics_on: None,
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
-            // Regression seeds and mutations keep the schedules with which they found their bugs.
+            // Disable overtaking for regression seeds and mutations, so that they keep the event order that exposed
+            // their bugs.
             overtakes: mutation.is_none() && !crate::KEPT.contains(&seed) && Random::new(seed, 41).below(2) == 0,
             disk_us: *random.pick(&[(50, 300), (50, 300), (100, 10_000)]),
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),

@@ -1,6 +1,7 @@
-//! An entry that breaks its queue's machine stops only that queue, and its replicas agree on the entry.
+//! A log entry on which a queue's machine panics stops only that queue, and all its replicas stop at the same entry.
 //!
-//! The entry follows an ordinary run, so the replicas have the logs, snapshots and members that its faults left behind.
+//! The entry is proposed after an ordinary simulation run, so the replicas have the logs, snapshots and members that
+//! the run's faults left behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,8 @@ impl World {
         applied
     }
 
-    /// Offers the batch to all replicas of the groups, once a second. The clients do nothing meanwhile.
+    /// Sends `batch` to all replicas of `groups` once a second, for `SECONDS` seconds. The clients do nothing
+    /// meanwhile.
     fn keep_offering(&mut self, groups: &[GroupId], batch: &Bytes) {
         for _ in 0..SECONDS {
             for id in self.members.clone() {

@@ -125,7 +125,7 @@ impl Coverage {
         self.transient_ended += other.transient_ended;
     }
 
-    /// Whether every case has occurred.
+    /// Whether every counter is non-zero, so that each routing rule was checked at least once.
     pub(crate) fn is_complete(&self) -> bool {
         let others = [
             self.durable,
@@ -190,7 +190,7 @@ impl RoutingChecker {
         let Some(before) = message.catalog.take() else { return };
         message.is_exact = Arc::ptr_eq(&before, now);
         for binding in before.bindings("/") {
-            // Compared by identity, because a binding may have been removed and added again.
+            // Compare bindings by pointer, because a binding may have been removed and added again since the publish.
             if message.route.matches(binding)
                 && now.bindings("/").any(|other| Arc::ptr_eq(other, binding))
                 && let Destination::Queue(name) = &binding.destination

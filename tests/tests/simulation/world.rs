@@ -25,9 +25,9 @@ use super::wire::Link;
 #[path = "poison.rs"]
 mod poison;
 
-/// Current simulated time of the verbose run.
+/// The current simulated time, for the timestamps of log lines in a verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
-/// Raft's and the metadata's tick.
+/// The tick interval of Raft and of the metadata replica.
 const TICK_US: u64 = 100_000;
 /// How often a node checks its links.
 pub(crate) const BEAT_US: u64 = 50_000;
@@ -520,8 +520,9 @@ impl World {
             return false;
         };
         if run.catalog().is_forgotten(id, data_dir_id) {
-            // Directory ids come from the clock. This node's clock is behind, so its new id is in the range that was
-            // forgotten. The operator advances the clock and resets the data directory.
+            // Data directory ids come from the clock. This node's clock is behind, so its new id is among those that
+            // the cluster refuses since the node was forgotten. The operator advances the clock and resets the data
+            // directory.
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.data_dir_id = 0;
                 node.skew_ms += 5_000;
@@ -531,7 +532,7 @@ impl World {
         let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
         let latest = runs.map(|run| run.applied().0).max();
         if !run.is_needed(id) && (!run.is_up_to_date() || Some(run.applied().0) < latest) {
-            // The member proposes the join, and answers once it is applied.
+            // A real member replies only after applying the join, so a member whose metadata lag must not reply yet.
             return false;
         }
         match run.has_joined(id, data_dir_id) {
@@ -787,7 +788,7 @@ impl World {
             self.unblock(pair);
         }
         let options = &self.options;
-        // A queue that was declared before all nodes had joined may have two replicas.
+        // A queue that was declared before all nodes had joined may have only two replicas, and cannot lose either.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
         // The entry version is only raised once every node has registered in the metadata.

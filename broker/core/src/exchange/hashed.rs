@@ -224,7 +224,7 @@ mod tests {
                     moved += 1;
                 }
             }
-            // Only the new bucket's even share of the 500 hashes may move, with some tolerance.
+            // When a bucket is added, only its even share of the 500 hashes may change buckets, with some tolerance.
             assert!(moved <= 2 * 500 / (len + 1) + 30, "{moved} of 500 moved at {len}");
         }
         assert!(jump(u64::MAX, u64::MAX) < u64::MAX);

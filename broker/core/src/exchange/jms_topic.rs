@@ -63,7 +63,7 @@ impl JmsTopic {
     }
 
     pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
-        // Each term may search all headers.
+        // Count the worst case: each term of a selector searches all of the message's headers.
         let search = 1 + headers.map_or(0, Table::len) / HEADERS_PER_COMPARISON;
         for (text, (selector, targets)) in &self.selectors {
             if !work.compare(text.len().div_ceil(TERM_LEN) * search) {

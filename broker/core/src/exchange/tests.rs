@@ -352,7 +352,7 @@ fn the_hash_uses_the_declared_header_or_property() {
     assert_eq!(found(&by_header, &with("h", Value::I8(7))), text);
     assert_eq!(found(&by_header, &with("h", Value::I64(7))), text);
     assert_ne!(found(&by_header, &with("h", Value::I64(8))), text);
-    // Messages without the header all go to the same target.
+    // Messages without the hashed header all go to the same target.
     assert_eq!(
         found(&by_header, &with("x", Value::I8(7))),
         found(&by_header, &with("x", Value::I8(8)))

@@ -29,7 +29,7 @@ pub struct Work {
 }
 
 impl Work {
-    /// Adds steps. Returns false if the limit is exceeded and the search must stop.
+    /// Counts routing steps. Returns false if the work limit is exceeded and routing must stop.
     pub fn take(&self, steps: usize) -> bool {
         self.add(&self.steps, steps)
     }
@@ -55,7 +55,7 @@ impl Work {
         self.steps.get().saturating_add(self.comparisons.get())
     }
 
-    /// Whether the limit was exceeded, so that not all targets were found.
+    /// Whether routing exceeded its limit on steps or comparisons, so that not all targets were found.
     pub fn is_too_much(&self) -> bool {
         self.steps.get() > STEPS_MAX || self.comparisons.get() > COMPARISONS_MAX
     }

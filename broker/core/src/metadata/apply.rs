@@ -59,7 +59,7 @@ impl Catalog {
     pub fn dry_run<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<Self, Box<(usize, Refusal)>> {
         let mut catalog = self.clone();
         let mut told = Vec::new();
-        // Any unused ids will do: they never become visible.
+        // Objects that the dry run creates can have any unused ids, because its catalog is never published.
         let first = catalog
             .routing_version
             .max(catalog.groups.keys().next_back().copied().unwrap_or(0))
@@ -402,7 +402,8 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         .ok_or(Refusal::Malformed("queue without vhost"))
 }
 
-/// Refuses a declaration for an incarnation that has ended since: nothing would ever delete the queue.
+/// Refuses a queue declaration that is tied to a node incarnation that has already ended: nothing would ever delete the
+/// queue.
 fn check_alive(catalog: &Catalog, node_incarnation: NodeIncarnation) -> Result<(), Refusal> {
     match catalog.nodes.get(&node_incarnation.node) {
         Some(node) if node.run.incarnation > node_incarnation.incarnation => Err(Refusal::NodeDown),
@@ -451,7 +452,8 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             edit.out.push(Effect::NodeDown(known.run));
             edit.id
         }
-        // Take the latest `since`: an earlier one may belong to an incarnation that has ended unnoticed.
+        // Inherit the latest `since` (start of continuous cluster uptime) among the live nodes: an earlier one may
+        // belong to an incarnation that has ended unnoticed.
         _ => {
             let others = edit.catalog.nodes.values().filter(|node| node.live);
             others.map(|node| node.since).max().unwrap_or(edit.id)
@@ -463,7 +465,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         _ => edit.id,
     };
     let joined = known.as_ref().map_or(0, |known| known.joined);
-    // An earlier announcement may arrive again, so `sessions_from` must not decrease.
+    // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.run == run);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
     let is_known = known

@@ -65,7 +65,7 @@ const EXPIRY_MS_MAX: i128 = 315_360_000_000;
 /// first, then arguments that only other types support.
 pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Arguments, Refusal> {
     let resource = || Resource::queue(vhost, name);
-    // This argument is checked first and has its own error text.
+    // `x-dead-letter-exchange` is checked first and has its own error text.
     check_longstr("x-dead-letter-exchange", table, resource)?;
     for key in KEYS {
         let (Some(check), Some(value)) = (key.argument_check(kind), table.get(key.name)) else {
@@ -267,7 +267,7 @@ fn queue_type(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
     let Value::LongStr(name) = value else { return Ok(()) };
     let name = String::from_utf8_lossy(name);
-    // An empty type counts as absent.
+    // An empty `x-queue-type` counts as absent.
     if name.is_empty() || Kind::from_name(&name).is_some() {
         Ok(())
     } else {
@@ -346,7 +346,7 @@ fn check_argument(
     let or_default = |value: Option<&Value>| match value {
         None if key == "x-queue-type" => Some(classic.clone()),
         Some(Value::LongStr(text)) if key == "x-queue-type" && text.is_empty() => Some(classic.clone()),
-        // Ages are compared and printed in milliseconds, whatever their unit.
+        // `x-max-age` values are compared and printed in milliseconds, whatever their unit.
         Some(Value::LongStr(text)) if key == "x-max-age" => {
             let age_ms = std::str::from_utf8(text).ok().and_then(age_ms);
             Some(Value::LongStr(

@@ -99,13 +99,13 @@ pub enum Change {
         node: NodeId,
         name: String,
         address: String,
-        /// The id of its data directory, which is the first incarnation that used it.
+        /// The id of the node's data directory, which is the first incarnation that used it.
         directory: u64,
     },
     /// Forced recovery after quorum loss: the cluster continues with the survivors' data and forgets all other nodes.
     ForceRecovery {
         survivors: Vec<NodeId>,
-        /// The other nodes' data directories with ids up to and including this one are banned from the cluster.
+        /// Bans the non-survivors' data directories with ids up to and including this one from the cluster.
         until: u64,
         /// The new cluster id.
         cluster_id: String,

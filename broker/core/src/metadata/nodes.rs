@@ -26,7 +26,7 @@ use super::{Effect, moves};
 /// The maximum number of survivors in a forced recovery. With two, the one with the more recent log wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
-/// The bits of an epoch from this one upwards count forced recoveries. Ordinary membership changes use the lower bits.
+/// The lowest bit of an epoch's forced recovery count. Ordinary membership changes use the bits below it.
 const COUNT_BIT: u32 = 56;
 
 /// The epoch of the metadata group's forced recovery number `count`.
@@ -111,8 +111,8 @@ pub(super) fn join(
     Ok(())
 }
 
-/// Removes nodes that were forgotten meanwhile from a proposed placement, because a replica would never start there.
-/// If none remains, the change will be refused.
+/// Removes forgotten nodes from a proposed placement, because a replica would never start there. If no node remains,
+/// the change will be refused.
 pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     let (replicas, leader) = match change {
         Change::DeclareQueue(DeclareQueue {

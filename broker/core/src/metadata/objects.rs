@@ -483,7 +483,7 @@ pub struct Node {
     pub address: String,
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
-    /// The id of its data directory, which is the first incarnation that used it; 0: unknown.
+    /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.
     pub directory: u64,
     /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
     /// may have lost that group's log.

@@ -66,7 +66,7 @@ impl ApplyTo {
         Self::ALL.into_iter().find(|apply_to| apply_to.name() == name)
     }
 
-    /// The error text for an unknown name. RabbitMQ's has the double space too.
+    /// The error text for an unknown `apply-to` value. RabbitMQ's text has the double space too.
     pub fn unrecognised(name: &str) -> String {
         format!(
             "apply-to '{name}' unrecognised; should be one of: 'queues', 'classic_queues',  'quorum_queues', 'streams', \
@@ -179,7 +179,8 @@ impl EffectivePolicies {
             } else {
                 &mut applied.user
             };
-            // At equal priority the first one wins. Matching is the most expensive test, so it comes last.
+            // At equal priority the first policy wins. Matching the pattern is the most expensive test, so it comes
+            // last.
             if best.as_ref().is_none_or(|best| best.set.priority < policy.set.priority) && matches(policy) {
                 *best = Some(Arc::clone(policy));
             }

@@ -143,7 +143,7 @@ pub enum Refusal {
     /// The session's node was declared down before the command was applied.
     #[error("the node of the connection is not part of the cluster at present")]
     NodeDown,
-    /// These replicas missed a forced recovery, which abandoned them.
+    /// The replicas proposed as survivors missed an earlier forced recovery of the queue, which abandoned them.
     #[error("{0} was already recovered by force, without this node's replica")]
     AbandonedReplica(Resource),
     #[error("node '{0}' is part of the cluster already")]

@@ -264,7 +264,7 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
 }
 
 fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
-    // The effects are discarded. The machine's owner gets the changes from `Catalog::changes_since`.
+    // Discard the effects of restoring a row: after a restore, `Catalog::changes_since` computes the effects.
     let out = &mut Vec::new();
     let mut edit = Edit { catalog, out, id: 0 };
     match row {

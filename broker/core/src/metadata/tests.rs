@@ -570,7 +570,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     assert!(MetadataMachine::new().restore(&[]).is_err());
 }
 
-/// Clients control the length of a chain of auto-delete exchanges.
+/// Clients can build arbitrarily long chains of auto-delete exchanges, so deleting one must not overflow the stack.
 #[test]
 fn long_chains_end_without_recursion() {
     let mut node = Node::bootstrapped();

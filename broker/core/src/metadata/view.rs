@@ -60,7 +60,7 @@ impl View {
         self.catalog.load_full()
     }
 
-    /// Replaces the catalog. Only the owner of the machine calls this.
+    /// Replaces the catalog. Only the code that runs the metadata machine calls this.
     pub fn publish(&self, catalog: Catalog) {
         self.catalog.store(Arc::new(catalog));
     }
@@ -115,7 +115,7 @@ pub struct Catalog {
     pub(super) forgotten: OrdMap<NodeId, Arc<Forgotten>>,
     pub(super) users: OrdMap<UserName, Arc<User>>,
     pub(super) permissions: OrdMap<(UserName, VhostName), Arc<Permission>>,
-    /// Topic permissions. No entry is empty.
+    /// Topic permissions by user and vhost. Every entry has a permission for at least one exchange.
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<str>>,
@@ -125,7 +125,7 @@ pub struct Catalog {
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by the node incarnation that hosts them.
     pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
-    /// The load of each node. Nodes without load have no entry.
+    /// The number of replicas and preferred leaders on each node. Nodes with none have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
     /// The non-durable exchanges, by vhost and name.
     pub(super) transient_exchanges: OrdSet<(VhostName, ExchangeName)>,
@@ -150,7 +150,7 @@ pub(super) struct VhostContents {
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
     /// The vhost's bindings, indexed by destination.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
-    /// The estimated memory of its queues, exchanges and bindings, see `memory.rs`.
+    /// The estimated memory of the vhost's queues, exchanges and bindings, see `memory.rs`.
     pub(super) memory: usize,
 }
 
@@ -288,7 +288,7 @@ impl Catalog {
     }
 
     /// The highest entry version that `members` and all other known nodes support. A node that is down counts as
-    /// supporting only the first, because it may return with an older build.
+    /// supporting only the first version, because it may return with an older build.
     pub fn supported(&self, members: &[NodeId]) -> u16 {
         let says = |node: &Arc<Node>| if node.live { node.version } else { version::FIRST };
         let member = |member| self.nodes.get(member).map_or(version::FIRST, says);

@@ -24,7 +24,7 @@ pub enum Error {
 
 impl From<short_str::Error> for Error {
     fn from(_: short_str::Error) -> Self {
-        // A one-octet length cannot exceed the limit, so the error must be invalid UTF-8.
+        // A one-octet length cannot exceed a short string's 255 bytes, so the error must be invalid UTF-8.
         Self::MalformedUtf8
     }
 }

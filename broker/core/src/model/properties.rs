@@ -25,7 +25,7 @@ mod flag {
     pub(super) const USER_ID: u16 = 1 << 4;
     pub(super) const APP_ID: u16 = 1 << 3;
     pub(super) const CLUSTER_ID: u16 = 1 << 2;
-    /// Not assigned to a property. Like RabbitMQ, we ignore it and pass it on.
+    /// This flag is not assigned to a property. Like RabbitMQ, we ignore it and pass it on.
     pub(super) const UNUSED: u16 = 1 << 1;
     /// Announces a second word of flags, which no property needs.
     pub(super) const MORE: u16 = 1;

@@ -417,7 +417,8 @@ fn put_length_prefixed(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
-        // Both branches compare each value only once: twice per level would be exponential in the nesting depth.
+        // Compare each value only once. Comparing in order and then again sorted would take time exponential in the
+        // nesting depth.
         self.0.len() == other.0.len()
             && if self.0.iter().zip(&other.0).all(|(one, other)| one.0 == other.0) {
                 self.0 == other.0

@@ -15,7 +15,7 @@ fn check(pattern: &str, matching: &[&str], others: &[&str]) {
     }
 }
 
-/// `tests/compatibility/run.py` runs the same rows on a live Warren or RabbitMQ.
+/// `tests/compatibility/run.py` runs the same test cases on a live Warren or RabbitMQ.
 #[test]
 fn patterns_mean_what_they_mean_in_rabbitmq() {
     fn names(list: &Value) -> Vec<&str> {
@@ -54,7 +54,8 @@ fn a_hostile_name_costs_bounded_time_and_is_refused() {
         let compiled = Pattern::new(pattern).expect("legal");
         let began = Instant::now();
         assert!(!compiled.matches(&hostile), "{pattern}");
-        // Without the limits, the match would practically never end. With them, it usually takes far less than 2 s.
+        // Without the step and memory limits, the match would practically never end. With them, it usually takes far
+        // less than 2 s.
         assert!(began.elapsed() < Duration::from_secs(2), "{pattern}");
     }
 }

@@ -10,7 +10,7 @@
 //! to every request in it. So whatever is lost between the two nodes is sent again, and the queue ignores what it has
 //! applied already.
 //!
-//! If a client settles quickly, the session holds further messages ready for it: see `client/read_ahead.rs`.
+//! If a client settles quickly, the session buffers further messages for it: see `client/read_ahead.rs`.
 //!
 //! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and credit, and sends both
 //! to the leader beside the batches.
@@ -42,11 +42,13 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 const BATCH_COMMANDS_MAX: u32 = 256;
 /// If nothing arrives from the queue for this long, all unapplied batches are sent again.
 const SILENCE_MS: u64 = 1_000;
-/// While deliveries keep arriving, an answer may be delayed behind them, so the client waits longer, up to this time.
+/// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The session then waits
+/// up to this much longer before it resends its batches.
 const ARRIVING_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
 const REPEAT_MS: u64 = 250;
-/// If the queue's events have shown no progress for this long, a batch was lost and must be sent again.
+/// If the queue sends events but reports no newly applied commands for this long, the session assumes that a batch was
+/// lost and resends the unapplied ones.
 const STUCK_MS: u64 = 100;
 /// If the queue keeps asking for commands that it had reported as applied, the session concludes after this time that
 /// the queue has lost the session's state.
@@ -174,7 +176,7 @@ struct Consumer {
     read_ahead: Option<ReadAhead>,
 }
 
-/// The latest resync request, or credit for stream consumers, if the leader has not answered it.
+/// The latest resync request or credit grant for stream consumers, while the leader has not answered it.
 #[derive(Clone, Copy, Debug)]
 struct PendingResync {
     /// The number of the request.
@@ -201,13 +203,14 @@ pub struct QueueClient {
     sent_bytes: usize,
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
-    /// Allowance requests with their replies. Each is held back until the deliveries that precede its reply arrive.
+    /// Requests to change a consumer's allowance, with their replies. The channel gets each reply only after the
+    /// deliveries that precede it have arrived.
     allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
     /// Whether to send a resync request.
     needs_resync: bool,
-    /// Whether deliveries were skipped or left out of a resync, and were not requested since.
+    /// Whether deliveries were skipped or left out of a resync, and the session has not requested them again yet.
     is_behind: bool,
     /// The latest resync request or stream credit that was not answered.
     pending_resync: Option<PendingResync>,
@@ -217,7 +220,7 @@ pub struct QueueClient {
     is_stream: bool,
     /// Whether refusals were received that the client has not acknowledged to the queue yet.
     refusals_received: bool,
-    /// The consumers for which messages are held. May also list consumers that have no held messages any more.
+    /// The consumers that have messages buffered by read-ahead. May also list consumers whose buffer is empty by now.
     holders: Vec<u32>,
     /// The consumers for which [`ReadAhead`] measures how many messages they settle during a commit.
     measured: Vec<u32>,
@@ -496,8 +499,8 @@ impl QueueClient {
             ));
             self.unconfirmed.pop_front();
         }
-        // A take-back request never times out: without its answer, the session does not know which deliveries are still
-        // valid.
+        // A request to take back unsent deliveries never times out: without the queue's reply, the session does not
+        // know which deliveries are still valid.
         let times_out = |request: &PendingRequest| !matches!(request.asked, RequestKind::TakeBack(_));
         while let Some(at) = self.requests.iter().position(times_out)
             && now_ms.saturating_sub(self.requests[at].since_ms) >= timeout_ms
@@ -569,8 +572,8 @@ impl QueueClient {
         }
     }
 
-    /// Handles the replies that must follow the deliveries in the same events, and removes batches that are no longer
-    /// needed.
+    /// Handles the replies in `events` that must be processed after its deliveries, and removes batches that are no
+    /// longer needed.
     pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         for (seq, reply) in &events.replies {
             match &reply.kind {

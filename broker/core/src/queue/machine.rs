@@ -186,8 +186,8 @@ pub enum Effect {
         consumer: u32,
         /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
         delivery_id: u64,
-        /// For a basic.get, the sequence number of the command. For a stream, the offset from which the reader has to
-        /// search to find this message next. Otherwise 0.
+        /// For a basic.get, the sequence number of the command. For a stream, the offset at which the consumer's
+        /// previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
         get_seq: u64,
         /// The message's number in the queue. In a stream, its offset.
         seq: u64,
@@ -350,7 +350,8 @@ impl QueueMachine {
         if let Some(stream) = &mut self.stream {
             stream.open(meta.index);
         }
-        // The last entry could not remove all expired messages, and consumers wait until that is done.
+        // Whether the previous entry left expired messages in the queue. Consumers get nothing until all of them are
+        // removed.
         let had_expired_left = self.attribute_index.has_due(self.now_ms);
         self.now_ms = meta.time_ms;
         self.version = self.version.max(meta.version);
@@ -475,8 +476,8 @@ impl QueueMachine {
                 let refused = &mut self.sessions[slot].refused;
                 refused.retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
             }
-            // A deleted queue refuses consumers but does not answer these commands: the session learns from the
-            // metadata that the queue is gone.
+            // A deleted queue refuses consumers but does not answer basic.get, purge or a request for counts: the
+            // session learns from the metadata that the queue is gone.
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}
             Command::Attach(attach) => {
                 let kind = self.attach(slot, attach);
@@ -531,8 +532,8 @@ impl QueueMachine {
     /// Repeats the refusals that the session may not have received. Must precede [`Effect::Applied`] and
     /// [`Effect::Gap`], which would otherwise confirm the refused publishes.
     ///
-    /// A deleted queue also sends a `Deleted` reply, because its refusals must not fail a publish that another queue
-    /// holds.
+    /// A deleted queue also sends a `Deleted` reply, so that the session treats the publishes as lost rather than
+    /// refused: they must not be nacked if another queue has accepted them.
     #[inline]
     fn report_refused(&self, slot: u32, out: &mut Vec<Effect>) {
         let Session { id, refused, .. } = &self.sessions[slot];

@@ -140,7 +140,8 @@ fn make(path: &Path, bytes: u64) -> io::Result<()> {
         Ok(()) => Ok(()),
         Err(error) => {
             fs::remove_file(path)?;
-            // Another writer has used the space meanwhile. This is no error: the next adjustment tries again.
+            // Another writer has used the free space meanwhile. This is no error: the next adjustment tries again to
+            // create the reserve.
             if error == Errno::NOSPC {
                 Ok(())
             } else {
@@ -161,11 +162,11 @@ mod tests {
             (true, 1_000 * MIB, None),
             (true, 64 * MIB, None),
             (true, 63 * MIB, Some(Step::Delete)),
-            // The space that the deletion freed is not enough to recreate the reserve.
+            // Deleting the reserve does not free enough space to trigger its re-creation.
             (false, 191 * MIB, None),
             (false, 255 * MIB, None),
             (false, 256 * MIB, Some(Step::Make)),
-            // Creating the reserve leaves enough space to keep it.
+            // Creating the reserve leaves enough free space not to trigger its deletion.
             (true, 128 * MIB, None),
         ] {
             assert_eq!(step(exists, 128 * MIB, free), expected, "{exists} {free}");

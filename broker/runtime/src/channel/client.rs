@@ -68,8 +68,8 @@ pub(crate) struct Client {
     /// Number of bytes written to the socket since the connection began.
     written_bytes: u64,
     unwritten_deliveries: VecDeque<PendingDelivery>,
-    /// Direct replies in the output buffer, with the position of each one's last byte. Dropping the guard frees its
-    /// part of the client's limit for unread replies.
+    /// Direct replies in the output buffer, with the position of each one's last byte. Each reply counts towards the
+    /// client's limit for unread replies until its guard is dropped.
     unwritten_replies: VecDeque<(u64, CountGuard)>,
 }
 

@@ -17,7 +17,8 @@ impl Channel {
             // Without `global`, the prefetch limit applies to each consumer that starts later.
             self.prefetch = count;
         } else {
-            // Setting the limit may visit every consumer and every unsettled delivery.
+            // Count this towards the turn's work limit: setting the prefetch limit may visit every consumer and every
+            // unsettled delivery.
             client
                 .session
                 .add_work(self.consumers.len() + self.ledger.unsettled() as usize);
@@ -33,7 +34,7 @@ impl Channel {
         client.reply(self.id.number, &Method::BasicQosOk {});
     }
 
-    /// Sets the channel-wide limit. Returns the consumers that are no longer limited.
+    /// Sets the channel-wide prefetch limit. Returns the consumers that are no longer limited.
     fn set_limit(&mut self, session: &Session, limit: u16) -> Vec<u32> {
         let consumers = self.consumers.values().filter_map(|id| {
             let consumer = session.consumers.get(id)?;
@@ -66,12 +67,13 @@ impl Channel {
         self.schedule_rebalance(client);
     }
 
-    /// Schedules [`Channel::end_turn`] if dividing the limit again may change something.
+    /// Schedules [`Channel::end_turn`] if dividing the channel-wide prefetch limit again may change an allowance.
     pub(super) fn schedule_rebalance(&mut self, client: &mut Client) {
         if self.is_rebalancing || !self.window.is_on() {
             return;
         }
-        // The check may visit every consumer, and a client can cause it with a method that settles nothing.
+        // Count this towards the turn's work limit: `may_rebalance` may visit every consumer, and a client can trigger
+        // it with a method that settles nothing.
         client.session.add_work(self.consumers.len());
         if self.window.may_rebalance() {
             self.is_rebalancing = true;

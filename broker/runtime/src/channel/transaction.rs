@@ -43,11 +43,11 @@ pub(super) struct Transaction {
 struct Commit {
     /// Number of answers that queues still owe.
     missing: u64,
-    /// A queue has refused its part, or no queue holds one of the messages.
+    /// A queue has refused its part of the commit, or all queues of a message ended before they accepted it.
     refused: bool,
-    /// The sequence number of the first message.
+    /// The sequence number of the commit's first message.
     first_number: u64,
-    /// For each message, the number of its queues that hold it or have not answered.
+    /// For each message, the number of its queues that have accepted it or have not answered yet.
     holders: Vec<usize>,
 }
 

@@ -14,7 +14,8 @@ use crate::session::{Answer, Operation, Progress, Refusal};
 pub(crate) enum Waiting {
     /// The answer of a queue or of the metadata group to a request.
     Session(Operation, Reply),
-    /// All queues must have applied a lower limit before basic.qos is answered.
+    /// basic.qos has lowered the channel-wide prefetch limit, and is answered once all queues have applied their lower
+    /// allowances.
     Prefetch,
     /// Another node has to say whether a requester of direct replies still exists.
     PseudoQueue { queue: QueueName, no_wait: bool },
@@ -157,7 +158,7 @@ impl Channel {
         }
     }
 
-    /// The protocol error for a refusal, with the method that the channel has waited for.
+    /// Converts the session's refusal to a protocol error that names the method for which the channel was waiting.
     fn fault(&self, refusal: Refusal) -> Fault {
         Fault::from(refusal).of(self.method)
     }

@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 /// The allowance of a consumer whose channel has no limit yet.
 const UNLIMITED: u32 = u32::MAX;
 
-/// The share that one consumer has of the limit.
+/// One consumer's share of the channel-wide prefetch limit.
 #[derive(Debug)]
 struct Share {
     /// Group id of the consumer's queue.
     group: u64,
     /// The last allowance that was sent to the queue.
     allowance: u32,
-    /// The highest allowance that the queue may be applying, since it may not have received the last one yet.
+    /// The highest allowance that may be in force at the queue, which may not have received the latest allowance yet.
     in_force_max: u32,
     /// Number of allowances that the queue has not confirmed yet.
     unanswered: u32,
@@ -39,7 +39,8 @@ struct Share {
 }
 
 impl Share {
-    /// The part of the limit that cannot be given to another consumer now.
+    /// The part of the channel's prefetch limit that this consumer occupies, and that cannot be given to another one
+    /// now.
     fn reserved(&self) -> u32 {
         self.in_force_max.max(self.unacked)
     }
@@ -55,11 +56,11 @@ impl Share {
 pub(super) struct ChannelPrefetch {
     /// The channel-wide limit; 0: none.
     limit: u16,
-    /// Each consumer's share of the limit, by consumer id.
+    /// Each consumer's share of the channel's prefetch limit, by consumer id.
     shares: BTreeMap<u32, Share>,
-    /// Number of unsettled messages from consumers that have ended. They count towards the limit.
+    /// Number of unsettled messages from consumers that have ended. They count towards the channel's prefetch limit.
     unacked_of_ended: u32,
-    /// Number of messages delivered on this channel since the limit was set.
+    /// Number of messages delivered on this channel since its prefetch limit was set.
     delivered_count: u64,
     /// Something has changed since the last [`ChannelPrefetch::rebalance`].
     has_changed: bool,
@@ -76,9 +77,9 @@ impl ChannelPrefetch {
         self.limit
     }
 
-    /// Sets the limit. If there was none before, `consumers` are the existing consumers with the group ids of their
-    /// queues, and `unacked` has the consumer id of each unsettled message. Returns the consumers that are no longer
-    /// limited.
+    /// Sets the channel's prefetch limit. If there was none before, `consumers` are the existing consumers with the
+    /// group ids of their queues, and `unacked` has the consumer id of each unsettled message. Returns the consumers
+    /// that are no longer limited.
     pub(super) fn set_limit(
         &mut self,
         limit: u16,
@@ -162,7 +163,7 @@ impl ChannelPrefetch {
         self.has_changed = true;
     }
 
-    /// Whether some queue may still apply a higher allowance than the last one.
+    /// Whether some queue may still enforce a higher allowance than the one last sent to it.
     pub(super) fn is_lowering(&self) -> bool {
         self.shares.values().any(|share| share.in_force_max > share.allowance)
     }
@@ -178,16 +179,16 @@ impl ChannelPrefetch {
         u32::from(self.limit).saturating_sub(self.unacked_of_ended)
     }
 
-    /// The part of the limit that no consumer has.
+    /// The part of the channel's prefetch limit that is not reserved for any consumer.
     fn unreserved(&self) -> u32 {
         let reserved: u64 = self.shares.values().map(|share| u64::from(share.reserved())).sum();
         let unreserved = u64::from(self.capacity()).saturating_sub(reserved);
         u32::try_from(unreserved).unwrap_or(0)
     }
 
-    /// Divides the limit again, and returns the consumers whose allowance has changed with their new allowance.
-    /// `is_idle` says whether a queue has applied everything that this session sent to it. If such a queue does not use
-    /// up an allowance, it has no more messages for the consumer.
+    /// Divides the channel's prefetch limit again, and returns the consumers whose allowance has changed with their new
+    /// allowance. `is_idle` says whether a queue has applied everything that this session sent to it. If such a queue
+    /// does not use up an allowance, it has no more messages for the consumer.
     pub(super) fn rebalance(&mut self, is_idle: impl Fn(u64) -> bool) -> Vec<(u32, u32)> {
         self.has_changed = false;
         if self.shares.is_empty() {
@@ -206,7 +207,7 @@ impl ChannelPrefetch {
             if share.allowance != before {
                 share.in_force_max = share.in_force_max.max(share.allowance);
                 share.unanswered += 1;
-                // If there is still a backlog, the queue reports it again.
+                // If the consumer still has a backlog under its new allowance, the queue reports that again.
                 share.has_backlog &= share.allowance < fair_share;
                 changed.push((*id, share.allowance));
             }
@@ -214,7 +215,8 @@ impl ChannelPrefetch {
         changed
     }
 
-    /// Lowers allowances until their sum is at most the capacity.
+    /// Lowers allowances until their sum is at most `capacity`, the part of the channel's prefetch limit that running
+    /// consumers can use.
     fn shrink_to(&mut self, capacity: u32, fair_share: u32) {
         for share in self.shares.values_mut() {
             share.allowance = share.allowance.min(capacity);
@@ -222,7 +224,7 @@ impl ChannelPrefetch {
         let allowed: u64 = self.shares.values().map(|share| u64::from(share.allowance)).sum();
         // The conversion to `u32` cannot saturate: each allowance has at most 16 bits now.
         let mut excess = u32::try_from(allowed.saturating_sub(u64::from(capacity))).unwrap_or(u32::MAX);
-        // Takes unused allowance first, then what exceeds the fair share, then anything.
+        // Reclaim unused allowance first, then allowance above the fair share, then any allowance.
         excess -= self.reclaim(excess, |share| share.unacked.min(share.allowance));
         excess -= self.reclaim(excess, |_| fair_share);
         self.reclaim(excess, |_| 0);

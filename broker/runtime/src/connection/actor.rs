@@ -120,8 +120,9 @@ pub struct ConnectionActor {
 }
 
 impl ConnectionActor {
-    /// Starts the actor of an accepted connection on this thread. With `refusal`, connection.open is refused. The connection
-    /// drops its ticket when the client has logged in.
+    /// Starts the actor of an accepted connection on this thread. With `refusal`, connection.open is refused. The
+    /// ticket in `admitted` is the connection's slot among the unauthenticated ones, and is released when the client
+    /// has logged in.
     pub fn start_on(
         arbiter: &ArbiterHandle,
         shared: Shared,
@@ -396,7 +397,8 @@ impl Shell for ConnectionActor {
                     context.spawn(work.into_actor(self).map(move |count, actor, context| {
                         actor.contained(context, |actor, context| {
                             actor.begin(context).on_other_counts(channel, count);
-                            // Handle the input that was buffered while the connection waited for this result.
+                            // Handle the input that was buffered while the connection waited for the other nodes'
+                            // counts.
                             actor.core.on_input(&mut actor.input, 0);
                         });
                     }));
@@ -407,7 +409,7 @@ impl Shell for ConnectionActor {
                     context.spawn(work.map(|is_right, actor, context| {
                         actor.contained(context, |actor, context| {
                             actor.begin(context).on_password_checked(is_right);
-                            // Handle the input that was buffered while the connection waited for this result.
+                            // Handle the input that was buffered while the connection waited for the password check.
                             actor.core.on_input(&mut actor.input, 0);
                         });
                     }));

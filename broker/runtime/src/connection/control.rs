@@ -153,7 +153,8 @@ impl Connection {
             .push(Effect::CheckPassword(Box::new(attempt)));
     }
 
-    /// The answer to [`Effect::CheckPassword`]. The caller then passes the rest of the input to [`Connection::on_input`].
+    /// The answer to [`Effect::CheckPassword`]. The caller then passes the rest of the input to
+    /// [`Connection::on_input`].
     pub fn on_password_checked(&mut self, is_right: bool) {
         if let Some(identity) = self.identity.take()
             && self.phase == Phase::CheckingPassword
@@ -249,8 +250,8 @@ impl Connection {
         tracing::info!(peer = %self.addresses.peer, %user, %vhost, "connection opened");
     }
 
-    /// Handles the counts of the other nodes, which [`Effect::CountConnections`] has asked for. The caller then passes
-    /// the rest of the input to [`Connection::on_input`].
+    /// Checks the connection and channel limits with the other nodes' counts, which [`Effect::CountConnections`] has
+    /// asked for. The caller then passes the rest of the input to [`Connection::on_input`].
     pub fn on_other_counts(&mut self, channel: Option<ChannelId>, others: LimitUsage) {
         let Some(counted) = &self.counted else { return };
         let count = counted.count() + others;

@@ -51,7 +51,8 @@ impl Connection {
         }
     }
 
-    /// Sends the client the deliveries that were held back until it had settled earlier ones.
+    /// Sends the client the messages that the session has read ahead, as far as its consumers' prefetch limits now
+    /// allow.
     pub(super) fn deliver_held(&mut self) {
         let mut position = 0;
         while let Some(delivery) = self.client.session.queues.next_held(&mut position) {

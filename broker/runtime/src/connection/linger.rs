@@ -25,7 +25,7 @@ const READ_LEN: usize = 4 << 10;
 /// `lingering`, closes the socket at once.
 pub(super) async fn until_client_closes(socket: Rc<TcpStream>, mut tls: Option<Box<Tls>>, lingering: Arc<Semaphore>) {
     if let Ok(_permit) = lingering.try_acquire() {
-        // The socket is closed in either case.
+        // The socket is closed whether or not the wait timed out.
         let _elapsed = tokio::time::timeout(TIMEOUT, discard(&socket, tls.as_deref_mut())).await;
     }
     if let Some(tls) = &mut tls {

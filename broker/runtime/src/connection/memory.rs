@@ -73,8 +73,8 @@ impl Connection {
         }
         self.unread.set(bytes);
         let is_stalled = now_ms >= self.unread_since_ms.max(self.written_ms) + SEND_TIMEOUT_MS;
-        // Freeing memory is urgent when the node holds more than twice its limit. Replies to basic.get can cause that:
-        // unlike deliveries, they cannot be skipped and read from the queue's log later.
+        // Freeing memory is urgent when the node uses more than twice its memory limit. Replies to basic.get can cause
+        // that: unlike deliveries, they cannot be skipped and read from the queue's log later.
         let is_urgent = self.unread.is_node_above(2) && self.unread.exceeded_limit().is_some();
         if is_urgent || (is_stalled && self.unread.share().is_some_and(|share| bytes >= share)) {
             let (peer, limit) = (self.addresses.peer, "limits.client_memory_max");

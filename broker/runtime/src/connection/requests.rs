@@ -2,7 +2,7 @@
 //! a message of unknown size, and methods with argument tables that are replicated.
 //!
 //! A channel has one request in flight at a time, but a connection can have thousands of channels. Channels whose
-//! request cannot start hold their frames and take turns.
+//! request cannot start buffer their frames and take turns.
 
 use std::collections::VecDeque;
 
@@ -39,7 +39,7 @@ impl Requests {
 }
 
 impl Connection {
-    /// Whether the frame may be handled now. If not, its channel must hold it until
+    /// Whether the frame may be handled now. If not, its channel must buffer it until
     /// [`Connection::next_waiting_request`] returns the channel.
     pub(super) fn may_start(&mut self, frame: &Frame) -> bool {
         if frame.kind != Kind::Method || !peek_id(&frame.payload).is_some_and(|id| LIMITED.contains(&id)) {

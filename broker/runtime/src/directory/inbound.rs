@@ -62,8 +62,8 @@ pub enum Inbound {
     Placed(Arc<Queue>),
     /// A node started or stopped handing its queues over, because of maintenance or clock skew.
     DrainChanged(NodeId),
-    /// A node is about to leave the cluster. The metadata's leader removes it from the group. This notice expires
-    /// unless it is repeated.
+    /// A node is about to leave the cluster, so the metadata group's leader removes that node from the group. This
+    /// notice expires unless it is repeated.
     NodeLeaving(NodeId),
     /// The queue's leader asks which placement epoch this replica knows.
     ReplicaQuery(NodeId),

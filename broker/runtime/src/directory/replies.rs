@@ -13,7 +13,7 @@ use warren_proto::record::SessionId;
 use super::{Directory, SessionEvent};
 use crate::direct_reply::{CountGuard, Registry, Reply, Token};
 
-/// An encoded reply that is in transit until the link drops its bytes.
+/// An encoded direct reply. It counts towards the replier's bytes in transit until the link drops it.
 struct Payload {
     bytes: Vec<u8>,
     _in_transit: Option<CountGuard>,

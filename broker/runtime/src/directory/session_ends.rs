@@ -80,7 +80,7 @@ impl Directory {
     fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
         let leader = {
             let mut groups = self.groups();
-            // Recreate the group's entry if it was removed with its last watching session.
+            // Recreate the directory's record of the group, which may have been removed with its last watching session.
             let entry = groups.entry(group).or_default();
             if entry.leader.is_none() {
                 entry.leader = self.home(group);

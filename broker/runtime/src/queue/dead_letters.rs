@@ -41,8 +41,8 @@ mod outgoing;
 /// one call of [`DeadLetterPublisher::work`].
 const DEAD_LETTERS_MAX: u64 = 256;
 const BYTES_MAX: usize = 4 << 20;
-/// A dead letter is only started below [`BYTES_MAX`], but its copies are sent up to this many unapplied bytes. So a
-/// small dead letter goes to all its targets at once.
+/// The limit for unapplied bytes while a dead letter's copies are sent to its targets. A new dead letter is only
+/// started below the lower [`BYTES_MAX`], so a small one goes to all its targets at once.
 const FANOUT_BYTES_MAX: usize = 2 * BYTES_MAX;
 /// How long to wait before sending a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
@@ -86,13 +86,14 @@ struct PublisherSession {
     next_id: u64,
     /// The dead letter that was not yet sent to all its targets. No other one is started meanwhile.
     fanout: Option<DeadLetterFanout>,
-    /// The size of the copies since the last flush, which [`Queues::unapplied_bytes`] does not include yet.
+    /// The size of the dead-letter copies that were published since the last flush. [`Queues::unapplied_bytes`] does
+    /// not include them yet.
     copied_bytes: usize,
     /// The targets that have not confirmed yet, by dead letter.
     undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
     /// Whether the last call of [`DeadLetterPublisher::work`] stopped before all dead letters were processed.
     has_more: bool,
-    /// The cost of the current call of [`DeadLetterPublisher::work`] so far, in steps.
+    /// The cost of the current call of [`DeadLetterPublisher::work`] so far, in routing steps: see [`TURN_STEPS_MAX`].
     steps: u32,
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
@@ -115,7 +116,7 @@ struct DeadLetterFanout {
     /// Each remaining target, with the message's TTL there.
     targets: VecDeque<(GroupId, Option<u64>)>,
     at_least_once: bool,
-    /// Since when the next copy has waited for room.
+    /// Since when the copy for the next target has waited for the unapplied bytes to fall below [`FANOUT_BYTES_MAX`].
     waiting_since_ms: u64,
 }
 
@@ -232,7 +233,8 @@ impl DeadLetterPublisher {
         let was_full = !self.session.as_ref()?.has_room();
         self.flush(now_ms);
         let session = self.session.as_mut()?;
-        // Only the flush counts what the targets have applied, and no further event may follow.
+        // The flush subtracts what the targets have applied, which may have made room for more dead letters. Ask for
+        // another call then, because no further event may come to trigger one.
         session.has_more |= was_full && session.has_room();
         if session.delivered.is_empty() {
             return None;
@@ -247,7 +249,7 @@ impl DeadLetterPublisher {
         Some(system(&Command::DeadLettersDelivered(ranges)))
     }
 
-    /// Routes a dead letter and makes it the session's fan-out, if it has targets.
+    /// Routes a dead letter. If it has targets, stores it in the session's `fanout`, from which its copies are sent.
     fn route(&mut self, id: u64, dead_letter: &DeadLetter, floor: u64, source: &mut impl MessageSource, now_ms: u64) {
         let at_least_once = self.is_at_least_once();
         let queue = Arc::clone(&self.queue);
@@ -407,8 +409,8 @@ impl DeadLetterPublisher {
         session.leaders.on_tick(now_ms);
         let mut notices = std::mem::take(&mut session.notices);
         session.clients.tick(now_ms, TIMEOUT_MS, &mut notices);
-        // Targets without a majority must not keep a dead letter from its other targets, and only dropping their copies
-        // makes room. At-least-once dead letters are sent again later.
+        // Targets that have lost their quorum must not block a dead letter's copies for its other targets. So drop the
+        // unapplied copies, which frees the byte budget. At-least-once dead letters are sent again later.
         if let Some(fanout) = &mut session.fanout
             && now_ms >= fanout.waiting_since_ms + TIMEOUT_MS
         {
@@ -456,18 +458,19 @@ fn pseudo_random(group: GroupId, id: u64) -> u64 {
 }
 
 impl PublisherSession {
-    /// Whether the limits allow the next copy of the fan-out, or else the next dead letter.
+    /// Whether the byte and count limits allow sending the current dead letter's next copy or, if there is no current
+    /// one, starting the next dead letter.
     fn has_room(&self) -> bool {
         let bytes = self.clients.unapplied_bytes() + self.copied_bytes;
         if self.fanout.is_some() {
             return bytes < FANOUT_BYTES_MAX;
         }
         let waiting = (self.undelivered.len() + self.to_repeat.len()) as u64;
-        // A repeated dead letter does not add to the number of waiting ones.
+        // Resending a dead letter does not increase the number of unconfirmed ones, so the count limit does not apply.
         bytes < BYTES_MAX && (!self.due.is_empty() || waiting.max(self.clients.unapplied_commands()) < DEAD_LETTERS_MAX)
     }
 
-    /// Passes copies of the fan-out to the clients of its targets, while there is room.
+    /// Publishes the current dead letter to its remaining targets, until [`FANOUT_BYTES_MAX`] is reached.
     fn send_copies(&mut self, now_ms: u64) {
         while self.has_room()
             && let Some(fanout) = &mut self.fanout
@@ -487,7 +490,8 @@ impl PublisherSession {
                 if !at_least_once {
                     self.delivered.push(id);
                 } else if self.to_repeat.contains(&id) {
-                    // An early target has refused it. The pause starts now, so that other dead letters get a turn.
+                    // A target refused this dead letter before its last copy was sent. Start the retry delay only now,
+                    // so that other dead letters are sent in between.
                     self.repeat_ms = now_ms + REDELIVERY_MS;
                 }
             }

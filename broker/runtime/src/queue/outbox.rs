@@ -146,7 +146,7 @@ impl Outbox {
         }
     }
 
-    /// Adds a delivery from a stream. The readers skip nodes whose links are full, so it never has to wait.
+    /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose links are full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
         if let Some(session) = effect.session() {
             self.stream_deliveries += 1;

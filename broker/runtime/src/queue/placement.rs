@@ -52,7 +52,7 @@ pub(super) struct PlacementPlan {
     transfer_check_ms: Option<u64>,
     /// Nodes that have created their replica, with the epoch of the placement decision that they know.
     created_replicas: BTreeMap<NodeId, u64>,
-    /// When to ask the other nodes again whether they have created their replicas.
+    /// When to ask again the nodes that have not reported creating their replicas.
     ask_ms: Option<u64>,
     /// The term and the time of the last attempt to hand the queue over because of this node's clock.
     skew_transfer: Option<(u64, u64)>,

@@ -68,7 +68,7 @@ struct Reader {
     /// The reader's position as last reported to the session, by a delivery or by `ReaderPassed`.
     reported: u64,
     cursor: Option<Cursor>,
-    /// Skips the messages of entries that are older than this, until the first newer entry.
+    /// The reader skips log entries that are older than this time. Reset to 0 at the first entry that is not older.
     not_before_ms: u64,
     filter: Option<Arc<Filter>>,
 }
@@ -399,8 +399,8 @@ impl Reader {
         self.has_credit() && self.position < next
     }
 
-    /// Finds the log entry with the message at the reader's position. If the reader has moved to another entry, the
-    /// cursor's `end` is not known yet.
+    /// Finds the log entry with the message at the reader's position. If that is not the entry of the current cursor,
+    /// the returned cursor's `end` is a placeholder until the entry is decoded.
     fn find(&mut self, stream: &Stream) -> Option<Cursor> {
         if self.position < stream.first() {
             self.position = stream.first();

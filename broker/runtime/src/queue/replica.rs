@@ -246,7 +246,7 @@ impl QueueReplica {
             Inbound::LinkReset(node) => {
                 self.outbox.on_link_reset(node);
                 if self.role == Role::Leader {
-                    // The node may have missed the announcement that this replica leads, and everything that was sent
+                    // The node may have missed this replica's leader announcement, and everything that was sent to it
                     // since.
                     let machine = self.shell.core().machine();
                     if machine.sessions().any(|session| session.node == node) {
@@ -542,7 +542,7 @@ impl QueueReplica {
             match output {
                 Output::Machine(effect) => self.effect(effect)?,
                 Output::Role { role, term, leader } => self.role_changed(role, term, leader, now_ms)?,
-                // Only the leader's state is visible to sessions, so there is nothing to do.
+                // A snapshot install or a membership change needs no action: sessions only see the leader's state.
                 Output::Restored | Output::Members => {}
             }
         }
@@ -714,8 +714,8 @@ impl QueueReplica {
         }
     }
 
-    /// The last known incarnation of `node`, for a node that has no session in this queue yet. `None` unless an
-    /// unapplied batch could still create one.
+    /// The last known incarnation of a node that has no session in this queue yet. `None` unless a batch that is not
+    /// applied yet could still create such a session.
     fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
         if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
             return None;

@@ -9,9 +9,9 @@ const REQUEST_INTERVAL_MS: u64 = 1_000;
 /// The next deadline of a queue's state machine. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
-    /// The deadline in log time, the time with which leaders stamp log entries.
+    /// The deadline in log time: the timestamps that leaders put into log entries.
     pub deadline_ms: u64,
-    /// The same moment by this node's clock.
+    /// The deadline converted to this node's clock.
     pub at_ms: u64,
 }
 
@@ -25,8 +25,8 @@ pub struct WakeSchedule {
 }
 
 impl WakeSchedule {
-    /// Records the machine's deadline `due`, and returns when to wake the queue: when an entry may be requested for that
-    /// deadline, or at `check_ms`, whichever is first.
+    /// Records the machine's deadline `due`, and returns when to wake the queue: when an entry may be requested for
+    /// that deadline, or at `check_ms`, whichever is first.
     pub fn update(&mut self, due: Option<Deadline>, check_ms: Option<u64>) -> Option<u64> {
         self.due = due;
         let entry = due.map(|due| match self.requested {

@@ -7,9 +7,10 @@
 //!    └────── an operator resumes it, or skips the entry ─┘
 //! ```
 //!
-//! After a panic, the replica may be half-changed. It is dropped and opened again from its log, as after a restart of the
-//! node. All replicas apply the same entries, so an entry on which the state machine panics stops every replica of the
-//! queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the queue.
+//! After a panic, the replica may be half-changed. It is dropped and opened again from its log, as after a restart of
+//! the node. All replicas apply the same entries, so an entry on which the state machine panics stops every replica of
+//! the queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the
+//! queue.
 //!
 //! Storage errors are not contained: they stop the node.
 
@@ -142,7 +143,7 @@ impl SupervisedReplica {
         if matches!(self.state, State::Stopped(_)) {
             return self.handle_stopped(message, now_ms);
         }
-        // If the replica crashes on its last message, its data must be deleted all the same.
+        // If the replica crashes while it handles `Stop` or `Retire`, the requested deletion must still happen.
         let last = match &message {
             Inbound::Stop { delete } => Some(Inbound::Stop { delete: *delete }),
             Inbound::Retire(listener) => Some(Inbound::Retire(listener.clone())),
@@ -165,8 +166,8 @@ impl SupervisedReplica {
         matches!(&self.state, State::Running(replica) if replica.needs_ticks())
     }
 
-    /// When to call [`Self::wake`]: at the machine's next deadline and at the next check. `None` unless the replica is
-    /// running and leads.
+    /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that other work is due.
+    /// `None` unless the replica is running and leads.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         self.run(now_ms, |replica| replica.next_wake(now_ms)).flatten()
     }

@@ -210,8 +210,8 @@ impl ReplicasActor {
         }
     }
 
-    /// Performs the effects of applied entries in order: on the exchanges, the published view, then the queues. The
-    /// actor handles no other message meanwhile.
+    /// Performs the effects of applied entries in order: updates the exchanges, publishes the catalog, then updates the
+    /// queues. The actor handles no other message meanwhile.
     fn carry_out(&mut self, round: Round, ctx: &mut Context<Self>) {
         let Round {
             exchanges,

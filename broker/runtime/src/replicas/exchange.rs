@@ -7,7 +7,7 @@
 //!                <------ done --------
 //! ```
 //!
-//! The metadata actor awaits the answer before it publishes the view that holds the new bindings, and with it a new
+//! The metadata actor awaits the answer before it publishes the catalog with the new bindings, and with it a new
 //! routing version: a reader that sees that version also sees these routes or newer ones.
 //!
 //! If an update panics, the matcher is rebuilt from the catalog's bindings. If that panics too, the exchange refuses
@@ -32,7 +32,7 @@ pub struct ExchangeRoutes {
     /// The matcher that connections use to route messages.
     matcher: Arc<Matcher>,
     bindings: usize,
-    /// The number of calls of [`Self::change`] that are still to panic.
+    /// Fault injection for tests: this many further calls of [`Self::change`] panic.
     #[cfg(test)]
     panics: std::cell::Cell<u32>,
 }
@@ -55,7 +55,8 @@ impl ExchangeActor {
             match actor.send(update).await {
                 Ok(Ok(())) => {}
                 Ok(Err(NeedsRebuild)) => {
-                    // The catalog includes the remaining updates. Sending fails only if the node is stopping.
+                    // The rebuild uses the catalog, which includes the remaining updates, so they need not be sent.
+                    // Sending fails only if the node is stopping.
                     let _ = actor.send(Rebuild(catalog)).await;
                     return;
                 }

@@ -2,7 +2,7 @@
 //! exchanges and queues this node should have.
 //!
 //! ```text
-//! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Round: exchanges, then the view, then queues
+//! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Round: exchanges, then the catalog, then queues
 //!                                                                      ─▶ the other nodes' barriers ─▶ answer
 //! ```
 //!
@@ -45,7 +45,7 @@ const BARRIER_TICKS: u32 = 50;
 /// The interval in ticks at which the end of a node's incarnation is proposed again, until the node is marked as down
 /// in the metadata.
 const REPEAT_END_TICKS: u32 = 50;
-/// The interval in ticks at which the node reminds queues that have not confirmed the end of a session.
+/// The interval in ticks at which the node resends "session ended" notices that queues have not acknowledged.
 const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
@@ -123,7 +123,7 @@ pub enum PeerEvent {
         /// The peer's current state.
         state: PeerState,
     },
-    /// A peer's introduction, which describes the cluster that the peer belongs to.
+    /// The introduction that a peer sends when its link connects. It describes the cluster that the peer belongs to.
     Introduced(Introduction),
     /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
@@ -150,11 +150,12 @@ pub struct Round {
     pub exchanges: Vec<ExchangeStep>,
     /// Changes of bindings by exchange.
     pub updates: Updates,
-    /// The new catalog and the answers, to pass to [`MetadataReplica::publish`].
+    /// The new catalog and the replies to change requests, to pass to [`MetadataReplica::publish`].
     pub applied: Unpublished,
 }
 
-/// The catalog and the answers of a [`Round`], which stay invisible until [`MetadataReplica::publish`].
+/// A [`Round`]'s new catalog and its replies to change requests. Both stay invisible until
+/// [`MetadataReplica::publish`].
 #[must_use]
 pub struct Unpublished {
     catalog: Catalog,
@@ -201,7 +202,7 @@ pub struct MetadataReplica {
     next_barrier: u64,
     /// Other nodes' requests to be told when this replica has applied an entry that it has not reached yet.
     foreign_barriers: Vec<(NodeId, Barrier)>,
-    /// The log position of the published view.
+    /// The log index of the published catalog.
     published: u64,
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
     /// the catalog that contains them.
@@ -221,7 +222,7 @@ pub struct MetadataReplica {
     joined: bool,
     /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
     sessions_from: u64,
-    /// Each peer's latest introduction.
+    /// The cluster membership that each peer last announced when its link connected.
     introductions: BTreeMap<NodeId, Introduction>,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
@@ -241,7 +242,7 @@ impl MetadataReplica {
         let options = Options {
             // A change is answered only when every reachable node has applied it, so followers must not lag.
             eager_commit: true,
-            // Each node updates its own exchanges, queues and view.
+            // Each node updates its own exchanges, queues and published catalog.
             effects_everywhere: true,
             // Assume log loss: only the other members can tell whether the cluster existed before.
             may_have_lost_log: true,
@@ -370,7 +371,7 @@ impl MetadataReplica {
         if applied {
             return Some(self.finish(round));
         }
-        // Entries without effects also advance the index that barriers wait for.
+        // Entries without effects also advance the applied index, which other nodes' `Barrier` requests wait for.
         self.published = self.published.max(self.shell.core().status().applied);
         self.answer_barriers();
         None
@@ -504,7 +505,8 @@ impl MetadataReplica {
     fn rejoin(&mut self) {
         tracing::warn!("the cluster marked this node down; its clients' sessions have ended");
         let (sessions, next) = self.setup.directory.session_mailboxes();
-        // Commands of the old sessions may still be in flight when this incarnation counts as alive again.
+        // Commands of the closed sessions may still be in flight when this incarnation is marked alive again. So the
+        // announcement says from which number on its sessions are valid.
         self.sessions_from = next;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
@@ -564,12 +566,13 @@ impl MetadataReplica {
         }
     }
 
-    /// Handles the differences between the published view and a restored state as if they had come from entries.
+    /// After a snapshot install, handles the differences between the published and the restored catalog as if they had
+    /// come from log entries.
     fn restored(&mut self, round: &mut Round) {
         let catalog = self.shell.core().machine().catalog().clone();
         let mut effects = Vec::new();
         catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
-        // Discard the work from earlier entries of this round: the differences to the published view include it.
+        // Discard the work from earlier entries of this round: the differences to the published catalog include it.
         round.exchanges = vec![ExchangeStep::Reset];
         round.updates.clear();
         self.decisions.retain(|decision| matches!(decision, Decision::Joined));
@@ -612,12 +615,12 @@ impl MetadataReplica {
                 cluster_id,
             });
         }
-        // Restarts the timers, so that ticks find the node failures that happened before this replica became the
-        // leader.
+        // Resets the counts of unreachable ticks, so that later ticks detect the node failures that happened before
+        // this replica became the leader.
         self.unreachable_ticks.clear();
     }
 
-    /// Answers once every reachable peer has applied `index`.
+    /// Replies to the requesters of metadata changes once every reachable peer has applied `index`.
     fn wait_for_peers(&mut self, index: u64, answers: Answers) {
         if answers.is_empty() {
             return;

@@ -78,7 +78,8 @@ impl<S: Start> Owner<S> {
         &self.replicas
     }
 
-    /// Applies the metadata's decisions to this node's queue replicas. The published view must show them already.
+    /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains these decisions must
+    /// already be published.
     pub fn reconcile(&mut self, decisions: Vec<Decision>) {
         let deleted = decisions.iter().filter_map(|decision| match decision {
             Decision::Deleted(group) => Some(*group),

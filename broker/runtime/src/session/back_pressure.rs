@@ -22,8 +22,8 @@ pub struct BackPressure {
 #[derive(Clone, Copy, Debug)]
 enum LargeMessage {
     None,
-    /// The message waits for room in the node's limit, and checks only at intervals. Otherwise the connections whose
-    /// publishes have just been applied would always get the room first.
+    /// The message waits for room in the node's limit on publishes in flight, and checks only at intervals. Otherwise
+    /// the connections whose publishes have just been applied would always get the room first.
     Waiting {
         size: usize,
         since_ms: u64,
@@ -71,11 +71,12 @@ impl BackPressure {
         if before == 0 || unapplied_bytes < before {
             self.progress_ms = now_ms;
         }
-        // Publishes to a queue without a majority must not slow down those to other queues.
+        // Stalled publishes, such as those to a queue without a majority, do not count as in flight: they must not slow
+        // down publishes to other queues.
         let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
         let counted = if is_stalled { 0 } else { unapplied_bytes };
-        // This connection's previous reservation still counts here. Otherwise a client could keep its room forever, by
-        // announcing one message after the other.
+        // Compute the share while this connection's previous reservation still counts as in flight. Otherwise a client
+        // could keep its reservation forever, by announcing one large message after the other.
         let share = self.in_flight.share();
         let admitted = |size| LargeMessage::Admitted {
             size,
@@ -149,7 +150,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Connections of a node that rations its memory above 8 MiB.
+    /// Creates `N` connections that share a limit of 16 MiB in flight, so that back-pressure starts at 8 MiB.
     fn connections<const N: usize>() -> [BackPressure; N] {
         let node = NodeMemory::new(16 * MIB);
         std::array::from_fn(|_| BackPressure::new(node.clone()))

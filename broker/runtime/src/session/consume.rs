@@ -150,8 +150,8 @@ impl Session {
         self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
     }
 
-    /// Keeps a consumer from getting more messages until [`Session::ask_to_cancel`] ends it. In between, the client's
-    /// messages can return to the queue, and the next consumer gets them in order.
+    /// Stops deliveries to a consumer before [`Session::ask_to_cancel`] ends it. Between the two calls, the caller can
+    /// requeue the consumer's messages, so that the next consumer gets them in order.
     pub(crate) fn ask_to_stop(&mut self, channel: ChannelId, group: u64, consumer: u32) {
         let allow = Command::Allow(queue::Allow {
             consumer,

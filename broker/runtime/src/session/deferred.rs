@@ -102,8 +102,8 @@ impl OwnedPublish {
 pub(crate) type DeferredPublishes = VecDeque<DeferredPublish>;
 
 impl Session {
-    /// Sends a message that needs no confirm to these queues: at once if the limit allows it, otherwise in later
-    /// flushes.
+    /// Sends a message that needs no confirm to these queues: at once if it fits into the session's limit on unapplied
+    /// bytes, otherwise in later flushes.
     pub(super) fn send_copies(
         &mut self,
         channel: ChannelId,
@@ -116,7 +116,7 @@ impl Session {
         }
         self.copied_bytes += publish.payload_len() * groups.len();
         let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
-        // A message must not overtake those that wait.
+        // A message must not overtake earlier deferred publishes.
         if is_large || self.has_deferred_publishes() {
             return self.defer_publish(DeferredPublish {
                 channel,

@@ -60,7 +60,8 @@ impl Session {
         accepted
     }
 
-    /// Handles the answers in `events` that must follow its deliveries.
+    /// Handles the queue's replies in `events` that must be processed after the deliveries in `events`, such as the
+    /// reply to a consumer's cancellation.
     pub fn finish_events(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
         if let Some(client) = self.queues.known(events.group) {
             client.finish(events, self.now_ms, out);

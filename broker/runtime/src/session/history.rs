@@ -9,8 +9,8 @@
 //! Messages that are published after the binding was made are routed as usual. A message that is published at the same
 //! time as the binding may arrive twice.
 //!
-//! Messages are requested in rounds. A session has one round in flight, for all its channels together, and starts the
-//! next one when the target queues have room for more copies.
+//! Messages are requested in batches (`HistoryRounds`). A session has one batch in flight, for all its channels
+//! together, and starts the next one when the target queues have room for more copies.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use warren_proto::record::{Command, Delivery, Publish, Stored};
 use super::deferred::HiddenQueueTtls;
 use super::{Answer, Operation, Progress, Session};
 
-/// Maximum number of messages that are requested together: the queue answers them with one log entry.
+/// Maximum number of history messages in one batch of requests. The history's queue answers a batch with one log entry.
 const REQUESTS_MAX: u64 = 64;
 
 /// The progress of copying an exchange's history to a new target.
@@ -49,13 +49,14 @@ pub struct History {
     copied_to: BTreeSet<u64>,
 }
 
-/// A session's rounds of requests that wait for room.
+/// A session's batches of requests for exchange histories. They wait until the session may send more to its queues.
 #[derive(Debug, Default)]
 pub(super) struct HistoryRounds {
     waiting: VecDeque<(ChannelId, Vec<Request>)>,
-    /// Group id of the history that the latest round reads from.
+    /// Group id of the history queue that the latest batch of requests reads from.
     reading: Option<u64>,
-    /// When the wait began, or the session last sent a waiting round or a waiting copy.
+    /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became non-empty. The timeout
+    /// of the waiting batches counts from here.
     pub(super) progress_ms: u64,
 }
 
@@ -97,9 +98,9 @@ impl History {
         }))
     }
 
-    /// The next requests for a history of `count` messages; empty if there are none left. A round asks for as many
-    /// messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit of the
-    /// history still bounds the round.
+    /// The next batch of requests for a history of `count` messages; empty if there are none left. A batch asks for as
+    /// many messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit
+    /// of the history still bounds the batch.
     fn next_round(&mut self, count: u64, bytes_max: usize) -> Vec<Request> {
         if self.requested >= count {
             // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
@@ -107,9 +108,9 @@ impl History {
             return groups.into_iter().map(|group| Request::Stat { group }).collect();
         }
         let group = self.group;
-        // The first round of requests fetches the oldest message only to learn its size; it is not copied. The next
-        // round starts at position 1 again, so a short history of small messages is read all at once. That avoids gaps:
-        // between two rounds, a publish can push out the oldest message and shift the positions of the rest.
+        // The first request fetches the oldest message only to learn its size; it is not copied. The next batch starts
+        // at position 1 again, so a short history of small messages is read all at once. That avoids gaps: between two
+        // batches, a publish can push out the oldest message and shift the positions of the rest.
         let Some(largest) = self.largest else {
             return vec![Request::Get { group, position: 1 }];
         };
@@ -123,7 +124,8 @@ impl History {
 }
 
 impl Session {
-    /// Makes the next requests once all earlier ones are answered. Done when there are none left.
+    /// Continues copying an exchange's history: issues the next requests once all earlier ones are answered. The
+    /// operation is done when there are none left.
     pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Progress {
         if history.unanswered == 0 && !history.has_failed {
             match history.count {
@@ -147,8 +149,8 @@ impl Session {
         }
     }
 
-    /// Makes the requests of the round that has waited longest, if there is room for more copies and no earlier round
-    /// still waits for messages. Returns whether it did.
+    /// Sends the oldest waiting batch of history requests, if the session may send more to its queues and no earlier
+    /// batch still waits for messages. Returns whether it sent a batch.
     pub(super) fn start_history_round(&mut self) -> bool {
         let rounds = &self.history_rounds;
         if rounds.waiting.is_empty()
@@ -177,7 +179,7 @@ impl Session {
         true
     }
 
-    /// Fails the waiting rounds if the session's queues have made no room for too long.
+    /// Times out the waiting history requests if back-pressure from the session's queues has blocked them for too long.
     pub(super) fn time_out_history_rounds(&mut self, out: &mut Vec<QueueNotice>) {
         if self.has_room() || self.now_ms < self.history_rounds.progress_ms + self.limits.publish_timeout_ms {
             return;
@@ -218,7 +220,7 @@ impl Session {
     ) -> Progress {
         history.unanswered = history.unanswered.saturating_sub(1);
         history.largest = history.largest.max(Some(delivery.payload.len()));
-        // The message of the first round is not copied: see `History::next_round`.
+        // The first message is fetched only to learn its size, so it is not copied: see `History::next_round`.
         if history.requested > 0
             && let Ok(stored) = Stored::decode(&delivery.payload)
         {

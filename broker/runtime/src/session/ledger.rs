@@ -16,7 +16,7 @@ use super::unacked::{Unacked, UnackedMessage};
 use super::{Answer, Consumer, Operation, Progress, Reason, Refusal, Session};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
 
-/// The memory in which the caller of [`Ledger::take`] keeps a delivery with its tag and outcome.
+/// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
 const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
 
 /// One channel's unconfirmed publishes and unsettled deliveries.

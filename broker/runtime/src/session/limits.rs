@@ -24,12 +24,13 @@ pub const ADMISSION_POLL_MS: u64 = 20;
 /// After waiting this long, a large message is read even without room, so that many publishers of small messages cannot
 /// starve it.
 pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
-/// A large message's room stays reserved as long as [`RESERVATION_BYTES_MIN`] of its body arrive within this time.
+/// A large message's reservation in [`Limits::in_flight`] expires unless [`RESERVATION_BYTES_MIN`] of its body arrive
+/// within this time.
 pub(crate) const RESERVATION_MS: u64 = 250;
 pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
-/// With more bytes of direct replies in transit, the replier's socket is not read.
+/// While more bytes than this of a connection's direct replies are in transit, its socket is not read.
 pub(crate) const REPLY_BYTES_MAX: usize = 128 << 10;
 /// How often a paused replier checks whether its direct replies are still in transit.
 pub(crate) const REPLY_POLL_MS: u64 = 1;
@@ -101,8 +102,8 @@ pub struct Limits {
     pub output_bytes_max: usize,
     /// With this many bytes that wait to be written to the client, further deliveries wait in their queues' logs.
     pub unread_bytes_max: usize,
-    /// Maximum number of bytes in frames that are held because their channel waits for an answer. Above it the socket
-    /// is not read.
+    /// Maximum number of bytes in received frames that are buffered because their channel still waits for the answer to
+    /// an earlier request. Above it the socket is not read.
     pub held_bytes_max: usize,
     /// Maximum number of bytes in the open transactions of a connection.
     pub transaction_bytes_max: usize,

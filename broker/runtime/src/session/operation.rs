@@ -241,7 +241,7 @@ impl Session {
                 let (ready, consumers) = (0, 0);
                 return Ok(Progress::Done(Answer::Queue { name, ready, consumers }));
             }
-            // The binding exists, so the request succeeds without the missing messages.
+            // The binding exists, so the bind succeeds even though part of the exchange's history was not copied.
             Operation::CopyHistory(history) => return Ok(self.history_answered(channel, history, None)),
             Operation::Get { .. } => "cannot get a message: the queue has no available leader",
             Operation::Purge { .. } => "cannot purge: the queue has no available leader",

@@ -218,7 +218,7 @@ impl Session {
             body: message.body,
         };
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several queues multiply
-        // those bytes, so they are checked against the limit here.
+        // those bytes, so they are checked against the limit on unapplied bytes here.
         let is_large = groups.len() > 1 && {
             self.copied_bytes += publish.payload_len() * groups.len();
             self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max
@@ -246,8 +246,9 @@ impl Session {
         sent
     }
 
-    /// Sends waiting batches to the queues' leaders, then copies of large messages and requests for a history while the
-    /// limit allows it. Returns the channels whose messages were all sent, so that their held requests can be handled.
+    /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages and requests for
+    /// exchange histories, up to the session's limit on unapplied bytes. Returns the channels whose messages were all
+    /// sent, so that the caller can handle their buffered requests.
     pub fn flush(&mut self, unwritten: OutputBacklog, sender: &mut impl BatchSender) -> Vec<ChannelId> {
         let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
         self.queues.flush(unwritten, now_ms, sender);
@@ -257,7 +258,7 @@ impl Session {
             && self.queues.unapplied_bytes() < max
         {
             let mut publish = deferred.message.as_publish();
-            // Send at least one copy, or a message above the limit would never be sent.
+            // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be sent.
             let room = max - self.queues.unapplied_bytes();
             let count = (room / publish.payload_len()).max(1);
             let end = deferred.groups.len().min(deferred.done + count);

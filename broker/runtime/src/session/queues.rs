@@ -32,7 +32,7 @@ pub struct OutputBacklog {
     /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
     /// `queue/client/resync.rs`.
     pub(crate) max: usize,
-    /// The node's limit for all connections is used up, so that even a single message must not exceed `max`.
+    /// The node's memory limit for unread output is used up, so that even a single message must not exceed `max`.
     pub(crate) is_node_full: bool,
 }
 
@@ -97,7 +97,8 @@ pub struct Queues {
     behind: VecDeque<u64>,
     /// The queue that was last asked to resend skipped deliveries.
     fetching: Option<u64>,
-    /// A message was skipped because of [`OutputBacklog::is_node_full`], and the node is still full.
+    /// A delivery was skipped because the node's memory for unread output was used up
+    /// ([`OutputBacklog::is_node_full`]), and it still is.
     awaits_node: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
@@ -105,9 +106,9 @@ pub struct Queues {
     needing_tick: usize,
     /// Number of consumers of streams.
     stream_consumers: usize,
-    /// Size of the messages that are held for consumers, see [`QueueClient::next_held`].
+    /// Size of the read-ahead messages that consumers were not sent yet, see [`QueueClient::next_held`].
     held_bytes: usize,
-    /// Number of queue clients that may hold messages for consumers.
+    /// Number of queue clients that may have read-ahead messages for their consumers.
     holding: usize,
 }
 
@@ -206,7 +207,7 @@ impl Queues {
         self.needing_tick > 0 || self.awaits_node
     }
 
-    /// Size of the messages that are held for consumers.
+    /// Size of the read-ahead messages that consumers were not sent yet.
     pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
@@ -218,8 +219,8 @@ impl Queues {
         self.holding > 0
     }
 
-    /// Returns the next held message that may now be delivered, from the queues that were used in this turn. `position`
-    /// is a cursor: the caller sets it to 0 before the first call and does not change it afterwards.
+    /// Returns the next read-ahead message that may now be delivered, from the queues that were used in this turn.
+    /// `position` is a cursor: the caller sets it to 0 before the first call and does not change it afterwards.
     pub(crate) fn next_held(&mut self, position: &mut usize) -> Option<Delivery> {
         while let Some(group) = self.dirty.get(*position) {
             let entry = self.entries.get_mut(group);
@@ -286,8 +287,8 @@ impl Queues {
             && self.known(group).is_some_and(|client| client.skip(events, delivery))
     }
 
-    /// Completes the open batches, sends what the queues' windows allow, and asks for skipped deliveries if the output has
-    /// room.
+    /// Completes the open batches and sends as many as each queue's flow-control window allows. Asks the queues to
+    /// resend skipped deliveries if the client's output has room.
     pub(crate) fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
         self.flush_dirty(unwritten, now_ms, sender);

@@ -90,7 +90,7 @@ impl Routes {
 
     fn set_key(&mut self, exchange: &str, routing_key: &str) {
         self.key.clear();
-        // The length separates the two names. An exchange's name has at most 255 bytes.
+        // The length prefix separates the exchange's name from the routing key. The name has at most 255 bytes.
         self.key.push(exchange.len() as u8);
         self.key.extend_from_slice(exchange.as_bytes());
         self.key.extend_from_slice(routing_key.as_bytes());

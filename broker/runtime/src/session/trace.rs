@@ -98,7 +98,8 @@ impl Session {
     /// Copies a message that a client receives from the queue with group id `group`.
     #[cold]
     pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
-        // Waiting copies pause the client's publishes but not its deliveries, so they would pile up without a bound.
+        // Drop the trace copy if too many copies are deferred. Deferred copies pause the client's publishes but not its
+        // deliveries, so they would pile up without a bound.
         if self.deferred_bytes >= self.limits.unread_bytes_max {
             return;
         }

@@ -11,14 +11,14 @@ use super::figures::{Figures, is_default};
 
 /// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
-/// The number of samples of one range that all rows of a node's answer share. They are computed under a lock that
-/// connections and queues need for their reports.
+/// Maximum number of samples per range, summed over all rows of a node's answer to a query. The samples are computed
+/// under a lock that connections and queues need for their reports.
 const LIST_SAMPLES_MAX: u64 = 20_000;
 
 /// One resolution of the history: a ring buffer in which each slot holds a value's delta over `ticks` ticks.
 struct Level {
     ticks: u64,
-    /// The offset of this level's slots in [`Ring`].
+    /// The offset of this resolution's slots in [`Ring`].
     from: usize,
     len: usize,
 }
@@ -139,7 +139,7 @@ impl<T: Figures> TimeSeries<T> {
         let Some(Some(ring)) = self.rings.get(index) else {
             return 0.0;
         };
-        // Use the finest level that reaches back to `tick`.
+        // Use the finest resolution that reaches back to `tick`.
         let reaches = |level: &&Level| now / level.ticks <= tick / level.ticks + level.len as u64;
         let level = LEVELS.iter().find(reaches).unwrap_or(&LEVELS[2]);
         let first = (tick / level.ticks + 1).max((now / level.ticks + 1).saturating_sub(level.len as u64));
@@ -228,7 +228,8 @@ pub struct Spans {
 }
 
 impl Spans {
-    /// Parses a request's parameters. The error is the name of the first invalid pair.
+    /// Parses a request's parameters. The error is the prefix of the first invalid `*_age` and `*_incr` pair, such as
+    /// `lengths`.
     pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, &'static str> {
         let span = |name: &'static str| {
             let number = |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
@@ -302,7 +303,7 @@ impl<T: Figures> Reading<T> {
             self.samples.clone_from(&other.samples);
             return;
         }
-        // Keep only the timestamps that both have: a node that lags slightly lacks the newest sample.
+        // Keep only the timestamps that both readings have: a node that lags slightly lacks the newest sample.
         self.samples.retain_mut(|sample| {
             let same = other.samples.iter().find(|other| other.timestamp == sample.timestamp);
             let Some(same) = same else {
@@ -493,7 +494,7 @@ mod tests {
         assert_eq!((one.now.messages, one.rates[0]), (32, 0.4));
         let newest: Vec<u64> = one.samples.iter().take(3).map(|sample| sample.values[0]).collect();
         assert_eq!(newest, [32, 30, 28]);
-        // This node lags by one tick.
+        // Add the reading of a node that lags by one tick.
         one.add(&grown(110..=119, 119, span));
         assert_eq!(one.samples[0].timestamp, 119 * 5_000);
         assert_eq!(one.samples[0].values[0], 40);

@@ -58,7 +58,8 @@ impl<'a> Entry<'a> {
         match self.fields.get(key) {
             None | Some(Value::Null) => Ok(default),
             Some(Value::Bool(flag)) => Ok(*flag),
-            // Templates write booleans as strings or as 0 and 1, which RabbitMQ accepts for exchanges.
+            // Files generated from templates may have booleans as strings or as 0 and 1, which RabbitMQ accepts for
+            // exchanges.
             Some(other) if other == "true" || other.as_u64() == Some(1) => Ok(true),
             Some(other) if other == "false" || other.as_u64() == Some(0) => Ok(false),
             Some(other) => self.fault(format_args!("{key} must be true or false, not {other}")),

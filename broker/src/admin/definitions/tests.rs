@@ -21,7 +21,7 @@ impl World {
         Self::new_with(Some("guest"))
     }
 
-    /// The first user is an administrator if it has a password.
+    /// Bootstraps a cluster with the default user `guest`, who is an administrator if `password` is given.
     fn new_with(password: Option<&str>) -> Self {
         let mut world = Self {
             machine: MetadataMachine::new(),

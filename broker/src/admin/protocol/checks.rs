@@ -21,7 +21,8 @@ pub enum CheckCall {
     Log { lines: u32 },
     /// A [`ThreadRow`] for each thread of the node.
     Threads,
-    /// One row, a pair: the next position, and the log lines from `position` on that the node still has.
+    /// Asks for the node's log lines from line number `position` on. The answer is one row, a pair: the `position` for
+    /// the next request, and the requested lines that the node still has in memory.
     LogSince { position: u64 },
     /// One object with the node's `RABBITMQ_*` and `WARREN_*` variables. Secrets are masked.
     Variables,

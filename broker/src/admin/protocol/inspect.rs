@@ -46,7 +46,7 @@ pub enum InspectCall {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scan {
-    /// The number of the first message; in a stream its offset.
+    /// The number of the first message to scan; in a stream, its offset.
     pub from: Option<u64>,
     /// Starts this many messages before the end, unless `from` is set.
     pub last: Option<u64>,
@@ -126,12 +126,12 @@ pub struct NodeLossRow {
     pub unaffected: u64,
     /// Queues that would elect another leader at once.
     pub moving: u64,
-    /// The nodes that could take over these queues, each with the number of queues it could lead.
+    /// The nodes that could take over the queues counted in `moving`, each with the number of queues it could lead.
     pub successors: BTreeMap<String, u64>,
     /// Queues that would be unavailable until a majority of their replicas is back.
     pub stopping: u64,
     pub stopping_queues: Vec<ResourceRow>,
-    /// Queues that are not durable and live on that node only: they would be lost.
+    /// Queues that would be lost, because they are not durable and exist only on the lost node.
     pub lost: u64,
     pub lost_queues: Vec<ResourceRow>,
     /// Client connections that would have to connect elsewhere.
@@ -191,8 +191,8 @@ pub struct ReplayRow {
     pub reason: String,
     /// When the replay started, in milliseconds since 1970.
     pub started_at: u64,
-    /// The body of the request that started the replay, so that another node can resume it. A list of `digests` is
-    /// replaced by `true`.
+    /// The body of the request that started the replay, so that another node can resume it. If the request selected
+    /// messages by a list of `digests`, that list is replaced by `true`.
     pub request: Map<String, Value>,
 }
 

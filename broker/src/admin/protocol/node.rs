@@ -11,8 +11,9 @@ pub enum NodeCall {
     Stop,
     /// Asks which process runs the node. The answer is one [`ProcessRow`].
     Process,
-    /// Stops the node but not its process. For this and the next four calls the process may restart: they must be repeated
-    /// while the node does not answer, or answers [`TEMPORARY`](super::status::TEMPORARY).
+    /// Stops the node but not its process. The process may restart for this call and for `StartApp`, `Reset`, `Join`
+    /// and `ForceBoot`, so the caller must repeat these calls while the node does not answer, or answers
+    /// [`TEMPORARY`](super::status::TEMPORARY).
     StopApp,
     StartApp,
     /// A stopped node leaves its cluster and deletes its data.

@@ -31,7 +31,7 @@ pub struct QueueRow {
     pub policy: String,
     pub operator_policy: String,
     pub effective_policy_definition: Map<String, Value>,
-    /// Identifies the group or transient queue: `<node.id>`.
+    /// The queue's stand-in for an Erlang pid: `<node.id>`, with the leader's node and the queue's id.
     pub pid: String,
     /// The connection that an exclusive queue belongs to.
     pub owner_pid: String,
@@ -81,7 +81,7 @@ pub struct QueueRow {
     /// empty unless the request names mirror columns.
     pub mirror_pids: Vec<String>,
     pub synchronised_mirror_pids: Vec<String>,
-    /// The mirror columns again, under the names that earlier versions of RabbitMQ use.
+    /// Copies of `mirror_pids` and `synchronised_mirror_pids`, under the names that earlier versions of RabbitMQ use.
     pub slave_pids: Vec<String>,
     pub synchronised_slave_pids: Vec<String>,
 }
@@ -118,7 +118,7 @@ impl QueueRow {
             .any(|column| !Self::METADATA_COLUMNS.contains(&column.as_str()))
     }
 
-    /// Fills in the columns about mirrors.
+    /// Fills in RabbitMQ's columns for mirrored queues, with the queue's followers as its mirrors.
     pub fn with_mirrors(self) -> Self {
         let mirrors = |nodes: &[String]| -> Vec<String> {
             let others = nodes.iter().filter(|node| **node != self.leader);

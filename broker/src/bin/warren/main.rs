@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         Some("perf") => Some("warren-perf"),
         _ => None,
     };
-    // Help and error messages show this as the program's name.
+    // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages then show.
     if let Some(program) = program {
         args.splice(..2, [program.into()]);
     }

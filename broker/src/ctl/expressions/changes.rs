@@ -56,7 +56,8 @@ fn setting(expression: &Expr) -> Option<NodeCall> {
     }
 }
 
-/// The section of the definitions that the declaration belongs to, and its entry there.
+/// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions document. Returns
+/// the name of the document's section, and the entry.
 fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
     let Expr::Call { function, arguments } = expression else {
         return None;

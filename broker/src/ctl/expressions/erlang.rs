@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Consumes characters as long as they match.
+    /// Consumes and returns the leading characters for which `is_part` is true.
     fn run(&mut self, is_part: impl Fn(char) -> bool) -> &'a str {
         let (run, after) = self
             .rest

@@ -210,7 +210,7 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         ("b", "10.0.0.2:7101"),
         ("10.0.0.9:7101", "10.0.0.9:7101"),
         ("x=10.0.0.9:7101", "10.0.0.9:7101"),
-        // As in RabbitMQ, the name contains the host. The port is the same as this node's.
+        // As in RabbitMQ, a node's name contains its host. The port is assumed to be the same as this node's.
         ("rabbit@mq9", "mq9:7109"),
     ] {
         let line = ["-c", "file.toml", "join_cluster", existing];

@@ -266,7 +266,8 @@ fn plugins(line: &[&str], file: Option<&str>) -> (Exit, Option<String>) {
     }
 }
 
-/// The command, the content of the file, the exit status, a part of the output, and the new content of the file.
+/// A test case: the plugin command, the content of `enabled_plugins` before it, the expected exit status, a part of the
+/// expected output, and the expected new content of the file.
 type PluginCase<'a> = (&'a str, Option<&'a str>, u8, &'a str, Option<&'a str>);
 
 #[test]

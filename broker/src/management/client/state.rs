@@ -130,7 +130,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether the announced message may be published now.
+    /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
     pub(super) fn has_room(&self) -> bool {
         self.session.has_room()
             && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
@@ -138,7 +138,7 @@ impl State {
             && !self.back_pressure.is_paused()
     }
 
-    /// Publishes the announced message. Returns whether it was routed.
+    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
     pub(super) fn publish(
         &mut self,
         exchange: &str,

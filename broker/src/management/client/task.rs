@@ -94,7 +94,7 @@ struct Task {
     id: SessionId,
     leaders: Leaders,
     events_tx: EventSender,
-    /// When the next tick is due, in the session's time.
+    /// When the next tick is due, in milliseconds on the session's clock.
     tick_ms: Option<u64>,
 }
 
@@ -117,7 +117,7 @@ pub(super) fn start(
         .statistics()
         .connection_opened(id, format!("{peer} -> {local}"));
     let view = shared.metadata.view().clone();
-    // The session's time starts at 1, so that 0 can mean never.
+    // The session's clock starts at 1 ms, so that a timestamp of 0 can mean "never".
     let mut session = Session::new(Arc::clone(&shared.limits), id, view.clone(), StdRng::from_os_rng(), 1);
     session.user = user;
     session.vhost = vhost;

@@ -120,7 +120,7 @@ struct Sources<'a> {
 }
 
 impl<'a> Sources<'a> {
-    /// Adds `count` queues, of which `names` are the first.
+    /// Adds `count` source queues. `names` holds those of their names that sort first.
     fn add(&mut self, count: usize, names: &[&'a str]) {
         self.count += count;
         self.names.extend_from_slice(names);

@@ -458,7 +458,7 @@ fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
     api.admin.nodes().into_iter().map(count).collect()
 }
 
-/// The bindings to the shown queues and between exchanges, for the topology.
+/// The bindings to the shown queues and between exchanges, for the console's topology view.
 fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
     let queues = shown.iter().map(|line| Destination::Queue(line.queue.name.clone()));
     let exchanges = catalog

@@ -46,7 +46,8 @@ const PROGRESS: Duration = Duration::from_millis(200);
 const RUNNING_MAX: usize = 32;
 /// How long a request waits for a running replay to end. A replay must not start after its user has given up.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limits for the part of a request that all nodes keep: its length as JSON, and the number of its values.
+/// Limits for the body of a replay request, without its `digests`, because every node keeps a copy: its length as JSON,
+/// and the number of its values.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const REQUEST_VALUES_MAX: usize = 32;
 
@@ -191,7 +192,7 @@ pub(in crate::management) fn permits(sessions: usize) -> Permits<UserName> {
     Permits::new(total, total.div_ceil(2))
 }
 
-/// The request as [`ReplayRow::request`] keeps it.
+/// The body of a replay request in the form that [`ReplayRow::request`] stores: a list of `digests` becomes `true`.
 fn summary(mut fields: Fields) -> Result<Map<String, Value>, Answer> {
     if fields.get("digests").is_some() {
         fields.0.insert("digests".to_owned(), true.into());
@@ -281,7 +282,7 @@ struct Replay {
     /// Maps the publish sequence number of each unconfirmed copy to the original's delivery tag.
     unconfirmed: BTreeMap<u64, u64>,
     published: u64,
-    /// Messages that were not moved and are held until the end.
+    /// The number of skipped messages. They stay unacked until the replay ends.
     kept: u64,
 }
 
@@ -393,8 +394,9 @@ impl Replay {
         } else if self.row.state == ReplayState::Running {
             self.row.state = ReplayState::Done;
         }
-        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them over
-        // the queue's delivery limit. If this fails, the session has ended and the queue requeues them itself.
+        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them
+        // over the queue's delivery limit. If this call fails, the session has ended and the queue requeues them
+        // itself.
         drop(self.source.requeue_and_close().await);
         self.row
     }

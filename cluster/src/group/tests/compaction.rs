@@ -82,7 +82,8 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
     let state = store.state(GROUP).expect("a healthy store").expect("it is there");
     assert!(old <= state.compacted_index);
 
-    // The first entry frees the old one. The second, of 8 MiB, is too large to be applied in the same `Ready`.
+    // The first proposal frees the entry at index `old`. The second, of 8 MiB, is too large to be applied in the same
+    // `Ready`.
     for payload in [3u64.to_le_bytes().to_vec(), 1u64.to_le_bytes().repeat(1 << 20)] {
         alone.core.propose(&[Bytes::from(payload)], 5).expect("it leads");
     }

@@ -260,7 +260,7 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
         (0, ERA, false)
     );
     assert!(holds(&world, 3, &[2, 4]));
-    // Node 3 must take part, because nothing commits without it.
+    // The group needs node 3 for a quorum, so a commit shows that node 3 takes part.
     assert!(world.propose(6));
     world.settle();
     assert!(world.confirmed.contains(&6));

@@ -312,7 +312,7 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
         assert!(replica.expect("it runs").await_existing_group(0));
         world.poll(node);
     }
-    // The replica keeps waiting after a restart.
+    // Even after a restart, node 3 keeps waiting for the existing group instead of bootstrapping a new one.
     world.crash(3);
     world.open(3);
     world.heal();

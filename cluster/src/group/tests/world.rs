@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    /// Drops all packets in flight to that node.
+    /// Drops all packets in flight to the given node.
     pub(super) fn lose_all(&mut self, node: NodeId) {
         while let Some(index) = self.packets.iter().position(|(_, to, _)| *to == node) {
             self.lose(index);
@@ -457,7 +457,7 @@ impl World {
         panic!("the group did not come to rest: {states:?}");
     }
 
-    /// Like [`World::settle`], but delivers nothing to that node.
+    /// Like [`World::settle`], but delivers nothing to `node`.
     pub(super) fn settle_but(&mut self, node: NodeId) {
         loop {
             for node in self.nodes.clone() {

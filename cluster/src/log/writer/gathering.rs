@@ -23,8 +23,8 @@ use std::time::Duration;
 /// wait.
 const SYNC_MIN: Duration = Duration::from_micros(200);
 
-/// The longest wait for more requests. The wait follows the duration of the last sync, which can be long just because
-/// the store was busy.
+/// The longest time that the writer waits for more requests. The wait is derived from the duration of the last sync,
+/// which can be long just because the store was busy.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 /// How long a large batch should take.
 const BATCH_TIME: Duration = Duration::from_millis(10);
@@ -34,7 +34,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The size limit until the disk's speed is known.
 const BATCH_BYTES_FIRST: usize = 1 << 20;
 
-/// The maximum number of waits that are skipped after an unsuccessful one.
+/// The maximum number of batches that the writer syncs without waiting after a wait that gathered too few bytes.
 const SKIPPED_WAITS_MAX: u32 = 32;
 
 /// The log writer's group commit policy.
@@ -44,13 +44,15 @@ pub(super) struct Gathering {
     recent_bytes: [usize; 2],
     /// How long the last sync took.
     sync: Duration,
-    /// The current backoff: how many waits to skip after the last unsuccessful one, and how many of those remain.
+    /// The backoff after a wait that gathered too few bytes: how many batches to sync without waiting, and how many of
+    /// those remain.
     penalty: u32,
     waits_to_skip: u32,
     batch_bytes_max: usize,
     /// The upper bound for `batch_bytes_max`.
     limit: usize,
-    /// The time of the quicker small batches: how long the disk takes regardless of the size.
+    /// The disk's estimated latency: the time that a sync takes regardless of its size. Measured on the faster small
+    /// batches.
     latency: Duration,
 }
 
@@ -85,8 +87,8 @@ impl Gathering {
         self.recent_bytes = [self.recent_bytes[1], bytes];
         self.sync = took;
         if bytes <= BATCH_BYTES_MIN {
-            // The estimate falls at once and rises slowly. On a busy machine many writes are slow for other reasons than
-            // the disk's latency, and larger batches would only add to the wait.
+            // The latency estimate falls at once and rises slowly. On a busy machine many writes are slow for other
+            // reasons than the disk's latency, and larger batches would only delay requests further.
             self.latency = took.min((self.latency * 7 + took) / 8);
         }
         // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
@@ -119,7 +121,8 @@ impl Gathering {
         }
     }
 
-    /// Whether the writer may wait this time. False while it backs off after an unsuccessful wait.
+    /// Whether the writer may wait for more requests before this batch. False while it backs off after a wait that
+    /// gathered too few bytes.
     pub(super) fn may_wait(&mut self) -> bool {
         let may_wait = self.waits_to_skip == 0;
         self.waits_to_skip = self.waits_to_skip.saturating_sub(1);

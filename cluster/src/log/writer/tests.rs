@@ -113,7 +113,7 @@ fn gate() -> (Arc<Gate>, mpsc::Receiver<(usize, bool)>, mpsc::Sender<()>) {
     )
 }
 
-/// A request that is too large to pass while the store is congested.
+/// A write request that is large enough for the writer to hold it back while the store is congested.
 fn large_request(listener: &Arc<Listener>, group: GroupId) -> Request {
     let writes = vec![Write::SnapshotChunk {
         group,

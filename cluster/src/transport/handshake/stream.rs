@@ -183,7 +183,8 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
             if let Err(refusal) = decision {
                 return Some(Err(refusal));
             }
-            // Lift the connection's limits first, because the caller may send a lot as soon as it is accepted.
+            // Lift the limits for unauthenticated connections first, because the caller may send a lot as soon as it is
+            // accepted.
             meter.prove();
             send(responses, callee_handshake::Kind::Accepted(true)).await?;
             match next(requests).await? {

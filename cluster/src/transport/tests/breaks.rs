@@ -25,7 +25,7 @@ impl Proxy {
                 for (mut source, mut sink) in [(&from, &to), (&to, &from)].map(|(a, b)| (clone(a), clone(b))) {
                     kept.push(clone(&sink));
                     std::thread::spawn(move || {
-                        // Small pieces, so that a cut falls anywhere.
+                        // Forward in small pieces, so that the connection can be cut at any point of a message.
                         let mut buffer = vec![0; 7_777];
                         while let Ok(len @ 1..) = source.read(&mut buffer) {
                             if sink.write_all(&buffer[..len]).is_err() {

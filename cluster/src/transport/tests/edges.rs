@@ -237,8 +237,8 @@ fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
         is_stopped: true,
         ..patient()
     };
-    // The stopped node's process listens on n2's address, so connections are not refused. Only its answer tells n1 that
-    // the incarnation has ended.
+    // A stopped node's process listens at the address that n1 has for n2, so connections are not refused. Only that
+    // process's answer in the handshake tells n1 that n2's incarnation has ended.
     let (h3, _) = start(identity(2, 1, "s"), at3, Vec::new(), stopped);
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at3)], patient());
     let (_h2, _) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());

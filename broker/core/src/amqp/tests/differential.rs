@@ -15,7 +15,7 @@ use crate::amqp::method::strategies;
 use crate::amqp::{Method, ShortStr, Table, Value, put_method};
 use crate::model::Properties;
 
-/// Converts a field to the other crate's type.
+/// Converts a field to the corresponding type of the `amq-protocol` crate.
 trait Theirs {
     type Type;
     fn theirs(&self) -> Self::Type;
@@ -216,7 +216,7 @@ pairs! {
     TxRollbackOk = Tx tx RollbackOk {};
 }
 
-/// The other crate stores tables as maps and compares floats numerically, so duplicate names and NaNs are removed.
+/// `amq-protocol` stores tables as maps and compares floats numerically, so duplicate names and NaNs are removed.
 fn plain_value(value: &mut Value) {
     match value {
         Value::F32(float) if float.is_nan() => *float = 0.0,
@@ -233,7 +233,7 @@ fn plain(table: &mut Table) {
     table.0.iter_mut().for_each(|(_, value)| plain_value(value));
 }
 
-/// Normalises a method so that the other crate can represent it.
+/// Normalises a method so that the `amq-protocol` crate can represent it.
 fn plain_method(mut method: Method) -> Method {
     match &mut method {
         Method::ConnectionStart {
@@ -251,7 +251,7 @@ fn plain_method(mut method: Method) -> Method {
         | Method::QueueBind { arguments: table, .. }
         | Method::QueueUnbind { arguments: table, .. }
         | Method::BasicConsume { arguments: table, .. } => plain(table),
-        // The other crate treats these arguments as reserved: it skips them and writes their defaults.
+        // `amq-protocol` treats these arguments as reserved: it skips them and writes their defaults.
         Method::BasicQos { prefetch_size, .. } => *prefetch_size = 0,
         Method::AccessRequestOk { ticket } => *ticket = 1,
         _ => {}

@@ -105,7 +105,7 @@ fn scanned_text_counts_towards_the_work_limit() {
     assert_eq!(cost(&like("%a%a%a%a%b")), 6_250);
     assert_eq!(cost(r#"{'=',{ident,"a"},{ident,"a"}}"#), 195);
     assert_eq!(cost(r#"{between,{ident,"a"},{ident,"a"},{ident,"a"}}"#), 390);
-    // This match would take billions of steps. It stops at the limit.
+    // This LIKE match would take billions of steps. It stops at the routing work limit.
     assert_eq!(cost(&like(&format!("%{}b", "a".repeat(50_000)))), 1_000_001);
 }
 

@@ -237,7 +237,7 @@ impl Key {
         self
     }
 
-    /// The argument's check, if queues of this type accept the argument.
+    /// The function that validates this argument; `None` if queues of type `kind` do not accept the argument.
     pub(super) fn argument_check(&self, kind: Kind) -> Option<Check> {
         let (kinds, check) = self.argument?;
         kinds.contains(&kind).then_some(check)

@@ -49,7 +49,7 @@ fn joining_is_idempotent_and_refuses_conflicts() {
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
     let joined = node.catalog().node(3).expect("it joined").joined;
     assert!(joined > 0 && node.catalog().membership_epoch() == joined);
-    // The node asks again, perhaps because it lost the first reply.
+    // The node repeats its join request, as it would after a lost reply.
     assert!(node.apply(&join(3, "n3", "h:3", 20)).len() == 1, "only the answer");
     assert_eq!(node.catalog().node(3).expect("it joined").joined, joined);
     node.apply(&join(3, "n3", "h:3", 21));
@@ -89,7 +89,7 @@ fn forgetting_a_node_bans_its_data_directory() {
     node.apply(&Change::NodeDown { run: run(3, 12) });
     node.apply(&forget);
     assert!(node.catalog().is_gone(3) && node.catalog().node(3).is_none());
-    // Announcements and join requests with the forgotten directory have no effect.
+    // `NodeUp` and join requests with the forgotten node's data directory have no effect.
     node.apply(&up(3, 50, "n3", "h:3", 10));
     assert!(node.catalog().is_gone(3));
     assert!(matches!(

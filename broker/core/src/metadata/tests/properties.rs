@@ -218,7 +218,7 @@ fn any_change() -> impl Strategy<Value = Change> {
     ]
 }
 
-/// Turns the small numbers that stand for queues into their groups.
+/// Replaces the queue indexes in a generated change with the group ids of existing queues.
 fn resolve(change: &Change, catalog: &Catalog) -> Change {
     let groups: Vec<_> = catalog.all_queues().map(|queue| queue.group).collect();
     let pick = |number: u64| {

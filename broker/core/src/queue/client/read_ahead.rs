@@ -1,21 +1,21 @@
 //! Reading ahead of a consumer's prefetch limit.
 //!
-//! A queue may deliver the next message only once the settlement of an earlier one is committed. So a client that settles
-//! at once would get one prefetch window for each commit, and would have nothing to do in between. For such a client, the
-//! session lets the queue deliver more than the limit, and holds these messages until the client has settled earlier
-//! ones. The client never has more messages than its limit.
+//! A queue may deliver the next message only once the settlement of an earlier one is committed. So a client that
+//! settles at once would get one prefetch window for each commit, and would have nothing to do in between. For such a
+//! client, the session lets the queue deliver more than the limit, and buffers these messages until the client has
+//! settled earlier ones. The client never has more messages than its limit.
 //!
 //! ```text
-//!   queue ──deliveries──▶ held messages ──▶ client, up to its prefetch limit ──settlements──▶ queue
+//!   queue ──deliveries──▶ buffer ─────────▶ client, up to its prefetch limit ──settlements──▶ queue
 //!                             │
 //!                             └── taken back by the queue when the client becomes slower or its consumer ends
 //! ```
 //!
-//! The queue permits this only while no other consumer competes for its messages: held messages could not go to another
+//! The queue permits this only while no other consumer competes for its messages: buffered ones could not go to another
 //! consumer that is idle.
 //!
-//! The session reads ahead as many messages as the client settles during one commit, and some more. It measures that from
-//! one settlement until the queue has applied it.
+//! The session reads ahead as many messages as the client settles during one commit, and some more. It measures that
+//! from one settlement until the queue has applied it.
 
 use std::collections::VecDeque;
 
@@ -26,14 +26,14 @@ use super::{ChannelId, PendingRequest, QueueClient, RequestKind};
 
 /// Consumers with a lower prefetch limit do not read ahead: their clients want to share messages evenly.
 const PREFETCH_MIN: u32 = 10;
-/// Read-ahead limits, in messages and in bytes. For the byte limit, every message counts with the size of the largest
-/// one.
+/// Read-ahead limits, in messages and in bytes. The byte limit assumes that every message is as large as the consumer's
+/// largest so far.
 const MESSAGES_MAX: u64 = 8_192;
 const BYTES_MAX: u64 = 4 << 20;
-/// If the client has settled nothing for this long, the held messages return to the queue.
+/// If the client has settled nothing for this long, the messages buffered by read-ahead return to the queue.
 const PAUSE_MS: u64 = 100;
-/// After a pause, the session does not read ahead for this long. Otherwise the messages of a client that settles in
-/// bursts would go back and forth.
+/// After a client has paused settling, the session does not read ahead for this long. Otherwise the messages of a
+/// client that settles in bursts would go back and forth between queue and session.
 const REST_MS: u64 = 2_000;
 
 /// Interval for resending an unchanged read-ahead count to the queue.
@@ -44,13 +44,13 @@ const REPEAT_MS: u64 = 1_000;
 pub(super) enum Decision {
     /// Send the delivery to the client now.
     Deliver,
-    /// The session holds the delivery for later.
+    /// The session buffers the delivery and sends it to the client later.
     Held,
     /// Ignore the delivery, because the queue is taking it back.
     Drop,
 }
 
-/// What to tell the queue after a measurement.
+/// How to adjust a consumer's read-ahead at the queue, after measuring how fast its client settles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// The queue may deliver this many messages beyond the prefetch limit.
@@ -66,13 +66,13 @@ const MEASUREMENTS: usize = 4;
 /// Measures how many messages the client settles during one commit: from one settlement until the queue has applied it.
 #[derive(Clone, Copy, Debug)]
 struct Measurement {
-    /// The sequence number of the settlement.
+    /// The sequence number of the settlement that started the measurement.
     seq: u64,
     /// How many messages the client had settled when the measurement started.
     settled: u64,
 }
 
-/// One consumer's read-ahead: the deliveries held beyond its prefetch limit, and how fast its client settles.
+/// One consumer's read-ahead: the deliveries buffered beyond its prefetch limit, and how fast its client settles.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     /// The consumer's prefetch limit.
@@ -83,15 +83,15 @@ pub(super) struct ReadAhead {
     last_sent: u64,
     held: VecDeque<Delivery>,
     held_bytes: usize,
-    /// How many messages beyond the limit the queue may deliver.
+    /// How many messages beyond the prefetch limit the queue may deliver.
     messages: u64,
     /// When `messages` was last sent to the queue.
     told_ms: u64,
     /// The size of the largest delivery.
     largest: u64,
-    /// Whether the queue may have delivered more than the limit since it last took messages back.
+    /// Whether the queue may have delivered more than the prefetch limit since it last took messages back.
     may_exceed: bool,
-    /// Whether the queue was asked to take held messages back and has not answered.
+    /// Whether the queue was asked to take back the buffered messages and has not replied yet.
     is_taking_back: bool,
     /// Whether the consumer is ending. The queue then takes back all deliveries that were not sent to the client.
     is_ending: bool,
@@ -102,7 +102,7 @@ pub(super) struct ReadAhead {
     measurement: Option<Measurement>,
     /// The recent measurements: how many messages the client settled during each commit.
     per_commit: VecDeque<u64>,
-    /// When the client last settled a message, or the first held message arrived.
+    /// When the client last settled a message, or a message was added to the empty read-ahead buffer.
     active_ms: u64,
     /// The session does not read ahead before this time.
     rests_until_ms: u64,
@@ -170,7 +170,7 @@ impl ReadAhead {
         self.last_sent = delivery_id;
     }
 
-    /// Returns the next held message, if the client's prefetch limit allows another one. It then counts as sent.
+    /// Returns the next buffered message, if the client's prefetch limit allows another one. It then counts as sent.
     pub(super) fn next_held(&mut self) -> Option<Delivery> {
         if self.is_taking_back || self.unsettled >= self.limit {
             return None;
@@ -182,7 +182,7 @@ impl ReadAhead {
     }
 
     /// Records that the client has settled a message. `next_seq` is the sequence number of the session's next command.
-    /// Returns whether a measurement starts with this settlement.
+    /// Returns whether a measurement of the client's settlements per commit starts with this settlement.
     pub(super) fn settled(&mut self, next_seq: u64, now_ms: u64) -> bool {
         let starts = self.measurement.is_none();
         self.measurement.get_or_insert(Measurement {
@@ -195,12 +195,13 @@ impl ReadAhead {
         starts
     }
 
-    /// Whether the measurement ends now that the queue has applied the session's commands up to `applied`.
+    /// Whether the measurement of settlements per commit is complete, now that the queue has applied the session's
+    /// commands up to `applied`.
     pub(super) fn is_measured(&self, applied: u64) -> bool {
         self.measurement.is_none_or(|measurement| measurement.seq <= applied)
     }
 
-    /// Ends the measurement. Returns the update to send to the queue, if one is needed.
+    /// Ends the measurement of settlements per commit. Returns the new read-ahead to send to the queue, if needed.
     pub(super) fn finish_measurement(&mut self, now_ms: u64) -> Option<Change> {
         let measurement = self.measurement.take()?;
         self.per_commit.push_back(self.settled - measurement.settled);
@@ -241,19 +242,19 @@ impl ReadAhead {
         u32::try_from(wanted).ok().map(Change::Messages)
     }
 
-    /// Whether the held messages must return to the queue, because the client has paused.
+    /// Whether the buffered messages must return to the queue, because the client has stopped settling.
     pub(super) fn has_paused(&self, now_ms: u64) -> bool {
         !self.held.is_empty() && !self.is_taking_back && now_ms >= self.active_ms + PAUSE_MS
     }
 
-    /// Whether messages are held for the client.
+    /// Whether the read-ahead buffer has messages for the client.
     #[inline]
     pub(super) fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Records that the session asks the queue to take back the unsent deliveries. All deliveries are held until the
-    /// answer arrives: see [`ReadAhead::taken_back`].
+    /// Records that the session asks the queue to take back the unsent deliveries. All deliveries are buffered until
+    /// the queue replies: see [`ReadAhead::taken_back`].
     pub(super) fn take_back(&mut self, now_ms: u64) {
         self.is_taking_back = true;
         self.messages = 0;
@@ -283,7 +284,8 @@ impl ReadAhead {
         self.is_ending
     }
 
-    /// Drops the held messages of a consumer that ends. The caller tells the queue to take back the unsent deliveries.
+    /// Drops the buffered messages of a consumer that ends. The caller tells the queue to take back the unsent
+    /// deliveries.
     pub(super) fn end(&mut self) {
         self.is_ending = true;
         self.held.clear();
@@ -304,7 +306,8 @@ impl QueueClient {
         self.consumers.get_mut(&consumer)?.read_ahead.as_mut()
     }
 
-    /// Returns a held message whose consumer is now below its prefetch limit. The caller passes it on to the consumer.
+    /// Returns a buffered message whose consumer is now below its prefetch limit. The caller passes it on to the
+    /// consumer.
     pub fn next_held(&mut self) -> Option<Delivery> {
         let mut at = 0;
         while let Some(&consumer) = self.holders.get(at) {
@@ -327,13 +330,13 @@ impl QueueClient {
         None
     }
 
-    /// Whether any consumer might have held messages. Can be true even if none are left.
+    /// Whether any consumer might have messages in its read-ahead buffer. Can be true even if none are left.
     #[inline]
     pub fn is_holding(&self) -> bool {
         !self.holders.is_empty()
     }
 
-    /// The size of the held messages.
+    /// The total size of the messages in all consumers' read-ahead buffers.
     #[inline]
     pub fn held_bytes(&self) -> usize {
         let holders = self.holders.iter().filter_map(|consumer| self.consumers.get(consumer));
@@ -341,7 +344,7 @@ impl QueueClient {
         read_ahead.map(ReadAhead::held_bytes).sum()
     }
 
-    /// Tells the queue how far to read ahead, for consumers whose measurement is complete.
+    /// Sends the queue the new read-ahead of each consumer whose measurement of settlements per commit is complete.
     pub(super) fn finish_measurements(&mut self, now_ms: u64) {
         let applied = self.applied;
         let mut at = 0;
@@ -371,7 +374,7 @@ impl QueueClient {
         }
     }
 
-    /// Asks the queue to take back the held messages of consumers whose clients have stopped settling.
+    /// Asks the queue to take back the buffered messages of consumers whose clients have stopped settling.
     pub(super) fn return_held(&mut self, now_ms: u64) {
         for consumer in self.holders.clone() {
             if self

@@ -1,8 +1,8 @@
 //! The session's side of a consumer of a stream: its position in the stream, and how much the leader may send.
 //!
-//! The position advances with every accepted delivery. The credit grows when the client settles a message and when the
-//! socket accepts one. Both are sent to the leader beside the numbered batches, and repeated until the leader has
-//! answered.
+//! The position advances with every accepted delivery. The credit grows when the client settles a message and when a
+//! message is written to the socket. The session sends position and credit to the leader outside its numbered batches,
+//! and repeats them until the leader has answered.
 
 use std::collections::VecDeque;
 
@@ -47,7 +47,7 @@ impl Share {
 /// The position and the credit of one reader.
 #[derive(Debug)]
 pub(super) struct StreamReader {
-    /// The next message has at least this offset.
+    /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
     prefetch: u64,
     /// The number of accepted deliveries, and their total size in bytes.
@@ -210,7 +210,8 @@ impl QueueClient {
     /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on the way; if no answer
     /// arrives, a resync follows.
     pub fn take_credit(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
-        // A pending resync contains the credit as well. Newer credit is sent after its answer.
+        // A resync request carries the credit as well. So while one is due or unanswered, newer credit waits until the
+        // leader has answered it.
         let waits = self.needs_resync
             || self.is_behind
             || matches!(self.pending_resync, Some(PendingResync { is_resync: true, .. }));

@@ -499,7 +499,8 @@ fn refusals_are_reported_once_and_acknowledged() {
         QueueNotice::Refused(CHANNEL, range(2, 2)),
     ];
     assert_eq!(receive(&mut client, &events, 11), expected);
-    // The queue repeats refusals until they are acknowledged. The repeated ranges can be longer.
+    // The queue repeats refusals until the session acknowledges them. A repeated range can cover more publishes than
+    // before.
     let events = Events {
         refused: vec![range(2, 2), range(2, 3)],
         ..applied(5)
@@ -509,7 +510,7 @@ fn refusals_are_reported_once_and_acknowledged() {
         QueueNotice::Refused(CHANNEL, range(4, 1)),
     ];
     assert_eq!(receive(&mut client, &events, 12), expected);
-    // The acknowledgement alone does not cause a batch.
+    // The session does not send a batch only to acknowledge the queue's replies.
     client.seal(13);
     assert!(sent(&mut client).is_empty());
     publish(&mut client, 6, b"", 14);
@@ -540,7 +541,8 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
             reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })),
         )
     };
-    // If the consumer's start was not confirmed yet, the leader may not have applied it.
+    // The session ignores a timeout for a consumer whose start is not confirmed yet: the leader may not have applied
+    // the start.
     let early = Events {
         replies: vec![timed_out()],
         ..applied(0)
@@ -561,7 +563,7 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
     assert_eq!(client.accept(&events, &events.deliveries[0], 13), Accepted::Deliver);
     client.finish(&events, 13, &mut out);
     assert_eq!(out, [QueueNotice::ConsumerTimedOut(4)]);
-    // A repeated timeout is ignored, and late deliveries are returned.
+    // A repeated consumer timeout is ignored, and deliveries that arrive after the timeout are requeued.
     out.clear();
     client.finish(&events, 14, &mut out);
     assert_eq!(out, []);

@@ -10,7 +10,7 @@ use super::{LogRef, QueueMachine, Unacked};
 pub enum BrowseFrom {
     /// At the message with this number, or the first one after it. In a stream the number is the offset.
     Number(u64),
-    /// This many messages before the end.
+    /// This many messages before the end of the queue.
     End(u64),
 }
 

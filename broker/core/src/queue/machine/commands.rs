@@ -348,8 +348,8 @@ impl QueueMachine {
             Command::Attach(attach) => {
                 let kind = match self.sessions[slot].consumers.get(&attach.consumer) {
                     Some(known) => ReplyKind::Attached(attached(&self.consumers.get(*known).attach)),
-                    // The consumer was refused, or was cancelled after it had started. In the second case the session
-                    // no longer waits for this reply.
+                    // The consumer does not exist: it was refused, or was cancelled after it had started. Refusing is
+                    // safe in both cases, because the session of a cancelled consumer no longer waits for this reply.
                     None => ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended }),
                 };
                 self.reply(slot, seq, kind, out);

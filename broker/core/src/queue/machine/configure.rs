@@ -25,8 +25,8 @@ impl Config {
     pub(super) fn changed_by(&self, configure: &Configure) -> Option<Self> {
         let new: Arguments = serde_json::from_slice(&configure.settings).ok()?;
         let settings = Arguments {
-            // These three settings never change: the machine's data structures depend on them, and no policy can set
-            // them.
+            // Single active consumer, the highest priority and deduplication never change: the machine's data
+            // structures depend on them, and no policy can set them.
             single_active_consumer: self.settings.single_active_consumer,
             priority_max: self.settings.priority_max,
             deduplicates: self.settings.deduplicates,

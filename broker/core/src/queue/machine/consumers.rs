@@ -93,7 +93,8 @@ impl Consumer {
         }
     }
 
-    /// The number of deliveries that were not taken back.
+    /// The number of deliveries to this consumer, without those that the queue took back because the client was never
+    /// sent them.
     pub(super) fn delivered(&self) -> u64 {
         self.last_id - self.attach.taken_back
     }
@@ -278,7 +279,7 @@ impl Consumers {
         true
     }
 
-    /// Adds a consumer with the state that it had, without adding it to a rotation.
+    /// Restores a consumer from a snapshot, without adding it to a round-robin rotation.
     pub(super) fn restore(&mut self, mut consumer: Consumer) -> u32 {
         consumer.order = self.next_order;
         self.next_order += 1;

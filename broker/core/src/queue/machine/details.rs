@@ -47,8 +47,9 @@ impl QueueMachine {
         }
     }
 
-    /// The oldest among the first ready message of each priority and the earliest unacked delivery. Unlike
-    /// [`Details::head`], it needs no pass over the unacked messages, so it misses an older one that was delivered later.
+    /// Approximates the oldest message: the oldest among the first ready message of each priority and the unacked
+    /// message with the lowest number. Unlike [`Details::head`], it needs no pass over the unacked messages, so it can
+    /// miss an older unacked message of another priority.
     pub fn approximate_head(&self) -> Option<LogRef> {
         let unacked = self.unacked.iter().next().map(|(_, unacked)| unacked.log_ref);
         self.ready

@@ -13,7 +13,7 @@ pub(super) struct LiveEntries {
     /// is added when it is closed.
     counts: BlockMap<u32>,
     open: EntryCount,
-    /// Whether any message was added to the open entry, even if it was removed again.
+    /// Whether the entry that is being applied has added any message, even if that message was removed again.
     had_messages: bool,
     /// Removed messages that were not yet subtracted from `counts`.
     removed: EntryCount,
@@ -89,7 +89,7 @@ impl LiveEntries {
         if messages == 0 {
             return;
         }
-        // While an entry is open, its messages are only in `open`, never in `counts`.
+        // While an entry is being applied, its messages are counted only in `open`, never in `counts`.
         if index == self.open.index && self.open.messages > 0 {
             self.open.messages -= messages;
             return;
@@ -102,7 +102,8 @@ impl LiveEntries {
         }
     }
 
-    /// Ends the entry. The read methods give the right results only while no entry is open.
+    /// Finishes the entry that is being applied. The read methods are not accurate between the start of an entry and
+    /// this call.
     pub(super) fn close(&mut self) {
         self.flush();
         let EntryCount { index, messages } = std::mem::replace(&mut self.open, EntryCount::NONE);

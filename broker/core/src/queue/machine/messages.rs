@@ -252,7 +252,8 @@ impl QueueMachine {
                 .last()
                 .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
         };
-        // A session accepts deliveries only without gaps, so its consumers would wait for a lost message forever.
+        // Cancel the consumers of sessions that have a lost message unacked. A session accepts deliveries only without
+        // gaps, so its consumers would wait for the lost message forever.
         let undelivered = self
             .unacked
             .iter()
@@ -504,8 +505,8 @@ impl QueueMachine {
                 Some(Outcome::Reject) => unacked.failed.saturating_add(1),
                 Some(Outcome::Release) | None => unacked.failed,
             };
-            // Only a failed delivery is compared with the limit. So if the limit was lowered, it affects a message at
-            // its next failure.
+            // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at its
+            // next failure.
             if outcome == Some(Outcome::Reject) && failed > limit {
                 totals.over_delivery_limit += 1;
                 return dead_letter_or_drop(attribute_index, totals, Reason::DeliveryLimit);
@@ -527,7 +528,8 @@ impl QueueMachine {
                 _ => 0,
             };
             if delay_ms > 0 {
-                // The delay ends when the message expires, because only ready messages are checked for expiry.
+                // The retry delay ends no later than the message's expiry, because only ready messages are checked for
+                // expiry.
                 let until_ms = now_ms.saturating_add(delay_ms).min(attribute_index.expires_ms(seq));
                 let is_new = delayed.insert(seq, DelayedMessage { until_ms, message });
                 assert!(is_new, "message {seq} was both unacked and delayed");

@@ -121,13 +121,14 @@ impl Level {
         self.next_seq
     }
 
-    /// The number of the first message in the dense part; if that is empty, the next message's number.
+    /// The number of the first message in the dense (never delivered) part; if that part is empty, the next message's
+    /// number.
     #[inline]
     pub(super) fn dense_first(&self) -> u64 {
         self.next_seq - self.dense.span() as u64
     }
 
-    /// The length of the dense part, including tombstones.
+    /// The length of the dense (never delivered) part, including tombstones.
     pub(super) fn dense_span(&self) -> usize {
         self.dense.span()
     }
@@ -137,7 +138,7 @@ impl Level {
         self.dense.positions()
     }
 
-    /// The sparse part, ascending by number.
+    /// The sparse part (mostly requeued messages), ascending by number.
     pub(super) fn sparse(&self) -> impl Iterator<Item = (u64, &Message)> {
         self.sparse.iter()
     }
@@ -190,7 +191,7 @@ impl Ready {
         }
     }
 
-    /// The byte that identifies this priority's level, shifted to the top byte of a message number.
+    /// The byte that identifies this priority in message numbers, shifted to the top byte.
     fn priority_byte(&self, priority: u8) -> u64 {
         u64::from(priority ^ self.default_priority) << PRIORITY_SHIFT
     }
@@ -214,7 +215,8 @@ impl Ready {
         }
     }
 
-    /// Adds a published message at the end of its level and returns its number. `None` means the default priority.
+    /// Adds a published message after all others of its priority and returns its number. `None` means the default
+    /// priority.
     #[inline]
     pub(super) fn push(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         self.len += 1;
@@ -295,7 +297,8 @@ impl Ready {
         self.level(seq).is_some_and(|level| level.contains(seq))
     }
 
-    /// Whether the message with this number could have been delivered: it was published, and is not in the dense part.
+    /// Whether the message with this number could have been delivered: it was published, and is not in the dense (never
+    /// delivered) part of its priority.
     pub(super) fn was_delivered(&self, seq: u64) -> bool {
         self.level(seq).is_some_and(|level| seq < level.dense_first())
     }
@@ -306,7 +309,7 @@ impl Ready {
         seq & !(0xFF << PRIORITY_SHIFT) != 0 && self.level(seq).is_some()
     }
 
-    /// All messages with their numbers: ascending within a level, the levels not in order of priority.
+    /// All messages with their numbers: ascending within each priority, but the priorities are not in order.
     pub(super) fn messages(&self) -> impl Iterator<Item = (u64, &LogRef)> {
         self.levels().flat_map(|(_, level)| level.messages())
     }
@@ -323,7 +326,7 @@ impl Ready {
         self.base.next_seq
     }
 
-    /// The first message of each level.
+    /// The first message of each priority.
     pub(super) fn heads(&self) -> impl Iterator<Item = LogRef> {
         self.levels().filter_map(|(_, level)| {
             let sparse = level.sparse().next().map(|(_, message)| message.log_ref);
@@ -348,14 +351,15 @@ impl Ready {
         self.levels().map(level).sum()
     }
 
-    /// Each level with its priority: the default priority first, then ascending.
+    /// The ready messages of each priority: the default priority first, then ascending.
     pub(super) fn levels(&self) -> impl Iterator<Item = (u8, &Level)> {
         let others = self.others.iter().map(|(priority, level)| (*priority, level));
         std::iter::once((self.default_priority, &self.base)).chain(others)
     }
 
-    /// Starts to restore a level from a snapshot. `dense_first` is the number of the first message in its dense part.
-    /// Returns false if this number does not belong to the level, or if the level exists already.
+    /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the number of the first
+    /// message in the dense part. Returns false if this number does not belong to the priority, or if the priority
+    /// exists already.
     pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> bool {
         let priority_byte = self.priority_byte(priority);
         if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1) {
@@ -369,7 +373,7 @@ impl Ready {
         self.others.insert(priority, level).is_none()
     }
 
-    /// Restores a tombstone at the end of a level's dense part. Returns false if the dense part is empty, because it
+    /// Restores a tombstone at the end of a priority's dense part. Returns false if the dense part is empty, because it
     /// never starts with a tombstone.
     pub(super) fn restore_tombstone(&mut self, priority: u8) -> bool {
         let seq = self.priority_byte(priority);
@@ -381,7 +385,7 @@ impl Ready {
         true
     }
 
-    /// Whether a restored level obeys this module's limit for tombstones.
+    /// Whether the restored messages of a priority obey this module's limit for tombstones.
     pub(super) fn is_level_valid(&self, priority: u8) -> bool {
         self.level(self.priority_byte(priority))
             .is_some_and(|level| !level.dense.is_mostly_tombstones())

@@ -15,7 +15,7 @@ pub(super) const NUMBERS_MAX: usize = 4_096;
 pub(super) struct ReceivedFrom {
     /// Dead letters with lower numbers will not be sent again.
     pub(super) floor: u64,
-    /// The numbers from `floor` on that were received.
+    /// The numbers of the received dead letters, from `floor` on.
     pub(super) numbers: BTreeSet<u64>,
     /// The index of the log entry with the latest dead letter from this source queue.
     pub(super) index: u64,

@@ -229,8 +229,8 @@ fn a_new_limit_applies_to_existing_consumers() {
 }
 
 proptest! {
-    /// In any order of events, the client never has more than the limit, and no message stays in a queue while the
-    /// limit permits it.
+    /// In any order of events, the client never has more unsettled messages than the channel's prefetch limit, and no
+    /// message stays in a queue while that limit permits its delivery.
     #[test]
     fn the_limit_is_kept_and_used(
         limit in 1..9_u16,

@@ -74,7 +74,7 @@ fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
     broker.clients[at].core.client.session.unsettled_bytes
 }
 
-/// Passes input to a client's connection, and returns the work that it counts for its turn.
+/// Passes input to a client's connection, and returns the processing cost that the session counted for that turn.
 fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
     let (core, len) = (&mut broker.clients[at].core, input.len());
     core.begin(broker.now_ms);
@@ -202,7 +202,7 @@ fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
 #[test]
 fn a_small_node_has_room_for_a_million_unsettled_deliveries() {
     let mut broker = Broker::new();
-    // The default on a machine with 512 MiB.
+    // 77 MiB is the default for this memory limit on a machine with 512 MiB.
     broker.limits.declared = NodeMemory::new(77 << 20);
     let at = with_unacked(&mut broker, 1_000);
     assert_eq!(broker.stats("q").unacked, 1_000_000);
@@ -254,7 +254,8 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
 fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() {
     let mut broker = Broker::new();
     let at = broker.channel();
-    // amq.fanout leads to a queue and to `inner`, which leads back, and has amq.headers as its alternate exchange.
+    // amq.fanout is bound to a queue and to the exchange `inner`. `inner` is bound back to amq.fanout, and has
+    // amq.headers as its alternate exchange.
     broker.call(at, 1, &declare("q"));
     broker.call(at, 1, &bind_to_fanout("q"));
     let mut arguments = Table::new();
@@ -385,8 +386,9 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
 }
 
-/// Handles a client's input until the broker is idle. Batches for the queue `down` are lost. Checks that the client's
-/// copies stay near a limit of five messages, and that no more than five messages are sent to a session at once.
+/// Handles a client's input until the broker is idle. Batches for the queue named `down` are lost. Checks that the
+/// session's unapplied bytes stay near the size of five messages, and that queues deliver at most five messages at
+/// once.
 fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: Option<&str>) {
     let down = down.map(|name| broker.view.queue("/", name).expect("it is declared").group);
     let read = input.len();

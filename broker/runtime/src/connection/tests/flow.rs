@@ -72,7 +72,7 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     for n in 1..QUEUES {
         assert_eq!(broker.stats(&name(n)).ready, 2, "{n}");
     }
-    // The two messages arrive in order, and the get comes after both.
+    // Both publishes are confirmed. basic.get ran after both: it returns the first message and reports one more.
     let received = std::mem::take(&mut broker.clients[at].received);
     let acked = |received: &Received| match received {
         Received::Method(1, Method::BasicAck { delivery_tag, .. }) => Some(*delivery_tag),

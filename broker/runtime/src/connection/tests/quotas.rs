@@ -28,7 +28,7 @@ fn limit_user(broker: &mut Broker, name: &str, max: i64) {
     });
 }
 
-/// A client that has sent connection.open, and the answer.
+/// Connects a client and sends connection.open. Returns the client and the methods that the broker replied with.
 fn open(broker: &mut Broker) -> (usize, Vec<Method>) {
     let at = broker.connect();
     broker.bytes(at, &PROTOCOL_HEADER);

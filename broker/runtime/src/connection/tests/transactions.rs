@@ -92,7 +92,7 @@ fn a_commit_without_a_leader_fails_after_a_timeout() {
     );
 }
 
-/// Commits, and deletes `q` before it gets its part. Returns the answer.
+/// Sends tx.commit, and deletes the queue `q` before the transaction's commands reach it. Returns the broker's reply.
 fn commit_and_delete(broker: &mut Broker, at: usize) -> Vec<Method> {
     broker.wire.is_full = true;
     assert_eq!(broker.call(at, 1, &Method::TxCommit {}), []);

@@ -74,7 +74,7 @@ struct World {
     source: Source,
     targets: BTreeMap<GroupId, QueueMachine>,
     link: Arc<Link>,
-    /// This many of the first targets receive nothing.
+    /// The number of targets, from `t0` on, that are down and receive nothing.
     down: usize,
     index: u64,
     now_ms: u64,
@@ -140,7 +140,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
 }
 
 impl World {
-    /// The source has `count` dead letters, each with the routing keys from `t0` on, `keys` in all.
+    /// Sets up a source queue with `count` dead letters. Each has `keys` routing keys: `t0`, `t1` and so on.
     fn new(arguments: &[(&'static str, &'static str)], count: usize, keys: usize, body_len: usize) -> Self {
         let view = metadata(arguments);
         let queue = view.queue("/", "source").expect("it is declared");
@@ -195,7 +195,7 @@ impl World {
         self.publisher.session.as_deref().expect("there were dead letters")
     }
 
-    /// Calls the publisher once, and checks its memory.
+    /// Runs the dead-letter publisher once, and checks that its unapplied bytes stay within the fan-out limit.
     fn work(&mut self) {
         let mailbox: MailboxRef<SessionEvent> = Arc::new(Discard);
         if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms, &mailbox) {

@@ -173,8 +173,8 @@ fn throttled_publishes_are_admitted_soon_after_the_clock_was_set_back() {
     check_throttled_publishes(3_600_000);
 }
 
-/// Checks that all publishes are admitted soon although consumers have stopped, after the clock has jumped from
-/// `first_ms` to 60.
+/// Checks that throttled publishes are all admitted soon although consumers have stopped settling. Before the
+/// publishes, the clock is set from `first_ms` to 60 ms.
 fn check_throttled_publishes(first_ms: u64) {
     let mut pending = PendingBatches::default();
     let mut demand = Demand {

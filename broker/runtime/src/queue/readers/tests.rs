@@ -592,7 +592,7 @@ fn a_client_that_does_not_read_gets_only_its_share() {
         world.client.apply(&events, world.now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
             assert_eq!(world.client.accept(&events, delivery, world.now_ms), Accepted::Deliver);
-            // The message stays in the output buffer.
+            // The client does not read, so the message is not reported as written to the socket.
             bytes += delivery.payload.len();
             messages += 1;
         }

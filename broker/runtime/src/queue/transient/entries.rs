@@ -88,7 +88,7 @@ impl Entries {
         }
     }
 
-    /// Ends a round of processing: drops the read cache and frees the file space of removed entries.
+    /// Drops the read cache and frees the file space of removed entries.
     pub(super) fn end_round(&mut self) {
         self.last_read.get_mut().take();
         if let Some(hole) = self.hole.take() {

@@ -65,7 +65,7 @@ impl fmt::Display for Conflict {
     }
 }
 
-/// A node that does not know of any cluster.
+/// This node's state while it has no cluster id. It decides whether a peer's introduction is a conflict.
 struct Clusterless {
     /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
     may_bootstrap: bool,
@@ -81,8 +81,8 @@ impl Clusterless {
         if self.may_bootstrap {
             return Some(Conflict::NotAMember(other.name.clone()));
         }
-        // This node may have bootstrapped the cluster with the others, and been abandoned by a forced recovery before
-        // it had applied the cluster's id. The survivors ignore its messages, so it would wait forever.
+        // This node may be a founder of the cluster that a forced recovery left out before it had applied the cluster's
+        // id. The surviving nodes ignore its messages, so it would wait forever.
         missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
             .then(|| Conflict::MissedRecovery(other.name.clone()))
     }
@@ -178,7 +178,8 @@ impl MetadataReplica {
                 let recovery_epoch = other.recovery_epoch.unwrap_or(0);
                 let awaits_data = self.shell.core_mut().await_existing_group(recovery_epoch);
                 let core = self.shell.core();
-                // A replica with data waits for its leader, whose messages it ignores if their epochs differ.
+                // A replica with data waits for its leader. After a missed forced recovery it would wait forever,
+                // because it ignores messages from another recovery epoch.
                 if !awaits_data && missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
                     self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
                 }
@@ -248,8 +249,8 @@ impl MetadataReplica {
             Some(_) => {}
             None => self.setup.peers.push(peer),
         }
-        // Update the peers even if this one was known: the transport does not connect to a removed node until that node
-        // has rejoined.
+        // Update the transport's peer list even if this peer was known: the transport does not connect to a removed
+        // node until that node has rejoined.
         self.update_peers();
     }
 }

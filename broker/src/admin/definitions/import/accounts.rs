@@ -34,8 +34,9 @@ pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, ta
             .map_or(&[][..], Vec::as_slice)
     };
     let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
-    // Several nodes import at once, so a listed user is updated in place: deleting it could fail another node's import.
-    // A user whose entry has nested permissions is still deleted first, because those are only imported for a new user.
+    // Several nodes import at once, so a default user that the document lists is updated in place: deleting it could
+    // fail another node's import. A user whose entry has nested permissions is still deleted first, because those are
+    // only imported for a new user.
     let keeps_user = |entry: &Value| entry["name"] == user && entry["permissions"].is_null();
     let keeps_permission = |entry: &Value| entry["user"] == user && entry["vhost"] == vhost;
     let keeps_vhost = |entry: &Value| entry.get("name").unwrap_or(entry).as_str() == Some(vhost);

@@ -47,7 +47,7 @@ async fn ask(
     request: &Request,
     deadline: Instant,
 ) -> Result<Vec<serde_json::Value>, Failure> {
-    // The banner is shown later.
+    // Print no banner for this preliminary request: `carry_out` prints it with the actual command.
     let mut banner = None;
     loop {
         let answer = timeout_at(deadline, call(invocation, address, request, &mut banner));
@@ -62,7 +62,8 @@ async fn ask(
     }
 }
 
-/// Tells a stopped node to leave its cluster by itself. A cluster of two cannot commit the removal without it.
+/// Tells the stopped node `member` to leave its cluster by itself. A cluster of two cannot commit a node's removal
+/// without that node's vote.
 pub(super) async fn ask_to_leave(invocation: &Invocation, member: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + invocation.timeout;
     let called = reach(invocation).await?;

@@ -43,7 +43,7 @@ fn settles_at(store: &RocksStore, most: u64) {
         if stored(store) <= most {
             return;
         }
-        // Polling without a pause would starve the compaction of the database's lock.
+        // Polling without a pause would keep taking the database's lock, which the compaction needs too.
         std::thread::park_timeout(Duration::from_millis(10));
     }
     panic!("{} bytes are stored, {most} were expected", stored(store));

@@ -239,7 +239,7 @@ fn received_in_a_second(prefetch: u32) -> usize {
 fn a_quick_client_gets_more_than_its_limit_per_commit() {
     // Without read-ahead, the client would get one prefetch window per commit: 5,000 messages.
     assert!(received_in_a_second(100) > 50_000, "{}", received_in_a_second(100));
-    // Clients with a low limit want to share messages evenly.
+    // A consumer with a low prefetch limit does not read ahead, so that competing consumers share messages evenly.
     assert!(received_in_a_second(5) <= 250);
 }
 
@@ -254,7 +254,7 @@ fn what_a_client_was_not_sent_returns_when_it_pauses() {
     assert!(world.unacked() > 200, "nothing was read ahead");
     (0..300).for_each(|_| world.step());
     assert_eq!(world.unacked(), 100);
-    // The client later gets the messages that were taken back, in order and as first deliveries.
+    // The client later gets the read-ahead messages that the queue took back, in order and as first deliveries.
     world.settle(0, usize::MAX, Outcome::Ack);
     (0..50).for_each(|_| world.step());
     assert!(

@@ -52,7 +52,7 @@ impl DenseQueue {
         self.span
     }
 
-    /// Whether there are so many tombstones that the first messages should move to the level's sparse part.
+    /// Whether there are so many tombstones that the first messages should move to sparse storage, which needs none.
     pub(super) const fn is_mostly_tombstones(&self) -> bool {
         self.span > 2 * self.len + TOMBSTONES_MAX
     }

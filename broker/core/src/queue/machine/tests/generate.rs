@@ -35,8 +35,8 @@ pub(super) enum Step {
     ReadAhead {
         number: u32,
         messages: u32,
-        /// The queue takes back this many of the consumer's latest deliveries, plus any that it makes before it applies
-        /// the command.
+        /// The queue takes back this many of the consumer's latest deliveries, plus any deliveries that it makes before
+        /// it applies the command.
         take_back: Option<u64>,
         /// Like `take_back`, but the queue takes these deliveries back only when the session has ended.
         unsent: Option<u64>,

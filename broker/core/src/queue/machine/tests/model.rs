@@ -38,7 +38,7 @@ struct Holder {
     consumer: u32,
     delivery: u64,
     delivered_ms: u64,
-    /// Increases with every delivery to a consumer.
+    /// The position of this delivery among the deliveries to all consumers.
     order: u64,
 }
 

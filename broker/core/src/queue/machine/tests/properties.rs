@@ -215,7 +215,7 @@ impl World {
                 self.model.session_down(session);
                 self.entry.extend_from_slice(&system(&Command::SessionDown(session)));
                 self.apply();
-                // Everything that the session had sent arrives again, too late.
+                // All commands that the session had sent arrive again after it has ended.
                 let sent = self.sessions.get(&session).map_or(0, |(_, sent)| *sent);
                 self.send(session, 0..sent);
                 self.apply();
@@ -441,8 +441,8 @@ impl World {
         self.check_order(&effects);
     }
 
-    /// Checks that the machine's deadline is no later than the model's. It must not have passed either (0 means at
-    /// once), or the leader would keep proposing useless ticks.
+    /// Checks that the machine's deadline is no later than the model's. The deadline must not be in the past either (0
+    /// means at once), or the leader would keep proposing useless ticks.
     fn check_deadline(&self) {
         let (deadline, due) = (self.machine.next_deadline(), self.model.next_due());
         assert_eq!(deadline, self.restored.next_deadline());

@@ -40,7 +40,7 @@ struct Message {
     offset: u32,
     len: u32,
     time_ms: u64,
-    /// The offset of the first message in its segment.
+    /// The offset of the first message in the segment that holds this message.
     segment: u64,
 }
 
@@ -293,7 +293,7 @@ impl World {
         let offset = offset.expect("an answer with a position");
         let first = self.first;
         let since = |time_ms: u64| {
-            // Searches by time do not look into the current entry.
+            // A search for a start time ignores the messages of the entry that is being applied.
             let known = self.messages.iter().zip(0..next);
             let mut known = known.filter(|(message, at)| *at >= first && message.index < self.index);
             known.find(|(message, _)| message.time_ms >= time_ms).map(|(_, at)| at)
@@ -485,8 +485,8 @@ proptest! {
         let whole = world.machine.snapshot().concat();
         let cut = cut % whole.len();
         if let Ok(shorter) = QueueMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]) {
-            // A snapshot that is cut off between two sections looks complete. After the stream there is only the section
-            // with the term: a tag and a number.
+            // A snapshot that is cut off between two sections looks complete. Only the term section (9 bytes: a tag and
+            // a number) follows the stream section.
             let lacks_term = whole.len() - cut == 9;
             prop_assert!(lacks_term || shorter.stream().is_some_and(Stream::is_empty));
         }

@@ -349,7 +349,8 @@ public class Client {
             }
             if (after > 0 || recovered.poll() != null) {
                 after += 1;
-                // The current message may have been published before the binding was recovered.
+                // Do not expect the first message after recovery to be routed: it may have been published before the
+                // binding was recovered.
                 if (after == 1) {
                     System.out.println("recovered");
                 } else {

@@ -132,7 +132,8 @@ pub(crate) struct Api {
     /// The latest cached statistics of the queues' leaders, and when they were stored.
     latest_leaders: RefCell<Option<(Instant, Rc<figures::Leaders>)>>,
     queue_table: console::queues::Table,
-    /// Limits the number of concurrent replays, per user and in total: each running replay holds one permit.
+    /// Limits how many replays run at once, per user and in total: each holds one permit. A replay is a background job
+    /// that moves a queue's messages, such as dead letters, back to where they came from or elsewhere.
     replays: Permits<UserName>,
 }
 

@@ -118,7 +118,8 @@ pub struct GroupCore<M: Machine> {
     applied: u64,
     /// The latest entry timestamp that this replica has proposed or applied.
     last_time_ms: u64,
-    /// The group's clock. Only set on the leader, from its first use.
+    /// The source of entry timestamps: it follows this node's clock, but never goes back (see `group/clock.rs`).
+    /// `None` unless this replica is the leader and has read the time since it was elected.
     clock: Option<Clock>,
     /// The highest entry version that the machine's state reflects.
     version: u16,

@@ -25,7 +25,8 @@ const SAMPLE_MS: u64 = 100;
 /// A wall-clock jump of this many milliseconds or more is logged.
 const JUMP_WARN_MS: u64 = 60_000;
 
-/// The system's uptime at process start, and the clock.
+/// The system's uptime in milliseconds when this node's [`Clock`] was started (on first use), and that clock. The
+/// clock's elapsed time is measured from this uptime.
 static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wall_ms())));
 
 /// The smallest clock skew between nodes that is corrected, in milliseconds. Smaller skew is left to the operators,

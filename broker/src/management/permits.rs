@@ -17,7 +17,7 @@ use super::answer::{Answer, Answered};
 pub(super) struct Permits<K> {
     total: Arc<Semaphore>,
     share: usize,
-    /// The shares of the clients that hold permits or wait for them.
+    /// One semaphore of `share` permits for each client that holds permits or waits for them.
     shares: RefCell<BTreeMap<K, Arc<Semaphore>>>,
 }
 

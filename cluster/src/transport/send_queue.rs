@@ -164,8 +164,8 @@ impl Queue {
         current
     }
 
-    /// Invalidates the token and drops all queued envelopes, because they must not be sent after earlier ones were
-    /// lost.
+    /// Marks the link as down and invalidates the current [`StreamToken`], so that its stream stops draining the queue.
+    /// Drops all queued envelopes, because they must not be sent after earlier ones were lost.
     pub(super) fn reset(&self) {
         let mut state = self.lock();
         let next = StreamToken {

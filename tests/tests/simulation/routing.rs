@@ -101,7 +101,7 @@ impl Route {
 pub(crate) struct Coverage {
     /// Required deliveries, for each of [`EXCHANGES`].
     by_exchange: [u64; 3],
-    /// Required deliveries from durable queues.
+    /// How often a confirmed message had to reach a durable queue, and that queue delivered it.
     durable: u64,
     /// Required deliveries from transient queues.
     transient: u64,

@@ -482,8 +482,8 @@ impl QueueClient {
             || self.is_holding()
     }
 
-    /// Reports publishes and requests that were not answered within `timeout_ms`. Rewinds if nothing has arrived for
-    /// too long.
+    /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has made no progress
+    /// on the unapplied batches for too long, calls [`QueueClient::rewind`] so that they are sent again.
     ///
     /// The queue can still apply a publish that was reported as refused here. Its confirm number is not reported again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {

@@ -194,7 +194,9 @@ impl Ledger {
         })
     }
 
-    /// Continues an operation with the single message that the queue with group id `group` was asked for.
+    /// Handles the message that the queue with group id `group` sent in reply to a request for one message. If
+    /// `operation` is a get, records the delivery and returns its tag and content. If it copies an exchange's history,
+    /// continues the copy. Any other operation stays pending, and the message is given back to the queue.
     pub fn got<'a>(
         &mut self,
         session: &mut Session,

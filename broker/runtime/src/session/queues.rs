@@ -44,9 +44,10 @@ impl OutputBacklog {
         is_node_full: false,
     };
 
-    /// Describes a connection with `bytes` waiting for its socket. `unread` tracks its use of the node's memory for
-    /// such output ([`Limits::unread`]). `max` is [`Limits::unread_bytes_max`], capped by [`HeldMemory::share`], if
-    /// any.
+    /// The backlog of a connection that has `bytes` of output not yet written to its socket. `unread` is what the
+    /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
+    /// [`Limits::unread_bytes_max`] bytes on, or earlier if the budget is running low and the connection's share of it
+    /// ([`HeldMemory::share`]) is smaller.
     pub fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
         Self {

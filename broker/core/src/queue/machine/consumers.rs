@@ -480,7 +480,8 @@ impl Consumers {
         self.in_rotation > 0
     }
 
-    /// Counts one delivery of `len` bytes for the next consumer in the rotations, and returns that consumer with its slot.
+    /// Picks the next consumer, round-robin among those of the highest priority with credit, and records a delivery
+    /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
     #[inline]
     pub(super) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
         let slots = &mut self

@@ -357,9 +357,9 @@ impl Ready {
         std::iter::once((self.default_priority, &self.base)).chain(others)
     }
 
-    /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the number of the first
-    /// message in the dense part. Returns false if this number does not belong to the priority, or if the priority
-    /// exists already.
+    /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the number at which its
+    /// dense part starts: the consecutively numbered messages that were never delivered. Returns false if this number
+    /// does not belong to the priority, or if a priority other than the default one exists already.
     pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> bool {
         let priority_byte = self.priority_byte(priority);
         if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1) {

@@ -104,7 +104,8 @@ impl MetadataReplica {
     /// peer has announced.
     pub(super) fn publish_membership(&mut self) {
         let catalog = self.setup.client.view().catalog();
-        // A replica that started without data may not know the recovery epoch yet. The cluster id contains it.
+        // A replica that started without data may not know the epoch of the latest forced recovery (which replaces
+        // the voters without a quorum). The epoch follows from the cluster id, which counts these recoveries.
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
         let core = self.shell.core();

@@ -386,7 +386,7 @@ impl BatchWriter {
         self.count == 0
     }
 
-    /// The number of commands so far.
+    /// The number of commands in this batch so far.
     pub fn count(&self) -> u32 {
         self.count
     }

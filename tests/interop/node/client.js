@@ -194,7 +194,7 @@ async function recover(queue, exchange) {
         try {
           receiving.ack(message);
         } catch (closed) {
-          // The message will be redelivered.
+          // The ack failed because the channel has closed. The broker will redeliver the message.
         }
       });
       const sending = await connection.createConfirmChannel();

@@ -29,7 +29,7 @@ thread_local! {
 /// The TLS state of one client socket.
 pub(super) struct Tls {
     session: ServerConnection,
-    /// Number of output bytes that were encrypted but not yet accepted by the operating system.
+    /// Number of plaintext bytes at the start of the output whose ciphertext is not yet fully written to the socket.
     encrypted_len: usize,
     /// The client has closed its side.
     is_closed: bool,

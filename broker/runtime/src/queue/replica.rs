@@ -56,6 +56,7 @@ const BACKLOG_MIN: u64 = 1_000;
 /// send them again.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 /// The delays after a forced recovery at which the leader checks again whether the queue's sessions still exist.
+/// The first check is not enough: abandoned nodes may give outdated answers until they learn of the recovery.
 const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.

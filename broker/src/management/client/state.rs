@@ -41,7 +41,7 @@ pub(super) struct State {
     failure: Option<Refusal>,
     /// Counts the session for connection and channel limits until it ends.
     counted: Option<CountedConnection>,
-    /// The request in flight.
+    /// The session operation, such as a get, that waits for an answer from a queue or from the metadata group.
     operation: Option<Operation>,
     reply: Option<Result<Reply, Refusal>>,
     /// Confirms that the handler has not taken: at most one for each publish that it still waits for.

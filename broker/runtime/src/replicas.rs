@@ -64,7 +64,7 @@ pub enum State {
 /// What follows once a removed replica's data is deleted.
 #[derive(Clone, Debug)]
 pub enum Next {
-    /// The group is gone.
+    /// The queue is no longer placed on this node: no new replica starts here.
     Nothing,
     /// The queue was placed here again: a new replica starts.
     Start(Arc<Queue>),

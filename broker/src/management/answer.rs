@@ -107,8 +107,9 @@ impl Answer {
         Self::error(503, "unavailable", reason)
     }
 
-    /// Converts a session's refusal to an error response. With `in_full`, the text starts with the AMQP reply code and
-    /// its name, as in RabbitMQ's publish and get endpoints.
+    /// Converts a session's refusal to an error response. With `in_full`, every refusal except denied access and
+    /// internal errors becomes a 400 whose text starts with the AMQP reply code and its name, as in RabbitMQ's publish
+    /// and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),

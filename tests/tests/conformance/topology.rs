@@ -1,4 +1,5 @@
-//! Checks that the cluster under test has the topology that the runner claims.
+//! Checks that a new queue is led by the node that the test run expects: the node on which it was declared, or the next
+//! one with `WARREN_TEST_APART=1`.
 
 use warren_tests::amqp::{Client, asked_apart, endpoints};
 

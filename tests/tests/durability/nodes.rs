@@ -59,7 +59,7 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     }
     load.await_confirms(PROGRESS, PATIENCE);
     load.await_deliveries(PROGRESS, PATIENCE);
-    // New queues are placed on the new node, and it knows the declarations made elsewhere.
+    // A queue declared through the new node gets a replica there, and node 0 sees the new node lead it.
     let mut session = Session::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
     session
         .declare("nodes.new", "quorum", PATIENCE)

@@ -34,7 +34,7 @@ pub struct NodeIncarnation {
 pub enum Placement {
     /// The queue is replicated by its own Raft group.
     Replicated {
-        /// The nodes that may hold a replica; not empty.
+        /// The nodes that the queue is placed on; not empty. During a move, both the old and the target nodes.
         replicas: Vec<NodeId>,
         /// The replica that should lead when it can, 0 for any.
         leader: NodeId,

@@ -18,7 +18,7 @@ use crate::mailbox;
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This node's client connections. Clones share the same registry.
+/// The client connections of one listener; a node has one registry per listener. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,

@@ -254,7 +254,7 @@ pub struct SettingRow {
     pub source: String,
     /// The policy's name, if the source is a policy.
     pub policy: String,
-    /// The overridden values from other sources.
+    /// The values for this queue setting that lost to `value`, such as a policy's that a queue argument overrides.
     pub overruled: Vec<OverruledRow>,
 }
 

@@ -119,7 +119,8 @@ impl State {
         self.reply.take()
     }
 
-    /// Asks the node's memory limits to admit a message with a body of `size` bytes.
+    /// Records the body size of the next message to publish. Fails only if it exceeds the maximum message size. A large
+    /// message may then have to wait for memory: see [`State::has_room`].
     pub(super) fn announce(&mut self, size: usize) -> Result<(), Refusal> {
         self.session.check_body_size(size as u64)?;
         self.announced = Some(size);

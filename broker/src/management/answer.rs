@@ -19,7 +19,7 @@ pub(super) struct Answer {
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
-    /// The permit of an expensive response, held until the response is written.
+    /// The semaphore permit that limits concurrent expensive responses. It is held until this response is written.
     pub(super) permit: Option<Rc<Permit>>,
 }
 
@@ -107,8 +107,9 @@ impl Answer {
         Self::error(503, "unavailable", reason)
     }
 
-    /// Converts a session's refusal to an error response. With `in_full`, the text starts with the AMQP reply code and
-    /// its name, as in RabbitMQ's publish and get endpoints.
+    /// Converts a session's refusal to an error response. With `in_full`, every refusal except denied access and
+    /// internal errors becomes a 400 whose text starts with the AMQP reply code and its name, as in RabbitMQ's publish
+    /// and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),

@@ -34,7 +34,7 @@ pub struct NodeIncarnation {
 pub enum Placement {
     /// The queue is replicated by its own Raft group.
     Replicated {
-        /// The nodes that may hold a replica; not empty.
+        /// The nodes that the queue is placed on; not empty. During a move, both the old and the target nodes.
         replicas: Vec<NodeId>,
         /// The replica that should lead when it can, 0 for any.
         leader: NodeId,
@@ -483,7 +483,7 @@ pub struct Node {
     pub address: String,
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
-    /// The id of its data directory, which is the first incarnation that used it; 0: unknown.
+    /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.
     pub directory: u64,
     /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
     /// may have lost that group's log.

@@ -56,6 +56,7 @@ const BACKLOG_MIN: u64 = 1_000;
 /// send them again.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 /// The delays after a forced recovery at which the leader checks again whether the queue's sessions still exist.
+/// The first check is not enough: abandoned nodes may give outdated answers until they learn of the recovery.
 const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
@@ -246,7 +247,7 @@ impl QueueReplica {
             Inbound::LinkReset(node) => {
                 self.outbox.on_link_reset(node);
                 if self.role == Role::Leader {
-                    // The node may have missed the announcement that this replica leads, and everything that was sent
+                    // The node may have missed this replica's leader announcement, and everything that was sent to it
                     // since.
                     let machine = self.shell.core().machine();
                     if machine.sessions().any(|session| session.node == node) {
@@ -542,7 +543,7 @@ impl QueueReplica {
             match output {
                 Output::Machine(effect) => self.effect(effect)?,
                 Output::Role { role, term, leader } => self.role_changed(role, term, leader, now_ms)?,
-                // Only the leader's state is visible to sessions, so there is nothing to do.
+                // A snapshot install or a membership change needs no action: sessions only see the leader's state.
                 Output::Restored | Output::Members => {}
             }
         }
@@ -714,8 +715,8 @@ impl QueueReplica {
         }
     }
 
-    /// The last known incarnation of `node`, for a node that has no session in this queue yet. `None` unless an
-    /// unapplied batch could still create one.
+    /// The last known incarnation of a node that has no session in this queue yet. `None` unless a batch that is not
+    /// applied yet could still create such a session.
     fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
         if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
             return None;

@@ -16,7 +16,7 @@ use super::unacked::{Unacked, UnackedMessage};
 use super::{Answer, Consumer, Operation, Progress, Reason, Refusal, Session};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
 
-/// The memory in which the caller of [`Ledger::take`] keeps a delivery with its tag and outcome.
+/// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
 const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
 
 /// One channel's unconfirmed publishes and unsettled deliveries.
@@ -194,7 +194,9 @@ impl Ledger {
         })
     }
 
-    /// Continues an operation with the single message that the queue with group id `group` was asked for.
+    /// Handles the message that the queue with group id `group` sent in reply to a request for one message. If
+    /// `operation` is a get, records the delivery and returns its tag and content. If it copies an exchange's history,
+    /// continues the copy. Any other operation stays pending, and the message is given back to the queue.
     pub fn got<'a>(
         &mut self,
         session: &mut Session,

@@ -41,7 +41,7 @@ pub(super) struct State {
     failure: Option<Refusal>,
     /// Counts the session for connection and channel limits until it ends.
     counted: Option<CountedConnection>,
-    /// The request in flight.
+    /// The session operation, such as a get, that waits for an answer from a queue or from the metadata group.
     operation: Option<Operation>,
     reply: Option<Result<Reply, Refusal>>,
     /// Confirms that the handler has not taken: at most one for each publish that it still waits for.
@@ -119,7 +119,8 @@ impl State {
         self.reply.take()
     }
 
-    /// Asks the node's memory limits to admit a message with a body of `size` bytes.
+    /// Records the body size of the next message to publish. Fails only if it exceeds the maximum message size. A large
+    /// message may then have to wait for memory: see [`State::has_room`].
     pub(super) fn announce(&mut self, size: usize) -> Result<(), Refusal> {
         self.session.check_body_size(size as u64)?;
         self.announced = Some(size);
@@ -130,7 +131,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether the announced message may be published now.
+    /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
     pub(super) fn has_room(&self) -> bool {
         self.session.has_room()
             && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
@@ -138,7 +139,7 @@ impl State {
             && !self.back_pressure.is_paused()
     }
 
-    /// Publishes the announced message. Returns whether it was routed.
+    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
     pub(super) fn publish(
         &mut self,
         exchange: &str,

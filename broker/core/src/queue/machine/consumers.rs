@@ -93,7 +93,8 @@ impl Consumer {
         }
     }
 
-    /// The number of deliveries that were not taken back.
+    /// The number of deliveries to this consumer, without those that the queue took back because the client was never
+    /// sent them.
     pub(super) fn delivered(&self) -> u64 {
         self.last_id - self.attach.taken_back
     }
@@ -278,7 +279,7 @@ impl Consumers {
         true
     }
 
-    /// Adds a consumer with the state that it had, without adding it to a rotation.
+    /// Restores a consumer from a snapshot, without adding it to a round-robin rotation.
     pub(super) fn restore(&mut self, mut consumer: Consumer) -> u32 {
         consumer.order = self.next_order;
         self.next_order += 1;
@@ -479,7 +480,8 @@ impl Consumers {
         self.in_rotation > 0
     }
 
-    /// Counts one delivery of `len` bytes for the next consumer in the rotations, and returns that consumer with its slot.
+    /// Picks the next consumer, round-robin among those of the highest priority with credit, and records a delivery
+    /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
     #[inline]
     pub(super) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
         let slots = &mut self

@@ -618,8 +618,8 @@ impl Connection {
         }
     }
 
-    /// Tells the core whether the shell reads the socket from now on. Heartbeats are not counted as missed while it
-    /// does not.
+    /// Tells the core whether the shell reads the socket from now on. While it does not, the client's heartbeats cannot
+    /// be seen, so the heartbeat timeout only applies to a client that stops reading its pending output.
     pub fn set_reading(&mut self, reading: bool) {
         if reading != self.reading {
             self.reading_changed_ms = self.client.session.now_ms;

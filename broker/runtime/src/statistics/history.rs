@@ -201,7 +201,7 @@ impl Span {
         }
     }
 
-    /// The ticks of the samples, newest first.
+    /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s` from now.
     fn ticks(self, clock: Clock) -> Vec<u64> {
         let step = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
         let count = (self.age_s.saturating_mul(1_000) / clock.interval_ms / step).min(SAMPLES_MAX);

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 /// Whether to call the node.
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct Mode {
-    /// Does not call the node
+    /// Runs the command offline, without calling the node
     #[arg(long)]
     pub(in crate::ctl) offline: bool,
     /// Accepted for scripts: online mode is the default

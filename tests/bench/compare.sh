@@ -48,7 +48,7 @@ done
 # Time for a broker to settle after the last confirm, before its memory is measured.
 SETTLE_S=5
 
-# Default acknowledgement options.
+# The consumers' default prefetch limit, and how many deliveries they acknowledge at once.
 ACKS=(--prefetch 500 --ack-every 100)
 
 # run NAME OPTION...: one run of this round; its result goes to runs/ROUND-BROKER-NAME.json.

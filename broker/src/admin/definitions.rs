@@ -52,7 +52,7 @@ pub(super) enum Stage {
     Limits,
     Permissions,
     Exchanges,
-    /// Policies and parameters.
+    /// The stage that imports policies and parameters.
     Settings,
     Queues,
     Bindings,

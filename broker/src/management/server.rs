@@ -341,7 +341,8 @@ impl Server {
         let path = path
             .strip_prefix("/api")
             .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        // Only a literal `+` can stand for a space: `%2B` is always a plus sign.
+        // A second reading of the path, with each literal `+` as a space (`%2B` stays a plus sign). It is only a
+        // fallback for names that are not found as written.
         let form_segments = path
             .filter(|path| path.contains('+'))
             .and_then(|path| segments(&path.replace('+', "%20")));

@@ -153,7 +153,7 @@ impl World {
                     unrest += "; ";
                 }
                 let core = replica.core();
-                // The replica must have reached the recovery epoch in its own node's catalog.
+                // The replica's recovery epoch must equal the one in its own node's catalog.
                 let recovery_epoch = run
                     .catalog()
                     .queue_by_group(group)

@@ -70,7 +70,7 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
             &format!("{}\n{}\r\n", &of_sha256[..20], &of_sha256[20..]),
             Ok(sha256),
         ),
-        // The last character has trailing bits.
+        // `of_md5` with unused bits set in its last base64 digit: accepted, as in RabbitMQ.
         (md5, "AQIDBDgk9ci8Lfh6CKE9Y0AUfmV=", Ok(md5)),
         (sha256, "mole", Ok(None)),
         (sha256, "", Ok(None)),

@@ -477,7 +477,8 @@ pub struct Node {
     pub run: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
-    /// The log position since which this incarnation knows the cluster to have been up continuously.
+    /// The id of the command since which this incarnation knows the cluster to have been up continuously. A transient
+    /// exchange is deleted once its id is below the `since` of every live node.
     pub since: u64,
     pub name: String,
     pub address: String,

@@ -155,7 +155,7 @@ impl Identity {
     }
 }
 
-/// The negotiated limits.
+/// The negotiated channel and frame limits. A 0 (no limit) from the client has become the type's maximum.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Tuned {
     pub(super) channel_max: u16,

@@ -169,6 +169,7 @@ fn show(text: &str) -> io::Result<()> {
 async fn call_with_retries(invocation: &Invocation) -> Exit {
     let deadline = Instant::now() + invocation.timeout;
     // Scripts take any output as a sign that the node runs, so the banner is printed only once the tool has connected.
+    // Commands that wait for a state are the exception: they print it at once.
     let mut banner = invocation.banner();
     if invocation.waits() {
         show_banner(&mut banner);

@@ -123,7 +123,7 @@ fn long_str(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-/// The routing keys of a message.
+/// A message's routing key and the additional keys from its CC and BCC headers.
 struct Keys {
     all: Vec<String>,
     /// The routing keys without those from the BCC header.

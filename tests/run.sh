@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
 # [durability] [chaos] [hostile] [console]
-#   unit         tests inside the crates, and suites that need no cluster
+#   unit         tests inside the crates, and suites that need no cluster; PROPTEST_RNG_SEED (1) chooses the inputs of
+#                the property tests
 #   fuzz         the AMQP codec against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
 #   simulation   a whole cluster's cores in one thread per seed: SIMULATION_SEEDS (5,000) seeds, the same ones each
@@ -13,9 +14,10 @@
 #   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root
 #   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
 #   console      the web console in Chromium
-# Installs what is missing. Ends with each suite's counts and a line `N passed, N failed`; the status is 0 only if
-# every suite ran and nothing failed. The cluster has a directory and ports (WARREN_AMQP_BASE, WARREN_CLUSTER_BASE) of
-# its own, so that one started with deploy/cluster.sh is left alone. Logs of a failed run stay in the directory it names.
+# Installs what is missing. Ends with each suite's counts and failed tests, and a line `N passed, N failed`; the status
+# is 0 only if every suite ran and nothing failed. The cluster has a directory and ports (WARREN_AMQP_BASE,
+# WARREN_CLUSTER_BASE) of its own, so that one started with deploy/cluster.sh is left alone. Logs of a failed run stay in
+# the directory it names.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -27,6 +29,7 @@ ALL=(unit fuzz simulation conformance interop durability chaos console hostile)
 # Test binaries that are suites of their own.
 OWN=(simulation conformance durability machine)
 FUZZ_S=${FUZZ_S:-20}
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 read -ra CONFORMANCE <<<"${CONFORMANCE:-single apart}"
 
 case ${1:-} in -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; exit 0 ;; esac
@@ -85,6 +88,9 @@ count() {
     END { print p + 0, f + 0, n + 0 }' "$1"
 }
 
+# failures LOG: the first lines that name a failed test, indented.
+failures() { grep -aE '^test .* FAILED$|^ *FAIL(ED)?[ :]|^NOT RUN ' "$1" | head -n 10 | cut -c 1-300 | sed 's/^ */  /'; }
+
 # record NAME STATUS LOG: adds a suite's counts to the totals. A non-zero status without a failed test counts as one
 # failure, and so does a suite that ran no test.
 record() {
@@ -95,6 +101,7 @@ record() {
   if [ "$p" -eq 0 ] && [ "$f" -eq 0 ]; then f=1 note=" (nothing ran)"; fi
   passed=$((passed + p)) failed=$((failed + f))
   summary+=("$(printf '%-18s %5d passed, %d failed%s' "$name" "$p" "$f" "$note")")
+  [ "$f" -eq 0 ] || mapfile -t -O "${#summary[@]}" summary < <(failures "$3")
 }
 
 # suite NAME COMMAND...: runs COMMAND, shows its output, and records its counts of passed and failed tests.

@@ -209,7 +209,7 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
     };
     let is_whole = |queue: &Queue| {
         let (here, all) = (there(queue), queue.replicas().len());
-        here == all || (queue.moves().is_none() && 2 * here > all)
+        here == all || (queue.placement_epoch() == 0 && 2 * here > all)
     };
     let mut list = |what: &str, chosen: &dyn Fn(&Queue) -> bool| {
         let queues: Vec<String> = catalog

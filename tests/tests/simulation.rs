@@ -59,6 +59,8 @@ const KEPT: &[u64] = &[
     5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
     4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618, 9682,
 ];
+/// Regression seeds that run with their own choice of `Options::overtakes`. For those in [`KEPT`] it is off.
+const KEPT_AS_DRAWN: &[u64] = &[8850, 10898, 14802];
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 
@@ -208,7 +210,7 @@ fn one_seed() {
 
 #[test]
 fn kept_seeds_find_nothing_any_more() {
-    for seed in KEPT {
+    for seed in KEPT.iter().chain(KEPT_AS_DRAWN) {
         let result = simulate(*seed, None, false);
         assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
     }

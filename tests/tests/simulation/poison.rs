@@ -60,8 +60,19 @@ impl World {
     }
 }
 
+/// Keeps the intended panics out of the output, where they would hide real ones.
+fn hide_intended_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic.payload_as_str() != Some("a test has asked for this panic") {
+            print(panic);
+        }
+    }));
+}
+
 #[test]
 fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
+    hide_intended_panics();
     let poison = system(&Command::NodeDown {
         node: u64::MAX,
         incarnation: u64::MAX,

@@ -181,6 +181,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             moves::place_queue(edit, group, replicas, leader)?;
         }
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
+        Change::NoOp => {}
         Change::SkipEntry { group, entry } => {
             if let Some(queue) = edit
                 .catalog

@@ -156,6 +156,9 @@ pub enum Change {
         component: String,
         name: String,
     },
+    /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that were committed before
+    /// it was proposed.
+    NoOp,
 }
 
 impl Change {
@@ -200,7 +203,8 @@ impl Change {
             | Self::SetTopicPermission(_)
             | Self::ClearTopicPermission { .. }
             | Self::SetParameter(_)
-            | Self::ClearParameter { .. } => version::FIRST,
+            | Self::ClearParameter { .. }
+            | Self::NoOp => version::FIRST,
         }
     }
 }

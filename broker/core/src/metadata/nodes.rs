@@ -216,7 +216,9 @@ pub(super) fn force_recovery(
             lose_queue(&mut edit, &queue);
             continue;
         }
-        if queue.moves().is_none() && 2 * there.len() > replicas.len() {
+        // The replicas are known to be the voters only in the first placement. Added replicas are listed at once, while
+        // they may still be learners.
+        if queue.placement_epoch() == 0 && 2 * there.len() > replicas.len() {
             let leader = leader_among(queue.preferred_leader(), &there);
             let edit = Edit {
                 catalog: edit.catalog,

@@ -10,6 +10,8 @@
 //! to every request in it. So whatever is lost between the two nodes is sent again, and the queue ignores what it has
 //! applied already.
 //!
+//! This file has the sending side; `client/events.rs` handles what the queue sends back.
+//!
 //! If a client settles quickly, the session buffers further messages for it: see `client/read_ahead.rs`.
 //!
 //! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and credit, and sends both
@@ -23,9 +25,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{BatchWriter, Command, Delivery, Events, NumberRange, Outcome, Publish, SessionId};
+use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId};
 
-use self::read_ahead::{Decision, ReadAhead};
+use self::read_ahead::ReadAhead;
 pub use self::stream::Share;
 use self::stream::StreamReader;
 use super::machine::REFUSED_WINDOW;
@@ -47,16 +49,6 @@ const SILENCE_MS: u64 = 1_000;
 const ARRIVING_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
 const REPEAT_MS: u64 = 250;
-/// If the queue sends events but reports no newly applied commands for this long, the session assumes that a batch was
-/// lost and resends the unapplied ones.
-const STUCK_MS: u64 = 100;
-/// If the queue keeps asking for commands that it had reported as applied, the session concludes after this time that
-/// the queue has lost the session's state.
-const FORGOTTEN_MS: u64 = 2_000;
-/// The number of ended consumers that are remembered, in order to return their late deliveries.
-const ENDED_MAX: usize = 64;
-/// The number of ended consumers that are remembered while deliveries are known to be missing.
-const ENDED_WHILE_BEHIND_MAX: usize = 16_384;
 // The commands in flight must fit in `REFUSED_WINDOW`, after which the queue forgets refusals. Each batch can have one
 // extra command, which acknowledges received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
@@ -550,160 +542,6 @@ impl QueueClient {
         now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + SILENCE_MS
     }
 
-    /// Handles confirms and replies. The caller then passes each delivery to [`QueueClient::accept`], and finally calls
-    /// [`QueueClient::finish`] with the same events.
-    pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        if events.applied > self.applied {
-            self.applied = events.applied.min(self.next_seq - 1);
-            self.progress_ms = now_ms;
-            self.forgotten_since_ms = None;
-            self.finish_measurements(now_ms);
-        } else if events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty() {
-            self.on_no_progress(events.applied, now_ms, out);
-        }
-        self.refusals_received |= !events.refused.is_empty();
-        self.confirm(events, out);
-        for (seq, reply) in &events.replies {
-            match &reply.kind {
-                Some(Reply::TakenBack(taken_back)) => self.taken_back(*seq, taken_back.through, now_ms),
-                Some(Reply::Cancelled(_) | Reply::GetOk(_) | Reply::Resynced(_) | Reply::Allowed(_)) => {}
-                _ => self.answer(*seq, reply, now_ms, out),
-            }
-        }
-    }
-
-    /// Handles the replies in `events` that must be processed after its deliveries, and removes batches that are no
-    /// longer needed.
-    pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        for (seq, reply) in &events.replies {
-            match &reply.kind {
-                Some(Reply::Cancelled(_)) => self.answer(*seq, reply, now_ms, out),
-                Some(Reply::Allowed(allowed)) => {
-                    if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
-                        self.progress_ms = now_ms;
-                        self.allowed.push((request, *allowed));
-                    }
-                    self.answer_allowed(out);
-                    self.needs_resync |= !self.allowed.is_empty();
-                }
-                Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
-                    out.push(QueueNotice::MoreWaits(more.consumer));
-                }
-                Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
-                Some(Reply::ReaderUnknown(unknown)) => {
-                    self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
-                }
-                Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
-                Some(Reply::ReaderLost(lost)) if self.consumers.contains_key(&lost.consumer) => {
-                    out.push(QueueNotice::ReaderLost(lost.consumer));
-                }
-                Some(Reply::ConsumerTimedOut(timed_out)) => self.consumer_timed_out(timed_out.consumer, now_ms, out),
-                _ => {}
-            }
-        }
-        self.answer_allowed(out);
-        self.drop_applied();
-    }
-
-    fn consumer_timed_out(&mut self, consumer: u32, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        // Ignore the timeout if the queue has not confirmed the consumer's start: it may not know the consumer yet.
-        if self
-            .consumers
-            .get(&consumer)
-            .is_none_or(|consumer_state| !consumer_state.attached)
-        {
-            return;
-        }
-        if let Some(after) = self.end_read_ahead(consumer) {
-            self.take_back_after(consumer, Some(after), now_ms);
-        }
-        self.end_consumer(consumer);
-        out.push(QueueNotice::ConsumerTimedOut(consumer));
-    }
-
-    fn end_consumer(&mut self, consumer: u32) {
-        if let Some(consumer_state) = self.consumers.remove(&consumer)
-            && consumer_state.reader.is_none()
-        {
-            let takes_back = consumer_state
-                .read_ahead
-                .is_some_and(|read_ahead| read_ahead.is_ending());
-            let next = if takes_back { u64::MAX } else { consumer_state.next };
-            self.ended_consumers.push_back((consumer, next));
-            let misses_deliveries = self.is_behind || self.pending_resync.is_some();
-            let max = if misses_deliveries {
-                ENDED_WHILE_BEHIND_MAX
-            } else {
-                ENDED_MAX
-            };
-            while self.ended_consumers.len() > max {
-                self.ended_consumers.pop_front();
-            }
-        }
-    }
-
-    /// Decides what to do with one delivery from `events`.
-    pub fn accept(&mut self, events: &Events, delivery: &Delivery, now_ms: u64) -> Accepted {
-        if delivery.consumer == 0 {
-            let Some(at) = self.find_request(delivery.get_seq) else {
-                return Accepted::Drop;
-            };
-            let channel = self.requests[at].channel;
-            self.requests.remove(at);
-            self.progress_ms = now_ms;
-            let ready = events.replies.iter().find_map(|(seq, reply)| match &reply.kind {
-                Some(Reply::GetOk(ok)) if *seq == delivery.get_seq => Some(ok.ready),
-                _ => None,
-            });
-            return Accepted::Got(channel, ready.unwrap_or(0));
-        }
-        if let Some(consumer_state) = self.consumers.get_mut(&delivery.consumer) {
-            let is_old = match &consumer_state.reader {
-                Some(reader) => reader.has_passed(delivery),
-                None => delivery.delivery_id < consumer_state.next,
-            };
-            if is_old {
-                return Accepted::Drop;
-            }
-            let is_next = delivery.delivery_id == consumer_state.next;
-            let follows = match &mut consumer_state.reader {
-                Some(reader) => is_next && reader.accept(delivery),
-                None => is_next,
-            };
-            if !follows || !consumer_state.attached {
-                self.needs_resync = true;
-                return Accepted::Drop;
-            }
-            consumer_state.next += 1;
-            self.delivered_ms = now_ms;
-            let Some(read_ahead) = &mut consumer_state.read_ahead else {
-                return Accepted::Deliver;
-            };
-            return match read_ahead.accept(delivery, now_ms) {
-                Decision::Deliver => Accepted::Deliver,
-                Decision::Drop => Accepted::Drop,
-                Decision::Held => {
-                    if !self.holders.contains(&delivery.consumer) {
-                        self.holders.push(delivery.consumer);
-                    }
-                    Accepted::Held
-                }
-            };
-        }
-        match self
-            .ended_consumers
-            .iter_mut()
-            .find(|(consumer, _)| *consumer == delivery.consumer)
-        {
-            Some((_, next)) if delivery.delivery_id >= *next => {
-                *next = delivery.delivery_id + 1;
-                self.delivered_ms = now_ms;
-                Accepted::Return
-            }
-            _ => Accepted::Drop,
-        }
-    }
-
     /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has crashed before the
     /// session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
@@ -774,143 +612,6 @@ impl QueueClient {
         self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
     }
 
-    /// Handles events that report no newly applied commands: the queue has received a batch twice, or has missed one.
-    fn on_no_progress(&mut self, applied: u64, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        if self.unapplied.is_empty() {
-            return;
-        }
-        if applied < self.applied {
-            // A late event from a former leader can also report too few applied commands, so wait before concluding
-            // that the queue has lost the session.
-            let since = *self.forgotten_since_ms.get_or_insert(now_ms);
-            if now_ms >= since.max(self.progress_ms) + FORGOTTEN_MS {
-                out.push(QueueNotice::Forgotten);
-            }
-        } else if now_ms >= self.progress_ms + STUCK_MS && now_ms >= self.rewound_ms + REPEAT_MS {
-            self.sent = 0;
-            self.sent_bytes = 0;
-            self.rewound_ms = now_ms;
-        }
-    }
-
-    fn confirm(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
-        let mut refused = events.refused.clone();
-        refused.sort_unstable_by_key(|range| (range.first, range.len));
-        let is_refused = |seq: u64| {
-            let before = refused.partition_point(|range| range.first <= seq);
-            let range = before.checked_sub(1).map(|last| refused[last]);
-            range.is_some_and(|range| seq - range.first < u64::from(range.len))
-        };
-        while let Some(range) = self.unconfirmed.front_mut()
-            && range.seq <= self.applied
-        {
-            let covered = (self.applied - range.seq + 1).min(u64::from(range.len)) as u32;
-            let (seq, tag, channel) = (range.seq, range.tag, range.channel);
-            if covered == range.len {
-                self.unconfirmed.pop_front();
-            } else {
-                range.seq += u64::from(covered);
-                range.tag += u64::from(covered);
-                range.len -= covered;
-            }
-            if refused.is_empty() {
-                out.push(QueueNotice::Confirmed(
-                    channel,
-                    NumberRange {
-                        first: tag,
-                        len: covered,
-                    },
-                ));
-                continue;
-            }
-            let mut confirmed = Vec::new();
-            let mut not_accepted = Vec::new();
-            for n in 0..u64::from(covered) {
-                let seq = seq + n;
-                NumberRange::push(
-                    if is_refused(seq) {
-                        &mut not_accepted
-                    } else {
-                        &mut confirmed
-                    },
-                    tag + n,
-                );
-            }
-            out.extend(
-                confirmed
-                    .into_iter()
-                    .map(|range| QueueNotice::Confirmed(channel, range)),
-            );
-            let mut replies = events.replies.iter();
-            let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
-            let notice = if has_ended {
-                QueueNotice::Lost
-            } else {
-                QueueNotice::Refused
-            };
-            out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
-        }
-    }
-
-    /// Reports the reply to each allowance change once its consumer has received all deliveries that preceded the
-    /// change.
-    fn answer_allowed(&mut self, out: &mut Vec<QueueNotice>) {
-        let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
-            let RequestKind::Allow(consumer) = request.asked else {
-                return true;
-            };
-            self.consumers
-                .get(&consumer)
-                .is_none_or(|consumer| consumer.next > allowed.last)
-        };
-        for (request, allowed) in self.allowed.extract_if(.., is_complete) {
-            out.push(QueueNotice::Answer(
-                request.channel,
-                request.asked,
-                Reply::Allowed(allowed),
-            ));
-        }
-    }
-
-    fn find_request(&self, seq: u64) -> Option<usize> {
-        self.requests.iter().position(|request| request.seq == seq)
-    }
-
-    fn answer(&mut self, seq: u64, reply: &queue::Reply, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        let Some(kind) = &reply.kind else { return };
-        let Some(at) = self.find_request(seq) else { return };
-        let Some(request) = self.requests.remove(at) else {
-            return;
-        };
-        self.progress_ms = now_ms;
-        match (request.asked, kind) {
-            (RequestKind::Attach(consumer), Reply::Attached(attached)) => {
-                self.is_stream |= attached.offset.is_some();
-                if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
-                    consumer_state.attached = true;
-                    consumer_state.reader = attached
-                        .offset
-                        .map(|offset| StreamReader::new(offset, consumer_state.prefetch));
-                }
-            }
-            (RequestKind::Attach(consumer), _) => {
-                self.consumers.remove(&consumer);
-            }
-            (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
-            (RequestKind::TakeBack(_), _) => return,
-            (
-                RequestKind::Allow(_)
-                | RequestKind::Get
-                | RequestKind::Purge
-                | RequestKind::Stat
-                | RequestKind::Use
-                | RequestKind::Delete,
-                _,
-            ) => {}
-        }
-        out.push(QueueNotice::Answer(request.channel, request.asked, *kind));
-    }
-
     /// Removes batches that are applied and contain no unanswered request.
     fn drop_applied(&mut self) {
         while let Some(batch) = self.unapplied.front()
@@ -928,6 +629,7 @@ impl QueueClient {
     }
 }
 
+mod events;
 mod read_ahead;
 mod resync;
 mod stream;

@@ -73,7 +73,7 @@ impl MetadataClient {
         let (answer, outcome) = oneshot::channel();
         let request = self.request();
         let command = change.encode(request);
-        // The mailbox bound can be ignored: each channel and each admin call waits for its answer.
+        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
         self.actor.force_send(Submit {
             request,
             command,

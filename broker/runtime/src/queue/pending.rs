@@ -21,7 +21,7 @@ pub(super) use throttle::Demand;
 const LARGE_BYTES: usize = 512 << 10;
 
 /// A batch's session and the sequence number of its first command.
-type BatchId = (SessionId, u64);
+pub(super) type BatchId = (SessionId, u64);
 
 #[derive(Default)]
 pub(super) struct PendingBatches {
@@ -180,7 +180,8 @@ fn id_if_large(bytes: &[u8]) -> Option<BatchId> {
     id_of(bytes)
 }
 
-fn id_of(bytes: &[u8]) -> Option<BatchId> {
+/// The id of the first batch in `bytes`. `None` if it is malformed or belongs to no session.
+pub(super) fn id_of(bytes: &[u8]) -> Option<BatchId> {
     let batch = record::batches(bytes).next()?.ok()?;
     (batch.session != SessionId::SYSTEM).then_some((batch.session, batch.first_seq))
 }

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_cluster::NodeId;
-use warren_core::metadata::Queue;
+use warren_core::metadata::{Outcome, Queue};
 
 /// After a node has come back, its queues wait this long before they transfer leadership to it.
 const SETTLE_MS: u64 = 2_000;
@@ -16,6 +17,8 @@ const SPREAD_MS: u64 = 3_000;
 const REQUESTED_SPREAD_MS: u64 = 300;
 /// How often to ask a node whether it has created its replica.
 const ASK_INTERVAL_MS: u64 = 200;
+/// How often to check whether the metadata group has answered a read.
+const READ_POLL_MS: u64 = 20;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
 /// If leadership returns to a node within this time after the node transferred it away because of clock skew, the node
@@ -43,11 +46,27 @@ pub(super) enum TransferReason {
     Automatic,
 }
 
+/// A linearizable read of the metadata, which a leader needs once in its term before it changes the group's members.
+///
+/// Its node may lag behind the node of an earlier leader. With an outdated placement it would add replicas again that
+/// the earlier leader has removed, and that their nodes are about to delete.
+#[derive(Debug, Default)]
+enum MetadataRead {
+    #[default]
+    NotStarted,
+    Pending {
+        answer: oneshot::Receiver<Outcome>,
+        poll_ms: u64,
+    },
+    Done,
+}
+
 /// The membership changes and leader transfers that a queue still needs to reach its placement.
 #[derive(Debug, Default)]
 pub(super) struct PlacementPlan {
     /// Whether the group's members may differ from the decided placement.
     needs_reconfiguration: bool,
+    metadata_read: MetadataRead,
     /// When to check whether another replica should lead.
     transfer_check_ms: Option<u64>,
     /// Nodes that have created their replica, with the epoch of the placement decision that they know.
@@ -76,6 +95,42 @@ impl PlacementPlan {
         self.transfer_check_ms = Some(self.transfer_check_ms.map_or(at_ms, |known| known.min(at_ms)));
     }
 
+    /// Must be called when this replica becomes the leader.
+    pub(super) fn became_leader(&mut self) {
+        self.metadata_read = MetadataRead::NotStarted;
+    }
+
+    /// Whether this node has every placement that was decided before the term began. `start_read` must submit a change
+    /// to the metadata; it is called again if that times out.
+    pub(super) fn has_read_metadata(
+        &mut self,
+        start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
+        now_ms: u64,
+    ) -> bool {
+        let next_poll_ms = now_ms + READ_POLL_MS;
+        let result = match &mut self.metadata_read {
+            MetadataRead::Done => return true,
+            MetadataRead::NotStarted => Err(TryRecvError::Closed),
+            MetadataRead::Pending { answer, poll_ms } => {
+                if *poll_ms <= now_ms {
+                    *poll_ms = next_poll_ms;
+                }
+                answer.try_recv()
+            }
+        };
+        match result {
+            Ok(_) => self.metadata_read = MetadataRead::Done,
+            Err(TryRecvError::Empty) => {}
+            Err(TryRecvError::Closed) => {
+                self.metadata_read = MetadataRead::Pending {
+                    answer: start_read(),
+                    poll_ms: next_poll_ms,
+                };
+            }
+        }
+        matches!(self.metadata_read, MetadataRead::Done)
+    }
+
     /// Records an attempt to hand the queue over because of this node's clock.
     pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
         self.skew_transfer = Some((term, now_ms));
@@ -100,9 +155,29 @@ impl PlacementPlan {
         self.created_replicas.clear();
     }
 
-    /// When to call [`PlacementPlan::transfer_target`] or [`PlacementPlan::nodes_to_ask`] next.
+    /// Cancels the timer for [`PlacementPlan::nodes_to_ask`].
+    pub(super) fn stop_asking(&mut self) {
+        self.ask_ms = None;
+    }
+
+    /// Drops a pending read of the metadata, because the group's members need no change after all.
+    pub(super) fn cancel_metadata_read(&mut self) {
+        if let MetadataRead::Pending { .. } = self.metadata_read {
+            self.metadata_read = MetadataRead::NotStarted;
+        }
+    }
+
+    /// When to call [`PlacementPlan::transfer_target`], [`PlacementPlan::nodes_to_ask`] or
+    /// [`PlacementPlan::has_read_metadata`] next.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
-        self.transfer_check_ms.into_iter().chain(self.ask_ms).min()
+        let poll_ms = match self.metadata_read {
+            MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
+            MetadataRead::NotStarted | MetadataRead::Done => None,
+        };
+        [self.transfer_check_ms, self.ask_ms, poll_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Records that a node has created its replica and knows this placement decision.
@@ -173,6 +248,25 @@ impl PlacementPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_metadata_are_read_once_in_each_term_and_again_after_a_timeout() {
+        let mut plan = PlacementPlan::default();
+        let no_new_read = || panic!("no read is due");
+        let (timed_out, first) = oneshot::channel();
+        assert!(!plan.has_read_metadata(|| first, 0));
+        assert!(!plan.has_read_metadata(no_new_read, READ_POLL_MS));
+        assert_eq!(plan.next_check_ms(), Some(2 * READ_POLL_MS));
+        drop(timed_out);
+        let (answer, second) = oneshot::channel();
+        assert!(!plan.has_read_metadata(|| second, 100));
+        answer.send(Outcome::Done).expect("the plan waits for it");
+        assert!(plan.has_read_metadata(no_new_read, 101));
+        assert!(plan.has_read_metadata(no_new_read, 102));
+        assert_eq!(plan.next_check_ms(), None);
+        plan.became_leader();
+        assert!(!plan.has_read_metadata(|| oneshot::channel().1, 103));
+    }
 
     #[test]
     fn a_queue_was_handed_back_if_it_returns_soon_in_another_term() {

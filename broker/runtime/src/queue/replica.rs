@@ -220,7 +220,7 @@ impl QueueReplica {
             }
             // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned, and it has only now
             // learned of the recovery. Sessions on its node may have ended in the meantime.
-            Inbound::ReplicaStatus { placement_epoch: 0, .. } if self.queue.recovery_epoch() > 0 => {
+            Inbound::ReplicaStatus { placement_epoch: 0, .. } if self.was_recovered() => {
                 if self.role == Role::Leader {
                     self.check_sessions(None);
                     self.schedule_session_checks(now_ms);
@@ -355,9 +355,14 @@ impl QueueReplica {
     /// Schedules further session checks after a forced recovery. Abandoned nodes may answer the first check with
     /// outdated information, until they learn of the recovery.
     fn schedule_session_checks(&mut self, now_ms: u64) {
-        if self.queue.recovery_epoch() > 0 {
+        if self.was_recovered() {
             self.session_checks_ms = SESSION_CHECKS_MS.map(|pause_ms| now_ms + pause_ms).to_vec();
         }
+    }
+
+    /// Whether the queue has had a forced recovery. Either the group or the metadata can be the first to know.
+    fn was_recovered(&self) -> bool {
+        self.shell.core().recovery_epoch() > 0 || self.queue.recovery_epoch() > 0
     }
 
     /// Handles an event for the session through which the queue sends its dead letters.
@@ -572,6 +577,7 @@ impl QueueReplica {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
                     self.lost_entries = LostEntries::default();
                     self.outbox.start_leading(self.leader_epoch(term));
+                    self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);
                     let mut effects = Vec::new();
                     self.shell.core().machine().entered_leader(&mut effects);

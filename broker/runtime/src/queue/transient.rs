@@ -17,6 +17,7 @@ use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
 use warren_proto::node::{SessionCheck, node_message::Kind};
 use warren_proto::record::{self, Command, SessionId, batches, system};
 
+use self::deferred::Deferred;
 use self::entries::{Entries, payload_at};
 pub use self::paging::PagingFiles;
 use super::browse::browse;
@@ -34,6 +35,7 @@ use crate::metadata::client::MetadataClient;
 use crate::statistics::Reporter;
 
 pub mod actor;
+mod deferred;
 mod entries;
 mod paging;
 
@@ -49,6 +51,7 @@ pub struct TransientQueue {
     index: u64,
     time_ms: u64,
     entries: Entries,
+    deferred: Deferred,
     effects: Vec<Effect>,
     freed: Vec<u64>,
     outbox: Outbox,
@@ -84,6 +87,7 @@ impl TransientQueue {
             index: 0,
             time_ms: 0,
             entries: Entries::new(files),
+            deferred: Deferred::default(),
             effects: Vec::new(),
             freed: Vec::new(),
             outbox,
@@ -106,6 +110,12 @@ impl TransientQueue {
 
     /// Handles a mailbox message. After [`Inbound::Stop`], the queue must be dropped.
     pub fn handle(&mut self, message: Inbound, now_ms: u64) {
+        if let Some(message) = self.deferred.admit(message, &self.entries, now_ms) {
+            self.handle_admitted(message, now_ms);
+        }
+    }
+
+    fn handle_admitted(&mut self, message: Inbound, now_ms: u64) {
         match message {
             Inbound::Batch { from, bytes, .. } => {
                 if batches(&bytes).any(|batch| batch.is_err()) {
@@ -187,6 +197,7 @@ impl TransientQueue {
         let resumes = self.outbox.is_pausing().then_some(now_ms);
         let checks = [
             resumes,
+            self.deferred.next_retry_ms(),
             self.dead_letters.next_tick_ms(now_ms),
             self.reporter.next_check_ms(),
         ];
@@ -196,6 +207,9 @@ impl TransientQueue {
     /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has passed.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
+        while let Some(message) = self.deferred.pop(&self.entries, now_ms) {
+            self.handle_admitted(message, now_ms);
+        }
         if is_due {
             self.apply(system(&Command::Tick), now_ms);
         }

@@ -293,3 +293,24 @@ fn survivors_go_on_with_the_queues_that_are_left() {
     assert_eq!((alone.replicas(), alone.founders()), (&[5][..], &[5][..]));
     assert!(alone.recovery_epoch() > left.recovery_epoch());
 }
+
+#[test]
+fn a_grown_queue_is_recovered_though_most_of_its_replicas_survive() {
+    let mut node = cluster(5);
+    node.apply(&Change::DeclareQueue(on(&[1, 2])));
+    let group = node.catalog().queue("/", "12").expect("it is declared").group;
+    // Node 3 may still be a learner, and then there is no quorum without node 1.
+    node.apply(&Change::PlaceQueue {
+        group,
+        replicas: vec![1, 2, 3],
+        leader: 2,
+    });
+    node.apply(&Change::ForceRecovery {
+        survivors: vec![2, 3],
+        until: 99,
+        cluster_id: "second".into(),
+    });
+    let queue = node.catalog().queue("/", "12").expect("it is there").clone();
+    assert_eq!((queue.replicas(), queue.founders()), (&[2, 3][..], &[2, 3][..]));
+    assert!(queue.recovery_epoch() > 0 && queue.moves().is_none());
+}

@@ -1,5 +1,7 @@
 use warren_proto::record::{Stored, batches};
 
+use warren_proto::record::{Delivery, Events};
+
 use super::*;
 
 const SESSION: SessionId = SessionId {

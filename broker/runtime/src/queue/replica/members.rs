@@ -31,6 +31,12 @@ impl QueueReplica {
         if self.role != Role::Leader || !self.placement.needs_reconfiguration() || !self.directory.is_up_to_date() {
             return;
         }
+        if self.has_target_members() {
+            self.placement.cancel_metadata_read();
+        } else if !self.knows_latest_placement(now_ms) {
+            self.placement.stop_asking();
+            return;
+        }
         let core = self.shell.core();
         // A new leader can see a forced recovery in the metadata before it gets `Inbound::Placed`. A membership change
         // proposed now would survive the recovery, and bring back the voters that it abandoned.
@@ -61,6 +67,28 @@ impl QueueReplica {
                 .submit_later(Change::QueueMoved { group, placement_epoch });
         }
         self.placement.reconfigured();
+    }
+
+    /// Whether the group's members are those of the placement that this replica knows.
+    fn has_target_members(&self) -> bool {
+        let (core, wanted) = (self.shell.core(), self.queue.wanted());
+        core.learners().is_empty()
+            && core.members().len() == wanted.len()
+            && wanted.iter().all(|node| core.members().contains(node))
+    }
+
+    /// Whether this leader's placement is at least as recent as that of every earlier leader. Starts a read of the
+    /// metadata if that is not known yet.
+    fn knows_latest_placement(&mut self, now_ms: u64) -> bool {
+        if !self
+            .placement
+            .has_read_metadata(|| self.metadata.ask(Change::NoOp), now_ms)
+        {
+            return false;
+        }
+        // If the metadata have a later placement, `Inbound::Placed` is on its way.
+        let latest = self.metadata.view().queue_by_group(self.group());
+        latest.is_some_and(|latest| latest.placement_epoch() <= self.queue.placement_epoch())
     }
 
     /// Whether this replica leads a queue with `x-expires` and has lost its quorum. An idle leader would keep its term, and

@@ -46,13 +46,22 @@ impl Entries {
         }
     }
 
-    pub(super) fn insert(&mut self, index: u64, bytes: Bytes) {
+    /// Whether an entry of `len` bytes would have to be paged out while the disk does not keep up.
+    pub(super) fn must_wait(&self, len: usize) -> bool {
+        !self.fits_in_memory(len) && self.files.is_backlogged(len)
+    }
+
+    fn fits_in_memory(&self, len: usize) -> bool {
         let memory_max = if self.files.memory() > NODE_MEMORY_MAX {
             SMALL_QUEUE_MEMORY_MAX
         } else {
             QUEUE_MEMORY_MAX
         };
-        if self.memory + bytes.len() > memory_max {
+        self.memory + len <= memory_max
+    }
+
+    pub(super) fn insert(&mut self, index: u64, bytes: Bytes) {
+        if !self.fits_in_memory(bytes.len()) {
             match self.files.write(bytes.clone()) {
                 Ok(paged) => {
                     self.entries.insert(index, Entry::Paged(paged));

@@ -4,14 +4,18 @@
 //! All queues of the node write to the same file. Disk space is freed by punching holes in it.
 //!
 //! On a busy disk, writing or punching a hole can take seconds. A paging thread does both, so that queues do not wait
-//! for the disk. A message stays in memory until it is written. A queue writes to the file itself only if too many
-//! messages wait to be written, or if the last write has failed.
+//! for the disk. A message stays in memory until it is written. While the thread is backlogged, queues that would page
+//! out more stop taking batches, which slows down their publishers. A queue writes to the file itself only if too many
+//! messages wait to be written all the same, or if the last write has failed.
+//!
+//! A small amount stays in the page cache, and is usually consumed before it reaches the disk. A large amount is synced
+//! in short steps: the kernel would write it back in long bursts, and the Raft log's syncs would wait behind them.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -25,6 +29,12 @@ const FILE_LEN: u64 = 64 << 30;
 const SOLID_FILE_LEN: u64 = 16 << 20;
 /// Entries are aligned to this block size, because only whole blocks can be freed as holes.
 const BLOCK_LEN: u64 = 4_096;
+/// The paging thread counts as backlogged while this many bytes wait for it.
+const BACKLOG_BYTES: usize = 8 << 20;
+/// Writes are synced while the files hold more than this many bytes.
+const UNSYNCED_FILES_MAX: u64 = 24 << 20;
+/// The number of bytes that are written between two syncs.
+const SYNC_BYTES: usize = 2 << 20;
 /// The size limit for all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself,
 /// which slows down its publishers.
 const UNWRITTEN_MAX: usize = 32 << 20;
@@ -48,6 +58,10 @@ struct Shared {
     has_holes: AtomicBool,
     /// The size of the messages that are in memory because they are not written yet, in bytes.
     unwritten: AtomicUsize,
+    /// The size of the writes in the paging thread's job queue, in bytes.
+    queued: AtomicUsize,
+    /// The file space of all entries that were not freed, in bytes.
+    used: AtomicU64,
     /// The last write has failed. A queue then does the next write itself, so that it sees any error.
     has_failed: AtomicBool,
 }
@@ -58,6 +72,8 @@ enum Job {
     Free(Hole),
     #[cfg(test)]
     Report(Sender<()>),
+    #[cfg(test)]
+    Pause(Receiver<()>),
 }
 
 /// An entry in one of the files. Its owner must pass it to [`PagingFiles::free`].
@@ -110,11 +126,19 @@ impl PagingFiles {
             shared: Arc::new(Shared {
                 has_holes: AtomicBool::new(true),
                 unwritten: AtomicUsize::new(0),
+                queued: AtomicUsize::new(0),
+                used: AtomicU64::new(0),
                 has_failed: AtomicBool::new(false),
             }),
             jobs: OnceLock::new(),
             memory: AtomicUsize::new(0),
         }
+    }
+
+    /// Whether so much waits for the paging thread that an entry of `len` bytes should wait too. Short entries, such as
+    /// acknowledgements, never have to.
+    pub(super) fn is_backlogged(&self, len: usize) -> bool {
+        len as u64 > BLOCK_LEN && self.shared.queued.load(Ordering::Relaxed) >= BACKLOG_BYTES
     }
 
     /// Moves an entry to a file.
@@ -135,6 +159,7 @@ impl PagingFiles {
         match jobs {
             Some(jobs) => {
                 *paged.unwritten() = Some(DirtyEntry::new(bytes, &self.shared));
+                self.shared.queued.fetch_add(len, Ordering::Relaxed);
                 // Sending cannot fail: the thread runs as long as this sender exists.
                 let _ = jobs.send(Job::Write(paged.clone()));
             }
@@ -143,6 +168,8 @@ impl PagingFiles {
                 has_failed.store(false, Ordering::Relaxed);
             }
         }
+        let space = (len as u64).next_multiple_of(BLOCK_LEN);
+        self.shared.used.fetch_add(space, Ordering::Relaxed);
         Ok(paged)
     }
 
@@ -175,6 +202,7 @@ impl PagingFiles {
     }
 
     pub(super) fn free(&self, hole: Hole) {
+        self.shared.used.fetch_sub(hole.end - hole.start, Ordering::Relaxed);
         match self.jobs() {
             // Sending cannot fail: the thread runs as long as this sender exists.
             Some(jobs) => drop(jobs.send(Job::Free(hole))),
@@ -184,11 +212,20 @@ impl PagingFiles {
 
     /// Waits until the paging thread has finished all jobs submitted so far.
     #[cfg(test)]
-    fn settle(&self) {
+    pub(super) fn settle(&self) {
         let (done_tx, done) = channel();
         let jobs = self.jobs().expect("there is a thread");
         jobs.send(Job::Report(done_tx)).expect("the thread runs");
         done.recv().expect("the thread runs");
+    }
+
+    /// Stops the paging thread, as a slow disk would, until the returned sender is dropped.
+    #[cfg(test)]
+    pub(super) fn pause(&self) -> Sender<()> {
+        let (resume_tx, resume) = channel();
+        let jobs = self.jobs().expect("there is a thread");
+        jobs.send(Job::Pause(resume)).expect("the thread runs");
+        resume_tx
     }
 
     /// Updates the node's total when the bytes that one queue keeps in memory change from `before` to `after`.
@@ -208,12 +245,24 @@ impl PagingFiles {
 impl Shared {
     /// The paging thread's main loop.
     fn run(&self, jobs: &Receiver<Job>) {
+        let mut unsynced = 0;
         for job in jobs {
             match job {
-                Job::Write(paged) => self.write(&paged),
+                Job::Write(paged) => {
+                    self.write(&paged);
+                    self.queued.fetch_sub(paged.len, Ordering::Relaxed);
+                    unsynced += paged.len;
+                    if unsynced >= SYNC_BYTES && self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX {
+                        unsynced = 0;
+                        // The sync only paces the writes. If the disk has failed, the queue finds out when it reads.
+                        let _ = paged.file.sync_data();
+                    }
+                }
                 Job::Free(hole) => self.free(&hole),
                 #[cfg(test)]
                 Job::Report(done) => drop(done.send(())),
+                #[cfg(test)]
+                Job::Pause(resume) => drop(resume.recv()),
             }
         }
     }

@@ -351,6 +351,26 @@ def many_queues_get_large_messages(end, me):
 
 
 @case
+def large_publishes_fill_the_link_to_the_leader(end, me):
+    for number in range(5):
+        Connection(PORTS[0]).queue(f"hostile.{me}.{number}")
+    connections = [Connection(PORTS[1]) for _ in range(5)]
+    messages = [publish(1, f"hostile.{me}.{number}", bytes(1 << 20)) for number in range(5)]
+    for (connection, message), _ in zip(itertools.cycle(zip(connections, messages)), until(end)):
+        connection.send(message)
+
+
+@case
+def large_deliveries_fill_the_link_from_the_leader(end, me):
+    publisher, consumer = Connection(PORTS[0]), Connection(PORTS[1])
+    publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
+    publisher.send(publish(1, f"hostile.{me}", bytes(1 << 20)) * 50)
+    consumer.prefetch(100)
+    consumer.send(amqp.consume(1, f"hostile.{me}", {"x-stream-offset": "first"}) * 250)
+    repeat(end, consumer.discard)
+
+
+@case
 def messages_have_large_headers_and_no_body_follows(end, me):
     connection, body = with_channels(2047), frame(amqp.BODY, 1, b"x")
     for channel in range(1, 2048):

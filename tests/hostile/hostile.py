@@ -1,12 +1,13 @@
-"""Malicious and careless clients against a cluster, and a bystander who must not notice them.
+"""Malicious and careless clients against a cluster, and bystanders who must not notice them.
 
-Each case attacks for some seconds with two processes. Meanwhile the bystander publishes with confirms to a queue of its
-own and consumes from it, and a newcomer logs in on the AMQP, HTTP and cluster ports. A case fails if a node ends or nearly
-runs out of files, if the bystander loses a message, if the newcomer is locked out, or if a node needs more than 512 MiB.
+Each case attacks for some seconds with two processes. Meanwhile two bystanders each publish with confirms to a queue of
+their own and consume from it: one on the node of its queue's leader, the other on another node. The figures are those of
+the slower one. A newcomer logs in on the AMQP, HTTP and cluster ports. A case fails if a node ends or nearly runs out of
+files, if a bystander loses a message, if the newcomer is locked out, or if a node needs more than 512 MiB.
 `hostile.py --list` names the cases; arguments choose some.
 
 HOSTILE_S (2): how long each attack takes.
-HOSTILE_STRICT=1, for a machine with nothing else to do: a case also fails if the bystander's p99 is over 100 ms, if a node
+HOSTILE_STRICT=1, for a machine with nothing else to do: a case also fails if a bystander's p99 is over 100 ms, if a node
 grows by 200 MiB, or if it keeps more than 30 MiB of that a minute after the attack. The next case does not wait for that:
 memory that is still kept counts towards its growth.
 """
@@ -40,19 +41,23 @@ RECOVERY_S = 60
 OVERLAP_S = 20
 LATENCY_MS = 100
 ATTACKERS = 2
+BYSTANDER_PORTS = PORTS[:2]
 # The exit status of an attacker with a fault in its own code.
 BROKEN = 3
 
 
-def bystander(queue, ready, stop, report):
+def bystander(port, ready, stop, report):
     """Publishes one message after the other, and waits for its confirm and its delivery. Reports the times in ms."""
-    times = []
+    times, queue = [], f"bystander.{port}"
     try:
+        # The node on which a queue is declared leads it.
         connection = Connection(PORTS[0], timeout=PATIENCE_S)
         connection.queue(queue)
+        connection.close()
+        connection = Connection(port, timeout=PATIENCE_S)
         connection.confirm()
         connection.consume(queue, 10)
-        ready.set()
+        ready.release()
         number = 0
         while not stop.is_set():
             number += 1
@@ -167,12 +172,13 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     nodes.api("PUT", f"/vhosts/{amqp.VHOST}")
     if prepare:
         prepare()
-    ready, stop = multiprocessing.Event(), multiprocessing.Event()
+    ready, stop = multiprocessing.Semaphore(0), multiprocessing.Event()
     of_bystander, of_newcomer, of_disk = (multiprocessing.Queue() for _ in range(3))
     start(disk_probe, stop, of_disk)
-    start(bystander, "bystander", ready, stop, of_bystander)
     start(newcomer, stop, of_newcomer)
-    ready.wait(PATIENCE_S)
+    for port in BYSTANDER_PORTS:
+        start(bystander, port, ready, stop, of_bystander)
+        ready.acquire(timeout=PATIENCE_S)
     end, refusal = time.monotonic() + seconds, multiprocessing.Array("c", 100, lock=False)
     attackers = [start(attacker, attack, end, number, refusal) for number in range(ATTACKERS if attack else 0)]
     growth = peak = files = 0
@@ -186,19 +192,21 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     for process in attackers:
         process.kill()
         process.join()
-    times, error = of_bystander.get(timeout=2 * PATIENCE_S)
+    reports = [of_bystander.get(timeout=2 * PATIENCE_S) for _ in BYSTANDER_PORTS]
+    times = max((times for times, _ in reports), key=lambda times: quantile(times, 0.99))
+    error = next((error for _, error in reports if error), None)
     locked_out = of_newcomer.get(timeout=3 * PATIENCE_S)
     nodes.api("DELETE", f"/vhosts/{amqp.VHOST}")
     p99 = quantile(times, 0.99)
     checks = [
         (any(process.exitcode == BROKEN for process in attackers), "the attack itself failed"),
-        (error or not times, f"the bystander: {error or 'no message'}"),
+        (error or not times, f"a bystander: {error or 'no message'}"),
         (locked_out, f"the newcomer: {locked_out}"),
         (nodes.pids() != list(before), "a node ended"),
         (files > FILES, "a node nearly ran out of files"),
         (peak > MEMORY_MIB, f"a node had {peak:.0f} MiB"),
         (STRICT and growth > GROWTH_MIB, "a node grew too much"),
-        (STRICT and p99 > p99_max_ms, "the bystander waited too long"),
+        (STRICT and p99 > p99_max_ms, "a bystander waited too long"),
     ]
     disk_p99 = quantile(of_disk.get(timeout=PATIENCE_S), 0.99)
     figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"

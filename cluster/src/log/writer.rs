@@ -9,7 +9,8 @@
 //! order of submission, but not those of different groups.
 //!
 //! While the store is congested, the writer delays the groups that have many bytes queued, and keeps writing for the
-//! other groups. The store's own write stall would delay all groups alike.
+//! other groups. The store's own write stall would delay all groups alike. It also pauses those groups while they
+//! delay quiet ones: see `writer/pacing.rs`.
 //!
 //! A failed write is fatal: the writer reports it once, does not retry, and refuses all further requests.
 
@@ -21,11 +22,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::gathering::Gathering;
-use self::sharing::{take_fair_shares, take_light_groups};
+use self::pacing::{Activity, Pacing};
+use self::sharing::{LIGHT_BYTES_MAX, take_fair_shares, take_light_groups};
 use super::{Error, LogStore, Write};
 use crate::GroupId;
 
 mod gathering;
+mod pacing;
 mod sharing;
 
 /// A write that takes longer than this is logged.
@@ -129,11 +132,18 @@ impl Writer {
     /// The queue has no bound of its own: each group bounds its uncommitted entries.
     pub fn submit(&self, request: Request) -> Result<(), Stopped> {
         let bytes = request.writes.iter().map(Write::len).sum::<usize>();
+        let now = Instant::now();
         let mut queue = self.shared.lock();
         if queue.stopped {
             return Err(Stopped);
         }
         self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let is_quiet = request
+            .group()
+            .is_some_and(|group| queue.activity.record(group, bytes, now));
+        if is_quiet && request.sync && bytes <= LIGHT_BYTES_MAX {
+            queue.quiet_since.get_or_insert(now);
+        }
         queue.waiting.push_back((request, bytes));
         queue.waiting_bytes += bytes;
         // Waking the thread costs a system call, so only do it if the thread is asleep.
@@ -195,6 +205,9 @@ struct Queue {
     asleep: bool,
     /// The writer sleeps until this many bytes are queued.
     enough_bytes: usize,
+    activity: Activity,
+    /// When the oldest waiting request of a quiet group was submitted.
+    quiet_since: Option<Instant>,
     stopped: bool,
     stats: Stats,
 }
@@ -213,6 +226,8 @@ struct Batch {
     requests: u64,
     bytes: usize,
     sync: bool,
+    /// When the batch's oldest request of a quiet group was submitted.
+    quiet_since: Option<Instant>,
 }
 
 fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + Send>) {
@@ -234,16 +249,21 @@ fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + 
 fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     let mut batch = Batch::default();
     let mut gathering = Gathering::with_limit(store.batch_bytes_max());
+    let mut pacing = Pacing::default();
     let mut admitted_all = Instant::now();
     loop {
-        let holds_back = store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
-        if !next_batch(shared, &mut gathering, holds_back, &mut batch) {
+        let is_congested = || store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
+        let hold_back = pacing.pause_left(Instant::now());
+        let hold_back = hold_back.or_else(|| is_congested().then_some(CONGESTION_POLL));
+        let holds_back = hold_back.is_some();
+        if !next_batch(shared, &mut gathering, hold_back, &mut batch) {
             return Ok(());
         }
         if batch.sync || !batch.writes.is_empty() {
             let started = Instant::now();
             store.write(&batch.writes, batch.sync)?;
-            let took = started.elapsed();
+            let now = Instant::now();
+            let took = now - started;
             if took > SLOW {
                 tracing::warn!(
                     ms = took.as_millis() as u64,
@@ -253,6 +273,12 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
             }
             if batch.sync && !holds_back {
                 gathering.synced(batch.bytes, took);
+                pacing.batch_written(batch.bytes, took, now);
+            }
+            if let Some(since) = batch.quiet_since {
+                // A request may have to wait for one large batch, and then for a short one.
+                let is_late = now - since > gathering.batch_time() * 5 / 4;
+                pacing.quiet_write(is_late, now);
             }
         }
         for done in batch.done.drain(..) {
@@ -269,9 +295,10 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
 /// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
 /// empty.
 ///
-/// With `holds_back`, only takes the requests of groups that have few bytes queued. If there are none, waits briefly
-/// and leaves the batch empty.
-fn next_batch(shared: &Shared, gathering: &mut Gathering, holds_back: bool, batch: &mut Batch) -> bool {
+/// With `hold_back`, only takes the requests of groups that have few bytes queued. If there are none, waits at most that
+/// long and leaves the batch empty.
+fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_back: Option<Duration>, batch: &mut Batch) -> bool {
+    let holds_back = hold_back.is_some();
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {
         if queue.stopped {
@@ -285,6 +312,7 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, holds_back: bool, batc
     }
     queue.asleep = false;
     (batch.requests, batch.bytes, batch.sync) = (0, 0, false);
+    batch.quiet_since = queue.quiet_since.take();
     let mut take = |request: Request, bytes| {
         batch.writes.extend(request.writes);
         batch.done.extend(request.done);
@@ -303,9 +331,9 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, holds_back: bool, batc
     } else {
         take_fair_shares(&mut queue.waiting, bytes_max, take);
     }
-    if batch.requests == 0 {
+    if let Some(hold_back) = hold_back.filter(|_| batch.requests == 0) {
         (queue.asleep, queue.enough_bytes) = (true, 0);
-        drop(shared.wake.wait_timeout(queue, CONGESTION_POLL));
+        drop(shared.wake.wait_timeout(queue, hold_back));
         return true;
     }
     queue.waiting_bytes -= batch.bytes;

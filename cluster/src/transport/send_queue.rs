@@ -4,8 +4,8 @@
 //! envelopes.
 //!
 //! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one. A short envelope
-//! takes the express lane if its [`Flow`] has nothing in the bulk lane. Each batch has all of the express lane and then
-//! some of the bulk lane, so every flow stays in order and neither lane starves.
+//! takes the express lane if its [`Flow`] may overtake everything in the bulk lane. Each batch has all of the express
+//! lane and then some of the bulk lane, so every flow stays in order and neither lane starves.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -39,18 +39,35 @@ const EXPRESS_BYTES_MAX: usize = 128 << 10;
 pub enum Flow {
     /// The Raft messages of one group, other than the metadata group.
     Raft(GroupId),
-    /// All other envelopes. A metadata entry that deletes a group must not overtake that group's last replies.
-    Other,
+    /// The batches and resync requests for one queue.
+    Queue(GroupId),
+    /// The events for one session.
+    Session(u64),
+    /// Messages of the metadata group, and those for the node as a whole.
+    Control,
 }
 
 impl Flow {
     /// The flow of an envelope for mailbox `to` of `port`.
     pub fn of(port: Port, to: u64) -> Self {
-        if port == Port::RAFT && to != warren_proto::METADATA_GROUP {
-            Self::Raft(to)
-        } else {
-            Self::Other
+        match port {
+            Port::RAFT if to != warren_proto::METADATA_GROUP => Self::Raft(to),
+            Port::QUEUE | Port::RESYNC => Self::Queue(to),
+            Port::SESSION => Self::Session(to),
+            _ => Self::Control,
         }
+    }
+
+    /// Whether an envelope of this flow may arrive before one of the flow `earlier` that was sent before it.
+    ///
+    /// Control messages only overtake Raft messages: a metadata entry that deletes a queue must not arrive before that
+    /// queue's last replies, nor a session's end before its last batches.
+    pub fn may_overtake(self, earlier: Self) -> bool {
+        self != earlier && (self != Self::Control || earlier.is_raft())
+    }
+
+    fn is_raft(self) -> bool {
+        matches!(self, Self::Raft(_))
     }
 }
 
@@ -84,6 +101,8 @@ struct State {
     bulk: VecDeque<Envelope>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
     bulk_flows: FxHashMap<Flow, usize>,
+    /// How many of them are Raft messages.
+    bulk_raft_len: usize,
     /// Bytes of the bulk lane's first envelope that were sent already.
     front_sent: usize,
     /// The size of the queued envelopes in bytes, including their overhead.
@@ -178,6 +197,7 @@ impl Queue {
         state.express_bytes = 0;
         state.bulk.clear();
         state.bulk_flows.clear();
+        state.bulk_raft_len = 0;
         state.front_sent = 0;
         state.bytes = 0;
         state.counters.resets += 1;
@@ -238,12 +258,21 @@ impl State {
         let (flow, len) = (Flow::of(envelope.port, envelope.to), envelope.payload.len());
         self.bytes += len + OVERHEAD;
         let fits = len <= EXPRESS_LEN_MAX && self.express_bytes + len + OVERHEAD <= EXPRESS_BYTES_MAX;
-        if fits && !self.bulk_flows.contains_key(&flow) {
+        if fits && self.may_overtake_bulk(flow) {
             self.express_bytes += len + OVERHEAD;
             self.express.push(envelope);
         } else {
             *self.bulk_flows.entry(flow).or_default() += 1;
+            self.bulk_raft_len += usize::from(flow.is_raft());
             self.bulk.push_back(envelope);
+        }
+    }
+
+    /// Whether [`Flow::may_overtake`] holds for every envelope in the bulk lane.
+    fn may_overtake_bulk(&self, flow: Flow) -> bool {
+        match flow {
+            Flow::Control => self.bulk_raft_len == self.bulk.len(),
+            Flow::Raft(_) | Flow::Queue(_) | Flow::Session(_) => !self.bulk_flows.contains_key(&flow),
         }
     }
 
@@ -291,7 +320,9 @@ impl State {
         self.front_sent = 0;
         self.bytes -= sent.payload.len() + OVERHEAD;
         self.counters.count_sent(sent.payload.len());
-        if let Entry::Occupied(mut count) = self.bulk_flows.entry(Flow::of(sent.port, sent.to)) {
+        let flow = Flow::of(sent.port, sent.to);
+        self.bulk_raft_len -= usize::from(flow.is_raft());
+        if let Entry::Occupied(mut count) = self.bulk_flows.entry(flow) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();

@@ -202,7 +202,7 @@ fn envelope(to: u64, len: usize) -> Envelope {
         .map(|at| u8::try_from((at as u64 * 31 + to) % 251).unwrap_or(0))
         .collect();
     Envelope {
-        port: Port::QUEUE,
+        port: Port::NODE,
         to,
         payload: Bytes::from(payload),
     }

@@ -30,13 +30,13 @@ impl World {
             }
             return;
         }
-        // An envelope can only overtake envelopes on the same stream that belong to another `Flow` (ordering class).
+        // An envelope can only overtake envelopes on the same stream, and only if its `Flow` (ordering class) allows it.
         let flow = Flow::of(envelope.port, envelope.to);
         let overtakes = |(other_us, stream, other): &&(u64, u64, Envelope)| {
             self.options.overtakes
                 && *other_us > at_us
                 && *stream == link.sender
-                && Flow::of(other.port, other.to) != flow
+                && flow.may_overtake(Flow::of(other.port, other.to))
         };
         let position = link.flying.len() - link.flying.iter().rev().take_while(overtakes).count();
         let before = link.flying.range(..position).next_back();

@@ -93,12 +93,16 @@ impl Gathering {
         }
         // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
         if bytes >= self.batch_bytes_max / 2 {
-            let intended = BATCH_TIME.max(LATENCIES * self.latency);
-            let in_time = bytes as f64 * intended.as_secs_f64() / took.as_secs_f64().max(1e-6);
+            let in_time = bytes as f64 * self.batch_time().as_secs_f64() / took.as_secs_f64().max(1e-6);
             // If the store throttles writes, shrink the limit at once. It grows back slowly.
             let max = (in_time as usize).min((self.batch_bytes_max + in_time as usize) / 2);
             self.batch_bytes_max = max.clamp(BATCH_BYTES_MIN, self.limit);
         }
+    }
+
+    /// How long a batch of the maximum size should take on this disk.
+    pub(super) fn batch_time(&self) -> Duration {
+        BATCH_TIME.max(LATENCIES * self.latency)
     }
 
     /// The current size limit for a batch, in bytes.

@@ -10,8 +10,8 @@ use rustc_hash::FxHashMap;
 use super::Request;
 use crate::GroupId;
 
-/// A group with no more than this many bytes waiting is not held back while the store is congested.
-const LIGHT_BYTES_MAX: usize = 32 << 10;
+/// A group with no more than this many bytes waiting is never held back.
+pub(super) const LIGHT_BYTES_MAX: usize = 32 << 10;
 
 /// How many bytes a group has queued, and how many of them the batch has taken.
 #[derive(Clone, Copy, Default)]

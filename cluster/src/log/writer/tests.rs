@@ -139,9 +139,10 @@ fn holding_back_leaves_all_requests_of_busy_groups_queued() {
     for request in [large_request(&listener, 1), small(1, 2), small(2, 1)] {
         writer.submit(request).expect("a running writer");
     }
-    let next = |holds_back| -> Vec<Report> {
+    let next = |holds_back: bool| -> Vec<Report> {
         let (mut gathering, mut batch) = (Gathering::default(), Batch::default());
-        assert!(next_batch(&writer.shared, &mut gathering, holds_back, &mut batch));
+        let hold_back = holds_back.then_some(CONGESTION_POLL);
+        assert!(next_batch(&writer.shared, &mut gathering, hold_back, &mut batch));
         batch.done.iter().map(|done| (done.group, done.number)).collect()
     };
     assert_eq!(next(true), [(2, 1)]);

@@ -179,6 +179,31 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
 }
 
 #[test]
+fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
+    let ports = [Port::RAFT, Port::QUEUE, Port::RESYNC, Port::SESSION, Port::NODE];
+    let mailboxes = || ports.into_iter().flat_map(|port| [(port, 1), (port, 2), (port, 3)]);
+    let mut overtaking = Vec::new();
+    for earlier in mailboxes() {
+        for later in mailboxes() {
+            let queue = Queue::new(64 << 20, 65_536);
+            let token = queue.open();
+            for ((port, to), len) in [(earlier, EXPRESS_LEN_MAX + 1), (later, 1)] {
+                let sent = envelope(to, len);
+                queue.push(Envelope { port, ..sent }).expect("room");
+            }
+            let overtakes = take(&queue, &token).expect("a batch").envelopes[0].payload.len() == 1;
+            let may = Flow::of(later.0, later.1).may_overtake(Flow::of(earlier.0, earlier.1));
+            assert_eq!(overtakes, may, "{later:?} after {earlier:?}");
+            overtaking.extend(overtakes.then_some((later, earlier)));
+        }
+    }
+    assert!(overtaking.contains(&((Port::QUEUE, 2), (Port::QUEUE, 3))));
+    assert!(overtaking.contains(&((Port::SESSION, 2), (Port::SESSION, 3))));
+    assert!(!overtaking.contains(&((Port::RESYNC, 2), (Port::QUEUE, 2))));
+    assert!(!overtaking.contains(&((Port::NODE, 1), (Port::SESSION, 2))));
+}
+
+#[test]
 fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
     let queue = Queue::new(64 << 20, 65_536);
     let token = queue.open();

@@ -276,10 +276,9 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
                 pacing.batch_written(batch.bytes, took, now);
             }
             if let Some(since) = batch.quiet_since {
-                // A request may have to wait for one large batch, and then for a short one.
-                let is_late = now - since > gathering.batch_time() * 5 / 4;
-                pacing.quiet_write(is_late, now);
+                pacing.quiet_write(now - since > gathering.batch_time(), now);
             }
+            gathering.halve_batches(pacing.is_active());
         }
         for done in batch.done.drain(..) {
             done.listener.persisted(done.group, done.number);

@@ -49,6 +49,8 @@ pub(super) struct Gathering {
     penalty: u32,
     waits_to_skip: u32,
     batch_bytes_max: usize,
+    /// Whether batches are limited to half of `batch_bytes_max`.
+    is_halved: bool,
     /// The upper bound for `batch_bytes_max`.
     limit: usize,
     /// The disk's estimated latency: the time that a sync takes regardless of its size. Measured on the faster small
@@ -67,6 +69,7 @@ impl Default for Gathering {
             penalty: 0,
             waits_to_skip: 0,
             batch_bytes_max: BATCH_BYTES_FIRST,
+            is_halved: false,
             limit: BATCH_BYTES_MAX,
             latency: Duration::ZERO,
         }
@@ -92,7 +95,7 @@ impl Gathering {
             self.latency = took.min((self.latency * 7 + took) / 8);
         }
         // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
-        if bytes >= self.batch_bytes_max / 2 {
+        if bytes >= self.batch_bytes_max() / 2 {
             let in_time = bytes as f64 * self.batch_time().as_secs_f64() / took.as_secs_f64().max(1e-6);
             // If the store throttles writes, shrink the limit at once. It grows back slowly.
             let max = (in_time as usize).min((self.batch_bytes_max + in_time as usize) / 2);
@@ -107,7 +110,15 @@ impl Gathering {
 
     /// The current size limit for a batch, in bytes.
     pub(super) fn batch_bytes_max(&self) -> usize {
-        self.batch_bytes_max
+        match self.is_halved {
+            true => (self.batch_bytes_max / 2).max(BATCH_BYTES_MIN),
+            false => self.batch_bytes_max,
+        }
+    }
+
+    /// Sets whether batches get half of their size limit, so that other requests wait less for them.
+    pub(super) fn halve_batches(&mut self, is_halved: bool) {
+        self.is_halved = is_halved;
     }
 
     /// The number of queued bytes at which the writer syncs without waiting for more.

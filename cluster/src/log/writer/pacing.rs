@@ -1,9 +1,10 @@
 //! Slows down the busy groups while they delay the writes of quiet ones.
 //!
 //! A fair share of each batch is not enough if busy groups saturate the disk or the processors: a quiet group's request
-//! then waits for a long write, and at every thread and link on its way. So while more than one in ten writes of quiet
-//! groups is late, the writer pauses the busy groups after each large batch, and lengthens the pauses until fewer are
-//! late. The pauses reach the publishers as later confirms, which takes load off the whole node.
+//! then waits for a long write, and at every thread and link on its way. So while more than one in twenty writes of
+//! quiet groups is late, the writer halves its batches, pauses the busy groups after each large one, and lengthens the
+//! pauses until fewer writes are late. A write is late if it takes longer than a full batch should. The pauses reach the
+//! publishers as later confirms, which takes load off the whole node.
 //!
 //! Without writes of quiet groups, or while they are on time, there are no pauses.
 
@@ -19,11 +20,11 @@ const QUIET_BYTES_MAX: usize = 256 << 10;
 /// Only a batch of at least this size is followed by a pause.
 const LARGE_BATCH_BYTES: usize = 256 << 10;
 /// How much each write that is on time shortens the pauses, and each late one lengthens them, in percent of a batch's
-/// duration. They balance if one write in ten is late.
+/// duration. They balance if one write in twenty is late.
 const ON_TIME_STEP: u32 = 2;
-const LATE_STEP: u32 = 18;
-/// The longest pause, in percent of the batch's duration. So the busy groups keep a third of the writer's time.
-const PAUSE_PERCENT_MAX: u32 = 200;
+const LATE_STEP: u32 = 38;
+/// The longest pause, in percent of the batch's duration. So the busy groups keep a quarter of the writer's time.
+const PAUSE_PERCENT_MAX: u32 = 300;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The bytes that each group has submitted recently.
@@ -85,6 +86,11 @@ impl Pacing {
         self.pause_end = Some(now + (took * self.pause_percent / 100).min(PAUSE_MAX));
     }
 
+    /// Whether large batches are followed by pauses at present.
+    pub(super) fn is_active(&self) -> bool {
+        self.pause_percent > 0
+    }
+
     /// How much longer the busy groups have to pause. `None` if they may write.
     pub(super) fn pause_left(&self, now: Instant) -> Option<Duration> {
         self.pause_end?
@@ -123,9 +129,9 @@ mod tests {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         assert_eq!(pause(&mut pacing, now), None);
         (0..100).for_each(|_| pacing.quiet_write(true, now));
-        assert_eq!(pause(&mut pacing, now), Some(2 * BATCH));
-        assert_eq!(pacing.pause_left(now + 2 * BATCH), None);
-        (0..400).for_each(|number| pacing.quiet_write(number % 20 == 0, now));
+        assert_eq!(pause(&mut pacing, now), Some(3 * BATCH));
+        assert_eq!(pacing.pause_left(now + 3 * BATCH), None);
+        (0..400).for_each(|number| pacing.quiet_write(number % 50 == 0, now));
         assert_eq!(pause(&mut pacing, now), None);
     }
 

@@ -491,9 +491,9 @@ impl Inner {
             Request::JoinCluster {
                 name,
                 address,
-                directory,
+                data_dir_id,
                 seeds,
-            } => self.join(name, address, directory, &seeds).await,
+            } => self.join(name, address, data_dir_id, &seeds).await,
             Request::ForgetClusterNode { node, leaves } => self.forget(&node, leaves).await,
             Request::Peek { vhost, queue, position } => self.peek(&vhost, &queue, position).await,
             Request::ResumeQueue {

@@ -34,7 +34,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The id of the data directory that joined, which is the first incarnation that used it.
-    pub directory: u64,
+    pub data_dir_id: u64,
     /// Whether the node has started since it joined.
     pub begun: bool,
     /// The cluster's reply to the join request.
@@ -110,7 +110,7 @@ pub fn request(config: &Config, data_dir_id: u64) -> Result<Request, Error> {
     Ok(Request::JoinCluster {
         name,
         address: address.to_string(),
-        directory: data_dir_id,
+        data_dir_id,
         seeds: seeds.collect(),
     })
 }
@@ -137,7 +137,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
                     let joined = Joined {
-                        directory: data_dir_id,
+                        data_dir_id,
                         begun: false,
                         answer,
                     };

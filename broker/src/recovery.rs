@@ -158,7 +158,10 @@ fn check(own: &str, survivors: &[String], catalog: &Catalog) -> Result<(Vec<Stri
         return Err(Error::NotHere(own.to_owned()));
     }
     // A node that joined but never started has no vote.
-    let voters = catalog.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
+    let voters = catalog
+        .nodes()
+        .filter(|(_, known)| known.process.incarnation > 0)
+        .count();
     if 2 * names.len() > voters {
         return Err(Error::Majority(names.len(), voters));
     }

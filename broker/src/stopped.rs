@@ -208,7 +208,7 @@ impl StoppedNode {
         reset::empty(data_dir)?;
         store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
         let joined = Joined {
-            directory: data_dir_id,
+            data_dir_id,
             begun: false,
             answer,
         };

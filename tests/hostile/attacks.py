@@ -312,6 +312,16 @@ def every_connection_opens_all_channels(end, me):
     stay(end)
 
 
+@with_messages(20_000, 10)
+def thousands_of_consumers_share_a_channel_limit(end, me):
+    connection = Connection(port())
+    connection.call(method(1, 60, 10, struct.pack(">IHB", 0, 5_000, 1)), 60, 11)
+    connection.send(amqp.consume(1, BACKLOG) * 10_000)
+    limits = itertools.cycle(method(1, 60, 10, struct.pack(">IHB", 0, limit, 1)) for limit in (1, 15_000, 5_000))
+    for limit, _ in zip(limits, until(end)):
+        connection.call(limit, 60, 11)
+
+
 @case
 def clients_describe_themselves_at_length(end, me):
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "guest", {"a": [None] * 60_000}))

@@ -444,7 +444,7 @@ impl Inner {
         .await;
         let replicas = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
         let nodes = match queue.home() {
-            Some(run) => vec![run.node],
+            Some(process) => vec![process.node],
             None => queue.replicas().to_vec(),
         };
         let answers = |node: &u64| replicas.iter().any(|replica| replica.node == *node);

@@ -36,7 +36,7 @@ impl Inner {
         let mut row = NodeLossRow::default();
         let mut successors: BTreeMap<u64, u64> = BTreeMap::new();
         for queue in catalog.all_queues().filter(|queue| !queue.is_hidden()) {
-            if queue.home().is_some_and(|run| run.node == node) {
+            if queue.home().is_some_and(|process| process.node == node) {
                 row.lost += 1;
                 name(queue, &mut row.lost_queues);
                 continue;

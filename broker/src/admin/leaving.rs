@@ -25,7 +25,7 @@ impl Inner {
         self.await_group_removal(node).await?;
         let catalog: std::sync::Arc<Catalog> = self.view.catalog();
         if let Some(known) = catalog.node(node) {
-            self.submit(Change::NodeDown { run: known.run }).await?;
+            self.submit(Change::NodeDown { process: known.process }).await?;
             self.submit(Change::NodeForgotten { node }).await?;
         }
         Ok(rows)

@@ -59,7 +59,7 @@ impl Inner {
         let queue = self.view.queue(vhost, name);
         let queue = queue.ok_or_else(|| Failure::new(status::DATA, missing()))?;
         let nodes: Vec<u64> = match queue.home() {
-            Some(run) => vec![run.node],
+            Some(process) => vec![process.node],
             None => queue.replicas().to_vec(),
         };
         Ok(self.replica_rows(queue.group, nodes).await)

@@ -20,10 +20,10 @@ const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Inner {
     /// Adds a new node to the cluster, or readmits a member that has lost its data.
-    pub(super) async fn join(&self, name: String, address: String, directory: u64, seeds: &[MemberRow]) -> Rows {
+    pub(super) async fn join(&self, name: String, address: String, data_dir_id: u64, seeds: &[MemberRow]) -> Rows {
         let refused = |text: String| Err(Failure::new(status::DATA, text));
         let node = node_id(&name);
-        let is_rejoining = self.view.catalog().is_rejoining(node, &name, directory);
+        let is_rejoining = self.view.catalog().is_rejoining(node, &name, data_dir_id);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
         // A two-node cluster cannot commit anything without its other voter. So that voter is readmitted without a
         // commit. This is safe, because removing it in the meantime would have needed a commit too.
@@ -82,7 +82,7 @@ impl Inner {
                 node,
                 name: name.clone(),
                 address,
-                directory,
+                data_dir_id,
             })
             .await?;
         }
@@ -93,10 +93,10 @@ impl Inner {
             name: known.name.clone(),
             address: known.address.clone(),
         });
-        tracing::info!(node = name, directory, "a node joins the cluster");
+        tracing::info!(node = name, data_dir_id, "a node joins the cluster");
         Ok(vec![json(&JoinedRow {
             cluster_id: catalog.cluster_id().to_owned(),
-            placement_epoch: if known.directory == directory && known.joined > 0 {
+            placement_epoch: if known.data_dir_id == data_dir_id && known.joined > 0 {
                 known.joined
             } else {
                 u64::MAX

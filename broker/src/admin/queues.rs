@@ -44,7 +44,7 @@ impl Inner {
     pub(super) fn queue_row(&self, queue: &Queue, replicas: &[Replica]) -> QueueRow {
         let leader = leader_of(replicas);
         let nodes: Vec<u64> = match queue.home() {
-            Some(run) => vec![run.node],
+            Some(process) => vec![process.node],
             None => queue.replicas().to_vec(),
         };
         let names = |nodes: &mut dyn Iterator<Item = u64>| -> Vec<String> {
@@ -137,7 +137,7 @@ impl Inner {
         let catalog = self.view.catalog();
         let own = self.directory.node();
         let is_here = |queue: &Queue| match queue.home() {
-            Some(run) => run.node == own,
+            Some(process) => process.node == own,
             None => queue.replicas().contains(&own),
         };
         let queues = catalog.queues(vhost).filter(|queue| !local || is_here(queue));

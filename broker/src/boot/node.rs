@@ -121,7 +121,7 @@ impl InitialPeers {
         Self {
             founders: Vec::new(),
             peers,
-            placement_epoch: match joined.directory == data.data_dir_id {
+            placement_epoch: match joined.data_dir_id == data.data_dir_id {
                 true => joined.answer.placement_epoch,
                 false => u64::MAX,
             },

@@ -630,10 +630,10 @@ fn nodes_join_and_leave() {
         Request::JoinCluster {
             name,
             address,
-            directory,
+            data_dir_id,
             seeds,
         } => assert_eq!(
-            (name.as_str(), address.as_str(), *directory, seeds.len()),
+            (name.as_str(), address.as_str(), *data_dir_id, seeds.len()),
             ("a", "10.0.0.1:7101", 7, 2)
         ),
         other => panic!("{other:?}"),

@@ -15,7 +15,7 @@ fn a_directory_keeps_its_number_and_what_was_answered() {
     assert_eq!(assign_data_dir_id(&path).expect("nothing of a log is there"), number);
     assert_eq!(read(&path).expect("nothing is there"), None);
     let joined = Joined {
-        directory: number,
+        data_dir_id: number,
         begun: false,
         answer: JoinedRow {
             placement_epoch: 7,
@@ -49,7 +49,9 @@ fn a_wildcard_listener_needs_an_advertised_address() {
     assert!(matches!(request(&config, 1), Err(Error::NoAddress(_))));
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
     match request(&config, 1).expect("it says where") {
-        Request::JoinCluster { address, directory, .. } => assert_eq!((address.as_str(), directory), ("h:7101", 1)),
+        Request::JoinCluster {
+            address, data_dir_id, ..
+        } => assert_eq!((address.as_str(), data_dir_id), ("h:7101", 1)),
         other => panic!("{other:?}"),
     }
 }

@@ -253,10 +253,12 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     let mut admitted_all = Instant::now();
     loop {
         let is_congested = || store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
-        let hold_back = pacing.pause_left(Instant::now());
-        let hold_back = hold_back.or_else(|| is_congested().then_some(CONGESTION_POLL));
-        let holds_back = hold_back.is_some();
-        if !next_batch(shared, &mut gathering, hold_back, &mut batch) {
+        let now = Instant::now();
+        let hold_back = pacing
+            .pause_left(now)
+            .or_else(|| is_congested().then_some(CONGESTION_POLL));
+        let (holds_back, hold_until) = (hold_back.is_some(), hold_back.map(|time| now + time));
+        if !next_batch(shared, &mut gathering, hold_until, &mut batch) {
             return Ok(());
         }
         if batch.sync || !batch.writes.is_empty() {
@@ -294,10 +296,10 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
 /// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
 /// empty.
 ///
-/// With `hold_back`, only takes the requests of groups that have few bytes queued. If there are none, waits at most that
-/// long and leaves the batch empty.
-fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_back: Option<Duration>, batch: &mut Batch) -> bool {
-    let holds_back = hold_back.is_some();
+/// With `hold_until`, only takes the requests of groups that have few bytes queued. If there are none, waits until then
+/// at most, and leaves the batch empty.
+fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_until: Option<Instant>, batch: &mut Batch) -> bool {
+    let holds_back = hold_until.is_some();
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {
         if queue.stopped {
@@ -330,9 +332,10 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_back: Option<Dura
     } else {
         take_fair_shares(&mut queue.waiting, bytes_max, take);
     }
-    if let Some(hold_back) = hold_back.filter(|_| batch.requests == 0) {
+    if let Some(hold_until) = hold_until.filter(|_| batch.requests == 0) {
+        let left = hold_until.saturating_duration_since(Instant::now());
         (queue.asleep, queue.enough_bytes) = (true, 0);
-        drop(shared.wake.wait_timeout(queue, hold_back));
+        drop(shared.wake.wait_timeout(queue, left));
         return true;
     }
     queue.waiting_bytes -= batch.bytes;

@@ -31,7 +31,8 @@ const CLOSED_LEN_MAX: usize = 1_024;
 const OVERHEAD: usize = 64;
 /// The longest payload that can take the express lane.
 const EXPRESS_LEN_MAX: usize = 16 << 10;
-/// The size limit for the express lane, including the overhead. Further envelopes take the bulk lane.
+/// The size limit for the express lane, including the overhead. Further envelopes take the bulk lane. It applies to Raft
+/// messages and to the others separately, so that clients cannot push votes and heartbeats out of the lane.
 const EXPRESS_BYTES_MAX: usize = 128 << 10;
 
 /// Envelopes that must arrive in order.
@@ -96,8 +97,8 @@ impl StreamToken {
 #[derive(Default)]
 struct State {
     express: Vec<Envelope>,
-    /// The size of the express lane in bytes, including the overhead.
-    express_bytes: usize,
+    /// The size of the express lane in bytes, including the overhead: of its Raft messages, and of the others.
+    express_bytes: (usize, usize),
     bulk: VecDeque<Envelope>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
     bulk_flows: FxHashMap<Flow, usize>,
@@ -194,7 +195,7 @@ impl Queue {
         let token = std::mem::replace(&mut state.token, next);
         state.open = false;
         state.express.clear();
-        state.express_bytes = 0;
+        state.express_bytes = (0, 0);
         state.bulk.clear();
         state.bulk_flows.clear();
         state.bulk_raft_len = 0;
@@ -257,9 +258,13 @@ impl State {
     fn push(&mut self, envelope: Envelope) {
         let (flow, len) = (Flow::of(envelope.port, envelope.to), envelope.payload.len());
         self.bytes += len + OVERHEAD;
-        let fits = len <= EXPRESS_LEN_MAX && self.express_bytes + len + OVERHEAD <= EXPRESS_BYTES_MAX;
-        if fits && self.may_overtake_bulk(flow) {
-            self.express_bytes += len + OVERHEAD;
+        let may_overtake = len <= EXPRESS_LEN_MAX && self.may_overtake_bulk(flow);
+        let express_bytes = match envelope.port {
+            Port::RAFT => &mut self.express_bytes.0,
+            _ => &mut self.express_bytes.1,
+        };
+        if may_overtake && *express_bytes + len + OVERHEAD <= EXPRESS_BYTES_MAX {
+            *express_bytes += len + OVERHEAD;
             self.express.push(envelope);
         } else {
             *self.bulk_flows.entry(flow).or_default() += 1;
@@ -288,7 +293,8 @@ impl State {
                 rest: 0,
             });
         }
-        self.bytes -= std::mem::take(&mut self.express_bytes);
+        let (raft_bytes, other_bytes) = std::mem::take(&mut self.express_bytes);
+        self.bytes -= raft_bytes + other_bytes;
         let mut room = BATCH_LEN;
         while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
             let from = self.front_sent;

@@ -6,7 +6,7 @@ use warren_runtime::contain::Panic;
 use super::client::Purpose;
 use super::disk::Store;
 use super::mutation::Mutation;
-use super::node::NodeRun;
+use super::node::NodeProcess;
 use super::operator::Task;
 use super::world::{Ended, Event, World};
 
@@ -111,7 +111,7 @@ impl World {
             7 => {
                 self.say(|| format!("node {id}'s next write fails"));
                 if let Some(node) = self.nodes.get_mut(&id)
-                    && node.run.is_some()
+                    && node.process.is_some()
                 {
                     node.store.fail_next_write();
                 }
@@ -160,13 +160,13 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let wall_ms = node.wall_ms(now_us);
-        let Some(run) = node.run.as_mut() else { return };
-        let groups: Vec<_> = run.queues.keys().copied().collect();
+        let Some(process) = node.process.as_mut() else { return };
+        let groups: Vec<_> = process.queues.keys().copied().collect();
         if groups.is_empty() {
             return;
         }
         let group = *self.panics.pick(&groups);
-        let Some(replica) = run.queues.get_mut(&group) else {
+        let Some(replica) = process.queues.get_mut(&group) else {
             return;
         };
         if replica.replica().is_none() || replica.crashes().count() > 1 {
@@ -205,7 +205,7 @@ impl World {
         self.crash(id, false);
         let mutation = self.mutation;
         if let Some(node) = self.nodes.get_mut(&id)
-            && node.run.is_none()
+            && node.process.is_none()
         {
             node.store = Store::new(mutation);
             node.recovery = None;
@@ -245,10 +245,10 @@ impl World {
         }
         let leader = *self.faults.pick(&wanted);
         let drawn = self.faults.below(u64::from(u32::MAX));
-        let Some(run) = self.nodes.get(&id).and_then(|node| node.run.as_ref()) else {
+        let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
             return;
         };
-        if let Some(group) = run.place_any_queue(drawn, wanted.clone(), leader) {
+        if let Some(group) = process.place_any_queue(drawn, wanted.clone(), leader) {
             self.say(|| format!("group {group} is to move to {wanted:?}, led by {leader}"));
         }
         self.after_step(id, Ok(()));
@@ -274,8 +274,8 @@ impl World {
     pub(crate) fn crash(&mut self, id: NodeId, killed: bool) {
         let written = self.faults.below(2) == 0;
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(run) = node.run.take() else { return };
-        run.disk.abandon(written);
+        let Some(process) = node.process.take() else { return };
+        process.disk.abandon(written);
         let unsynced = node.store.memory().unsynced() as u64;
         let kept = if killed {
             unsynced
@@ -289,7 +289,7 @@ impl World {
         node.starting = true;
         self.summary.crashes += 1;
         self.say(|| format!("node {id} is gone (killed: {killed}, {kept} of {unsynced} unsynced writes kept)"));
-        drop(run);
+        drop(process);
         for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
             if peer == id {
                 continue;
@@ -313,7 +313,7 @@ impl World {
                 } else {
                     link.receiver = 0;
                 }
-                let Some(run) = self.nodes[&peer].run.as_ref().map(|run| run.number) else {
+                let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) else {
                     continue;
                 };
                 // The OS closes a killed process's sockets immediately; a dead machine is only detected by timeout.
@@ -324,7 +324,7 @@ impl World {
                 };
                 let ended = Ended {
                     node: peer,
-                    run,
+                    process,
                     from,
                     to,
                     stream,
@@ -350,9 +350,9 @@ impl World {
 
     /// Drops a client's socket without connection.close.
     fn disconnect(&mut self, at: usize) {
-        if let Some((node, run, key)) = self.seats[at].server {
+        if let Some((node, process, key)) = self.seats[at].server {
             self.say(|| format!("the connection of client {at} dies"));
-            self.after(100, Event::FromClient(node, run, key, None));
+            self.after(100, Event::FromClient(node, process, key, None));
             let connection = self.seats[at].connection;
             self.after(0, Event::ToClient(at, connection, None));
         }
@@ -385,15 +385,15 @@ impl World {
         if seat.client.purpose == Purpose::Route
             && let Some((id, number, _)) = seat.server
         {
-            let run = nodes[&id].run.as_ref().filter(|run| run.number == number);
-            seat.client.catalog = run.map(NodeRun::catalog);
+            let process = nodes[&id].process.as_ref().filter(|process| process.number == number);
+            seat.client.catalog = process.map(NodeProcess::catalog);
         }
     }
 
     /// Sends a client's pending output.
     fn say_out(&mut self, at: usize) {
         let seat = &mut self.seats[at];
-        let Some((node, run, key)) = seat.server else {
+        let Some((node, process, key)) = seat.server else {
             seat.client.out.clear();
             return;
         };
@@ -402,7 +402,7 @@ impl World {
         }
         let bytes = seat.client.out.split().freeze();
         // A constant delay keeps the socket's bytes in order.
-        self.after(40, Event::FromClient(node, run, key, Some(bytes)));
+        self.after(40, Event::FromClient(node, process, key, Some(bytes)));
     }
 
     /// Runs a client's next action and schedules the following one.
@@ -438,26 +438,26 @@ impl World {
         if node.frozen_until_us > now_us {
             return;
         }
-        let Some(run) = node.run.as_mut() else { return };
-        if !run.is_ready() {
+        let Some(process) = node.process.as_mut() else { return };
+        if !process.is_ready() {
             return;
         }
         self.next_session = key;
         let seat = &mut self.seats[at];
         seat.connection += 1;
-        seat.server = Some((id, run.number, key));
-        run.accept(key, (at, seat.connection), now_us);
+        seat.server = Some((id, process.number, key));
+        process.accept(key, (at, seat.connection), now_us);
         seat.client.connected(now_ms);
         self.say_out(at);
     }
 
     /// The recovery epoch of a node's replica of the group, if it runs.
     fn recovery_epoch_at(&self, node: NodeId, group: u64) -> Option<u64> {
-        let run = self.nodes.get(&node)?.run.as_ref()?;
+        let process = self.nodes.get(&node)?.process.as_ref()?;
         if group == warren_core::metadata::GROUP {
-            return Some(run.metadata.core().recovery_epoch());
+            return Some(process.metadata.core().recovery_epoch());
         }
-        Some(run.replica(group)?.core().recovery_epoch())
+        Some(process.replica(group)?.core().recovery_epoch())
     }
 
     /// Applies the active mutation to an outgoing envelope.
@@ -473,7 +473,7 @@ impl World {
         use warren_cluster::transport::{Envelope, Port};
 
         let Some(mutation) = self.mutation else { return envelope };
-        let number = self.nodes[&from].run.as_ref().map_or(0, |run| run.number);
+        let number = self.nodes[&from].process.as_ref().map_or(0, |process| process.number);
         match (mutation, envelope.port) {
             (Mutation::ConfirmsEarly, Port::QUEUE) => {
                 if let Some((batch, events)) = Mutation::early(envelope.to, &envelope.payload)
@@ -501,12 +501,12 @@ impl World {
                     self.after(10, Event::Stray(from, number, from, doubled));
                     // Send the duplicate to every member, since any of them may be the leader.
                     for peer in self.members.clone() {
-                        if let Some(run) = self.nodes[&peer].run.as_ref().map(|run| run.number) {
+                        if let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) {
                             let doubled = Envelope {
                                 payload: Mutation::renamed(&envelope.payload),
                                 ..envelope.clone()
                             };
-                            self.after(10, Event::Stray(peer, run, from, doubled));
+                            self.after(10, Event::Stray(peer, process, from, doubled));
                         }
                     }
                 }

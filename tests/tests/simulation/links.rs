@@ -66,13 +66,13 @@ impl World {
         let current = link.receiver == stream;
         let left = link.sender == stream;
         if left
-            && let Some(run) = self.nodes[&from].run.as_ref()
-            && run.net.left(to)
+            && let Some(process) = self.nodes[&from].process.as_ref()
+            && process.net.left(to)
         {
-            run.inbox.link_writable(to);
+            process.inbox.link_writable(to);
             self.after_step(from, Ok(()));
         }
-        let Some(number) = self.nodes[&to].run.as_ref().map(|run| run.number) else {
+        let Some(number) = self.nodes[&to].process.as_ref().map(|process| process.number) else {
             return;
         };
         if !current {
@@ -101,10 +101,10 @@ impl World {
     }
 
     pub(crate) fn deliver(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
-        if let Some(run) = self.nodes[&to].run.as_ref()
-            && (from == to || run.net.is_peer(from))
+        if let Some(process) = self.nodes[&to].process.as_ref()
+            && (from == to || process.net.is_peer(from))
         {
-            run.inbox.deliver(from, envelope);
+            process.inbox.deliver(from, envelope);
         }
         self.after_step(to, Ok(()));
     }
@@ -112,22 +112,22 @@ impl World {
     /// Feeds an event to the liveness core and performs its effects, as the transport does.
     fn live(&mut self, node: NodeId, event: liveness::Event) {
         let now_ms = self.now_ms();
-        let Some(run) = self.nodes.get_mut(&node).and_then(|node| node.run.as_mut()) else {
+        let Some(process) = self.nodes.get_mut(&node).and_then(|node| node.process.as_mut()) else {
             return;
         };
         let mut effects = Vec::new();
         let mut reopens = Vec::new();
-        run.liveness.step(now_ms, event, &mut effects);
+        process.liveness.step(now_ms, event, &mut effects);
         for effect in effects {
             match effect {
                 liveness::Effect::Changed(peer, state) => {
-                    run.net.set_peer(peer, state);
-                    run.inbox.peer_changed(peer, state);
+                    process.net.set_peer(peer, state);
+                    process.inbox.peer_changed(peer, state);
                 }
                 liveness::Effect::Replaced(peer) => {
-                    run.net.reset(peer);
-                    run.inbox.link_reset(peer);
-                    reopens.push((run.number, peer));
+                    process.net.reset(peer);
+                    process.inbox.link_reset(peer);
+                    reopens.push((process.number, peer));
                     for (ends, link) in &mut self.links {
                         if *ends == (node, peer) {
                             link.waiting.clear();
@@ -148,7 +148,10 @@ impl World {
     /// Applies the active mutation to a snapshot's machine state.
     fn spoil_snapshot(&self, from: NodeId, group: u64, parts: &mut Vec<Part>) {
         let Some(mutation) = self.mutation else { return };
-        let replica = self.nodes[&from].run.as_ref().and_then(|run| run.replica(group));
+        let replica = self.nodes[&from]
+            .process
+            .as_ref()
+            .and_then(|process| process.replica(group));
         let Some(replica) = replica else { return };
         let (state, entries): (Vec<Part>, Vec<Part>) = std::mem::take(parts)
             .into_iter()
@@ -169,13 +172,19 @@ impl World {
 
     /// Tries to open a node's stream to a peer.
     pub(crate) fn open(&mut self, id: NodeId, peer: NodeId) {
-        let number = self.nodes[&id].run.as_ref().map_or(0, |run| run.number);
-        let is_peer = self.nodes[&id].run.as_ref().is_some_and(|run| run.net.is_peer(peer));
+        let number = self.nodes[&id].process.as_ref().map_or(0, |process| process.number);
+        let is_peer = self.nodes[&id]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.net.is_peer(peer));
         if self.links[&(id, peer)].sender != 0 || !is_peer {
             return;
         }
         let blocked = self.links[&(id, peer)].blocked || self.links[&(peer, id)].blocked;
-        let there = self.nodes[&peer].run.as_ref().map(|run| (run.number, run.incarnation));
+        let there = self.nodes[&peer]
+            .process
+            .as_ref()
+            .map(|process| (process.number, process.incarnation));
         let frozen = self.nodes[&peer].frozen_until_us > self.now_us;
         let retry = self.network.from(20_000, 400_000);
         if blocked || frozen || !self.nodes[&peer].host_up {
@@ -186,12 +195,15 @@ impl World {
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         };
-        let own = self.nodes[&id].run.as_ref().map_or(0, |run| run.incarnation);
+        let own = self.nodes[&id]
+            .process
+            .as_ref()
+            .map_or(0, |process| process.incarnation);
         let admits = |world: &Self, node: NodeId, of: NodeId, incarnation: u64| {
             world.nodes[&node]
-                .run
+                .process
                 .as_ref()
-                .is_some_and(|run| run.liveness.admit(of, incarnation).is_ok())
+                .is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
         };
         if !admits(self, id, peer, incarnation) || !admits(self, peer, id, own) {
             return self.after(retry, Event::Open(id, number, peer));
@@ -216,8 +228,8 @@ impl World {
         let follows = std::mem::replace(&mut link.runs, (own, incarnation)) == (own, incarnation) || before != 0;
         link.heard_us = now_us;
         link.answered_us = now_us;
-        if follows && let Some(run) = self.nodes[&peer].run.as_ref() {
-            run.inbox.link_reset(id);
+        if follows && let Some(process) = self.nodes[&peer].process.as_ref() {
+            process.inbox.link_reset(id);
         }
         if before != 0 {
             // The new stream supersedes one that this end still considered open.
@@ -244,8 +256,8 @@ impl World {
         for envelope in waiting {
             self.send(id, peer, envelope);
         }
-        if let Some(run) = self.nodes[&id].run.as_ref() {
-            run.inbox.link_writable(peer);
+        if let Some(process) = self.nodes[&id].process.as_ref() {
+            process.inbox.link_writable(peer);
         }
         self.after_step(id, Ok(()));
     }
@@ -253,7 +265,7 @@ impl World {
     /// Runs the handshake and returns whether both ends accept each other. A node that is permanently refused
     /// stops.
     fn introduce(&mut self, id: NodeId, peer: NodeId) -> bool {
-        let (Some(caller), Some(callee)) = (&self.nodes[&id].run, &self.nodes[&peer].run) else {
+        let (Some(caller), Some(callee)) = (&self.nodes[&id].process, &self.nodes[&peer].process) else {
             return false;
         };
         let says = self.mutation != Some(Mutation::FoundsAnew);
@@ -279,7 +291,7 @@ impl World {
 
     /// Applies a change to a node's set of peers.
     pub(crate) fn peers_change(&mut self, id: NodeId, new: Vec<NodeId>, gone: Vec<NodeId>) {
-        let Some(number) = self.nodes[&id].run.as_ref().map(|run| run.number) else {
+        let Some(number) = self.nodes[&id].process.as_ref().map(|process| process.number) else {
             return;
         };
         for peer in gone {
@@ -292,11 +304,11 @@ impl World {
                 } else {
                     std::mem::take(&mut link.receiver)
                 };
-                let other = self.nodes[&peer].run.as_ref().map(|run| run.number);
-                if let Some(run) = other.filter(|_| stream != 0) {
+                let other = self.nodes[&peer].process.as_ref().map(|process| process.number);
+                if let Some(process) = other.filter(|_| stream != 0) {
                     let ended = Ended {
                         node: peer,
-                        run,
+                        process,
                         from,
                         to,
                         stream,
@@ -306,14 +318,14 @@ impl World {
                     self.after(delay, Event::Ended(ended));
                 }
             }
-            let Some(run) = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut()) else {
+            let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
                 return;
             };
-            run.net.drop_peer(peer);
-            if let Some(PeerState::Up { incarnation }) = run.liveness.forget(peer) {
-                run.inbox.peer_changed(peer, PeerState::Unreachable { incarnation });
+            process.net.drop_peer(peer);
+            if let Some(PeerState::Up { incarnation }) = process.liveness.forget(peer) {
+                process.inbox.peer_changed(peer, PeerState::Unreachable { incarnation });
             }
-            run.inbox.link_reset(peer);
+            process.inbox.link_reset(peer);
         }
         for peer in new {
             let delay = self.network.from(500, 20_000);
@@ -339,13 +351,13 @@ impl World {
         link.flying.truncate(kept);
         let stream = link.newest;
         for node in [from, to] {
-            let Some(run) = self.nodes[&node].run.as_ref().map(|run| run.number) else {
+            let Some(process) = self.nodes[&node].process.as_ref().map(|process| process.number) else {
                 continue;
             };
             let delay = self.faults.from(100, notice_us);
             let ended = Ended {
                 node,
-                run,
+                process,
                 from,
                 to,
                 stream,
@@ -359,7 +371,7 @@ impl World {
     pub(crate) fn ended(&mut self, ended: &Ended) {
         let Ended {
             node,
-            run,
+            process,
             from,
             to,
             stream,
@@ -379,9 +391,9 @@ impl World {
         }
         *end = 0;
         let incarnation = self.nodes[&node]
-            .run
+            .process
             .as_ref()
-            .and_then(|run| run.liveness.state(peer))
+            .and_then(|process| process.liveness.state(peer))
             .map_or(0, PeerState::incarnation);
         self.live(
             node,
@@ -391,7 +403,7 @@ impl World {
                 by_peer,
             },
         );
-        if let Some(present) = self.nodes[&node].run.as_ref() {
+        if let Some(present) = self.nodes[&node].process.as_ref() {
             if node == from {
                 present.net.reset(peer);
             }
@@ -399,7 +411,7 @@ impl World {
         }
         if node == from {
             let delay = self.network.from(500, 40_000);
-            self.after(delay, Event::Open(node, run, peer));
+            self.after(delay, Event::Open(node, process, peer));
         }
         self.after_step(node, Ok(()));
     }
@@ -407,13 +419,13 @@ impl World {
     /// Simulates pings and ping timeouts.
     pub(crate) fn beat(&mut self, id: NodeId) {
         let now_us = self.now_us;
-        let number = self.nodes[&id].run.as_ref().map_or(0, |run| run.number);
+        let number = self.nodes[&id].process.as_ref().map_or(0, |process| process.number);
         for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
             if peer == id {
                 continue;
             }
             let there = self.nodes[&peer].frozen_until_us <= now_us;
-            let runs = self.nodes[&peer].run.as_ref().map(|run| run.incarnation);
+            let runs = self.nodes[&peer].process.as_ref().map(|process| process.incarnation);
             let clear = !self.links[&(peer, id)].blocked;
             let back = !self.links[&(id, peer)].blocked;
             let inward = self.links.get_mut(&(peer, id)).expect("all pairs have links");
@@ -450,7 +462,7 @@ impl World {
             for (from, to, stream) in given_up {
                 self.ended(&Ended {
                     node: id,
-                    run: number,
+                    process: number,
                     from,
                     to,
                     stream,
@@ -499,11 +511,11 @@ impl World {
             drop_entry(&mut parts);
         }
         self.spoil_snapshot(from, group, &mut parts);
-        let result = match self.nodes[&to].run.as_ref() {
-            Some(run) if !blocked && !frozen && run.net.is_peer(from) => {
-                run.disk.set_inline(true);
+        let result = match self.nodes[&to].process.as_ref() {
+            Some(process) if !blocked && !frozen && process.net.is_peer(from) => {
+                process.disk.set_inline(true);
                 let offer = SnapshotOffer { group, message };
-                let result = match run.inbox.snapshot_begin(from, offer) {
+                let result = match process.inbox.snapshot_begin(from, offer) {
                     Err(refused) => Err(SnapshotError::Refused(name(), refused.to_string())),
                     Ok(mut sink) => {
                         let mut end = SnapshotEnd::default();
@@ -537,7 +549,7 @@ impl World {
                         }
                     }
                 };
-                run.disk.set_inline(false);
+                process.disk.set_inline(false);
                 result
             }
             _ => broken("no way there"),

@@ -65,7 +65,7 @@ pub(crate) struct Node {
     pub(crate) incarnation: u64,
     /// The first incarnation that used the current disk.
     pub(crate) data_dir_id: u64,
-    pub(crate) run: Option<NodeRun>,
+    pub(crate) process: Option<NodeProcess>,
     /// Offset of the node's wall clock from simulated time.
     pub(crate) skew_ms: i64,
     /// The node is frozen until this time.
@@ -144,7 +144,7 @@ impl Start for Starter {
 }
 
 /// One incarnation of a node.
-pub(crate) struct NodeRun {
+pub(crate) struct NodeProcess {
     /// The incarnation's number, unique among all nodes.
     pub(crate) number: u64,
     pub(crate) incarnation: u64,
@@ -172,9 +172,9 @@ pub(crate) struct NodeRun {
     options: GroupOptions,
 }
 
-fn bootstrap(run: u64) -> Bootstrap {
+fn bootstrap(process: u64) -> Bootstrap {
     Bootstrap {
-        cluster_id: format!("simulation-{run}"),
+        cluster_id: format!("simulation-{process}"),
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),
@@ -184,7 +184,7 @@ fn bootstrap(run: u64) -> Bootstrap {
     }
 }
 
-impl NodeRun {
+impl NodeProcess {
     /// Starts a process on what `node` has stored.
     pub(crate) fn start(
         node: &Node,
@@ -281,7 +281,7 @@ impl NodeRun {
             io.clone(),
             Arc::new(slot),
         );
-        let mut run = Self {
+        let mut process = Self {
             number,
             incarnation,
             boxes,
@@ -309,9 +309,9 @@ impl NodeRun {
             io,
             options: group,
         };
-        let round = run.metadata.begin();
-        run.carry_out(round, wall_ms)?;
-        Ok(run)
+        let round = process.metadata.begin();
+        process.carry_out(round, wall_ms)?;
+        Ok(process)
     }
 
     /// Whether the node accepts client connections.
@@ -443,10 +443,10 @@ impl NodeRun {
             // Do not answer yet: a forced recovery is about to change the membership.
             return None;
         }
-        let placement_epoch = match known.directory == data_dir_id {
+        let placement_epoch = match known.data_dir_id == data_dir_id {
             true if known.joined > 0 => known.joined,
             true => u64::MAX,
-            false if known.run.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => u64::MAX,
+            false if known.process.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => u64::MAX,
             false => return None,
         };
         Some(Joined {
@@ -484,7 +484,7 @@ impl NodeRun {
             node,
             name: format!("node-{node}"),
             address: format!("node-{node}:1"),
-            directory: data_dir_id,
+            data_dir_id,
         });
     }
 

@@ -23,7 +23,7 @@ use warren_runtime::replicas::metadata::Recovery;
 
 use super::client::Purpose;
 use super::disk::Store;
-use super::node::NodeRun;
+use super::node::NodeProcess;
 use super::world::{Event, World};
 
 /// The operator's polling interval.
@@ -93,13 +93,13 @@ impl World {
     }
 
     pub(crate) fn ready_nodes(&self) -> Vec<NodeId> {
-        let is_ready = |id: &NodeId| self.nodes[id].run.as_ref().is_some_and(NodeRun::is_ready);
+        let is_ready = |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(NodeProcess::is_ready);
         self.members.iter().copied().filter(is_ready).collect()
     }
 
     fn ask(&mut self, id: NodeId, change: Change) {
-        if let Some(run) = self.nodes[&id].run.as_ref() {
-            run.ask(change);
+        if let Some(process) = self.nodes[&id].process.as_ref() {
+            process.ask(change);
         }
         self.after_step(id, Ok(()));
     }
@@ -186,7 +186,7 @@ impl World {
     }
 
     pub(crate) fn catalog_of(&self, id: NodeId) -> Arc<Catalog> {
-        self.nodes[&id].run.as_ref().expect("it runs").catalog()
+        self.nodes[&id].process.as_ref().expect("it runs").catalog()
     }
 
     /// Simulates the sudden, permanent loss of a majority, followed by a forced recovery.
@@ -217,7 +217,10 @@ impl World {
             let mut machine = MetadataMachine::new();
             replay(&*store, GROUP, &state, &mut machine, &Versions::new(version::NEXT)).expect("a healthy store");
             let catalog = machine.catalog();
-            let voters = catalog.nodes().filter(|(_, known)| known.run.incarnation > 0).count();
+            let voters = catalog
+                .nodes()
+                .filter(|(_, known)| known.process.incarnation > 0)
+                .count();
             let knows = left.iter().all(|other| catalog.node(*other).is_some());
             if catalog.cluster_id().is_empty() || 2 * left.len() > voters || !knows {
                 break;
@@ -314,7 +317,10 @@ impl World {
     /// them. The metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
     fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let waits = |id: &NodeId| {
-            let replica = self.nodes[id].run.as_ref().and_then(|run| run.replica(queue.group));
+            let replica = self.nodes[id]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(queue.group));
             replica.map(QueueReplica::core).is_some_and(|core| {
                 let is_new = core.status().last_index == 0 && !core.members().contains(id);
                 core.recovery_epoch() == queue.recovery_epoch() && (core.may_have_lost_log() || is_new)
@@ -366,10 +372,10 @@ impl World {
             self.looks = 0;
             return;
         }
-        let Some(run) = self.nodes[&own].run.as_ref().filter(|run| run.is_ready()) else {
+        let Some(process) = self.nodes[&own].process.as_ref().filter(|process| process.is_ready()) else {
             return;
         };
-        let catalog = run.catalog();
+        let catalog = process.catalog();
         let Some(queue) = catalog.queue_by_group(group).cloned() else {
             return self.end_shrink();
         };
@@ -378,15 +384,20 @@ impl World {
             self.summary.shrunk += 1;
             return self.end_shrink();
         }
-        let hears = |node: NodeId| node == own || run.liveness.state(node).is_some_and(|state| state.is_up());
+        let hears = |node: NodeId| node == own || process.liveness.state(node).is_some_and(|state| state.is_up());
         let heard = queue.replicas().iter().filter(|node| hears(**node)).count();
-        let here = run.replica(group).filter(|replica| !replica.core().may_have_lost_log());
+        let here = process
+            .replica(group)
+            .filter(|replica| !replica.core().may_have_lost_log());
         let Some(here) = here.filter(|_| 2 * heard <= queue.replicas().len()) else {
             return;
         };
         let (last_index, known_epoch) = (here.core().status().last_index, here.core().recovery_epoch());
         let holds_more = |node: &&NodeId| {
-            let other = self.nodes[node].run.as_ref().and_then(|run| run.replica(group));
+            let other = self.nodes[node]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(group));
             hears(**node) && other.is_some_and(|other| other.core().status().commit > last_index)
         };
         if queue.replicas().iter().find(holds_more).is_some() {
@@ -414,8 +425,8 @@ impl World {
 
     /// Restores full checks for force-recovered queues that are fully replicated again and have no stale replica.
     fn end_pardons(&mut self) {
-        let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let Some((_, catalog)) = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied) else {
+        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let Some((_, catalog)) = runs.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied) else {
             return;
         };
         let is_mended = |at: &usize| {
@@ -423,9 +434,9 @@ impl World {
                 return false;
             };
             let obeys = |id: &NodeId| {
-                let run = self.nodes[id].run.as_ref().filter(|run| run.is_ready());
-                run.is_some_and(|run| {
-                    let here = run.replica(queue.group).map(QueueReplica::core);
+                let process = self.nodes[id].process.as_ref().filter(|process| process.is_ready());
+                process.is_some_and(|process| {
+                    let here = process.replica(queue.group).map(QueueReplica::core);
                     here.is_some() == queue.replicas().contains(id)
                         && here.is_none_or(|core| {
                             core.recovery_epoch() == queue.recovery_epoch() && !core.may_have_lost_log()
@@ -475,8 +486,8 @@ impl World {
 
     /// Whether every group has a leader that knows of at least `least` voters.
     pub(crate) fn is_spread(&self, least: usize) -> bool {
-        let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
-        let leads = runs().find(|run| run.metadata.core().role() == Role::Leader);
+        let runs = || self.nodes.values().filter_map(|node| node.process.as_ref());
+        let leads = runs().find(|process| process.metadata.core().role() == Role::Leader);
         let Some(leads) = leads else { return false };
         // A group is not safe yet if it has a learner and at most two voters, because its quorum needs every voter; nor
         // if a node that was removed from the cluster is still a voter.
@@ -487,7 +498,7 @@ impl World {
         let queues = leads.applied().1.all_queues().filter(|queue| !queue.is_transient());
         let is_led = |queue: &Arc<Queue>| {
             let replicas = runs()
-                .filter_map(|run| run.replica(queue.group))
+                .filter_map(|process| process.replica(queue.group))
                 .map(|replica| replica.core());
             let mut leaders = replicas.filter(|core| core.role() == Role::Leader).peekable();
             let is_settled = queue.moves().is_none() && queue.replicas().len() >= least;
@@ -504,7 +515,7 @@ impl World {
 
     /// Whether all initial nodes have joined. Clients and faults do not start before that.
     pub(crate) fn is_assembled(&mut self) -> bool {
-        let is_one = |id: &NodeId| self.nodes[id].run.as_ref().is_some_and(NodeRun::is_ready);
+        let is_one = |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(NodeProcess::is_ready);
         self.assembled |= !self.options.founds_alone
             || self.members.len() >= self.options.nodes as usize
                 && self.members.iter().all(is_one)

@@ -10,21 +10,21 @@ use warren_cluster::GroupId;
 use warren_cluster::transport::{Envelope, Inbox as _, Port};
 use warren_proto::record::{Command, system};
 
-use super::{Event, NodeRun, World};
+use super::{Event, NodeProcess, World};
 
 const SEEDS: u64 = 20;
 /// The simulated seconds allowed for the elections and restarts that follow the replicas' crashes.
 const SECONDS: u64 = 10;
 
 impl World {
-    fn running_members(&self) -> impl Iterator<Item = &NodeRun> {
-        self.members.iter().filter_map(|id| self.nodes[id].run.as_ref())
+    fn running_members(&self) -> impl Iterator<Item = &NodeProcess> {
+        self.members.iter().filter_map(|id| self.nodes[id].process.as_ref())
     }
 
     /// For each queue, the last entry that a running replica has applied.
     fn last_applied(&self) -> BTreeMap<GroupId, u64> {
         let mut applied = BTreeMap::new();
-        for (group, replica) in self.running_members().flat_map(|run| run.replicas()) {
+        for (group, replica) in self.running_members().flat_map(|process| process.replicas()) {
             let last = applied.entry(group).or_default();
             *last = replica.core().status().applied.max(*last);
         }
@@ -36,14 +36,16 @@ impl World {
     fn keep_offering(&mut self, groups: &[GroupId], batch: &Bytes) {
         for _ in 0..SECONDS {
             for id in self.members.clone() {
-                let Some(run) = &self.nodes[&id].run else { continue };
-                for group in groups.iter().filter(|group| run.replica(**group).is_some()) {
+                let Some(process) = &self.nodes[&id].process else {
+                    continue;
+                };
+                for group in groups.iter().filter(|group| process.replica(**group).is_some()) {
                     let envelope = Envelope {
                         port: Port::QUEUE,
                         to: *group,
                         payload: batch.clone(),
                     };
-                    run.inbox.deliver(id, envelope);
+                    process.inbox.deliver(id, envelope);
                 }
                 self.after_step(id, Ok(()));
             }
@@ -95,7 +97,7 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
         let after = world.last_applied();
 
         let mut broken = BTreeSet::new();
-        for (group, replica) in world.running_members().flat_map(|run| &run.queues) {
+        for (group, replica) in world.running_members().flat_map(|process| &process.queues) {
             broken.extend(replica.crashes().filter_map(|crash| Some((*group, crash.entry?))));
         }
         assert_eq!(broken.len(), 1, "seed {seed}: {broken:?}");

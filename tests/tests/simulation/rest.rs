@@ -6,7 +6,7 @@ use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
 
 use super::client::Purpose;
-use super::node::NodeRun;
+use super::node::NodeProcess;
 use super::operator::Task;
 use super::world::World;
 
@@ -14,18 +14,20 @@ impl World {
     /// Whether a node is running and has all its assigned replicas, with any log loss repaired.
     pub(super) fn has_all(&self, id: NodeId) -> bool {
         let node = &self.nodes[&id];
-        let Some(run) = &node.run else { return false };
+        let Some(process) = &node.process else { return false };
         let holds = |group| {
             let state = node.store.memory().state(group).expect("a healthy store");
             state.is_some_and(|state| !state.may_have_lost_log)
         };
-        let waits = run.metadata.core().may_have_lost_log()
-            || run.replicas().any(|(_, replica)| replica.core().may_have_lost_log());
+        let waits = process.metadata.core().may_have_lost_log()
+            || process
+                .replicas()
+                .any(|(_, replica)| replica.core().may_have_lost_log());
         !node.store.memory().is_corrupt()
-            && run.is_ready()
+            && process.is_ready()
             && !waits
             && holds(GROUP)
-            && run.groups().into_iter().all(holds)
+            && process.groups().into_iter().all(holds)
     }
 
     /// Whether every node's data is intact or has been fully restored.
@@ -37,8 +39,8 @@ impl World {
         let catalogs = self
             .nodes
             .values()
-            .filter_map(|node| node.run.as_ref())
-            .map(NodeRun::applied);
+            .filter_map(|node| node.process.as_ref())
+            .map(NodeProcess::applied);
         let latest = catalogs.max_by_key(|(applied, _)| *applied);
         let missing = latest.is_some_and(|(_, catalog)| {
             catalog.all_queues().filter(|queue| !queue.is_transient()).any(|queue| {
@@ -59,7 +61,7 @@ impl World {
                 .values()
                 .filter(|node| self.members.contains(&node.id))
                 .all(|node| {
-                    if node.run.is_some() {
+                    if node.process.is_some() {
                         return self.has_all(node.id);
                     }
                     let groups = node.store.groups().expect("a healthy store");
@@ -80,8 +82,8 @@ impl World {
         if self.task != Task::Idle {
             unrest += &format!("an operator is at {:?}; ", self.task);
         }
-        let machines = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let machines = machines.flat_map(|run| run.replicas().map(|(_, replica)| replica.core().machine()));
+        let machines = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let machines = machines.flat_map(|process| process.replicas().map(|(_, replica)| replica.core().machine()));
         let read_to = machines
             .filter_map(|machine| machine.stream())
             .map(|stream| stream.next())
@@ -92,24 +94,24 @@ impl World {
                 unrest += &format!("{}; ", seat.client.describe());
                 let session = seat
                     .server
-                    .and_then(|(id, _, key)| self.nodes[&id].run.as_ref()?.sessions.get(&key));
+                    .and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
                 if let Some(session) = session {
                     unrest += &format!("its connection: {:?}; ", session.core.describe());
                 }
             }
         }
         for (id, node) in self.nodes.iter().filter(|(id, _)| self.gone != Some(**id)) {
-            let Some(run) = &node.run else {
+            let Some(process) = &node.process else {
                 unrest += &format!("node {id} is down; ");
                 continue;
             };
-            if !run.is_ready() {
+            if !process.is_ready() {
                 unrest += &format!("node {id} has not joined; ");
             }
             if !self.has_all(*id) {
                 unrest += &format!("node {id} has not got back what its disk held; ");
             }
-            let core = run.metadata.core();
+            let core = process.metadata.core();
             let is_leader = core.role() == warren_cluster::group::Role::Leader;
             if is_leader && self.gone.is_none() && core.members().len() != self.nodes.len() {
                 unrest += &format!(
@@ -118,11 +120,11 @@ impl World {
                     core.learners()
                 );
             }
-            unrest += &self.transient_unrest(*id, run);
-            for group in run.left_over() {
+            unrest += &self.transient_unrest(*id, process);
+            for group in process.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }
-            for (group, replica) in run.replicas() {
+            for (group, replica) in process.replicas() {
                 let machine = replica.core().machine();
                 for session in machine.sessions().filter(|session| !self.has_session(*session)) {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
@@ -154,7 +156,7 @@ impl World {
                 }
                 let core = replica.core();
                 // The replica's recovery epoch must equal the one in its own node's catalog.
-                let recovery_epoch = run
+                let recovery_epoch = process
                     .catalog()
                     .queue_by_group(group)
                     .map_or(0, |queue| queue.recovery_epoch());
@@ -201,17 +203,17 @@ impl World {
     }
 
     /// Describes a node's transient queues that are not drained, and those in its catalog that run nowhere.
-    fn transient_unrest(&self, id: NodeId, run: &NodeRun) -> String {
+    fn transient_unrest(&self, id: NodeId, process: &NodeProcess) -> String {
         let mut unrest = String::new();
-        let catalog = run.catalog();
+        let catalog = process.catalog();
         for queue in catalog.all_queues() {
             let Some(home) = queue.home() else { continue };
-            let there = self.nodes[&home.node].run.as_ref();
+            let there = self.nodes[&home.node].process.as_ref();
             if !there.is_some_and(|there| there.transients.contains_key(&queue.group)) {
                 unrest += &format!("node {id} lists transient queue {}, which does not run; ", queue.group);
             }
         }
-        for (group, queue) in &run.transients {
+        for (group, queue) in &process.transients {
             if catalog.queue_by_group(*group).is_none() {
                 unrest += &format!("node {id} runs transient queue {group}, which was deleted; ");
             }
@@ -228,13 +230,13 @@ impl World {
     }
 
     pub(super) fn has_session(&self, session: SessionId) -> bool {
-        let run = self.nodes.get(&session.node).and_then(|node| node.run.as_ref());
-        run.is_some_and(|run| run.has_session(session))
+        let process = self.nodes.get(&session.node).and_then(|node| node.process.as_ref());
+        process.is_some_and(|process| process.has_session(session))
     }
 
     pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_runtime::queue::replica::QueueReplica> {
-        let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        runs.filter_map(move |run| run.replica(group))
+        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
+        runs.filter_map(move |process| process.replica(group))
     }
 
     pub(super) fn leader_of(&self, group: u64) -> usize {
@@ -254,8 +256,8 @@ impl World {
     /// Checks the invariants of the quiescent cluster.
     pub(super) fn finish(&mut self) {
         for (id, node) in &self.nodes {
-            let Some(run) = &node.run else { continue };
-            for (group, replica) in run.replicas() {
+            let Some(process) = &node.process else { continue };
+            for (group, replica) in process.replicas() {
                 let core = replica.core();
                 self.checker.compare(group, *id, core);
                 self.checker.round_trip(group, core.machine());
@@ -272,8 +274,8 @@ impl World {
             }
         }
         self.checker.end(&self.options);
-        let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let latest = runs.map(NodeRun::applied).max_by_key(|(applied, _)| *applied);
+        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let latest = runs.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied);
         let (_, catalog) = latest.expect("a quiescent cluster has running nodes");
         match self.checker.routing.end(catalog) {
             Ok(coverage) => self.summary.routing = coverage,

@@ -15,7 +15,7 @@ use super::client::{Client, Purpose};
 use super::disk::Store;
 use super::faults::CRASH;
 use super::mutation::Mutation;
-use super::node::{Node, NodeRun, Turn};
+use super::node::{Node, NodeProcess, Turn};
 use super::operator::Task;
 use super::options::Options;
 use super::random::Random;
@@ -83,7 +83,7 @@ pub(crate) enum Event {
 /// The event in which one end of a link notices that a stream has closed.
 pub(crate) struct Ended {
     pub(crate) node: NodeId,
-    pub(crate) run: u64,
+    pub(crate) process: u64,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) stream: u64,
@@ -223,7 +223,7 @@ impl World {
                     store: Store::new(mutation),
                     incarnation: 0,
                     data_dir_id: 0,
-                    run: None,
+                    process: None,
                     skew_ms: skew as i64 - world.options.skew_ms as i64,
                     frozen_until_us: 0,
                     slow_until_us: 0,
@@ -344,10 +344,10 @@ impl World {
     }
 
     /// Returns the event if it can be handled now. Defers it if the node is frozen; drops it if its incarnation ended.
-    fn present(&mut self, node: NodeId, run: u64, event: Event) -> Option<Event> {
+    fn present(&mut self, node: NodeId, process: u64, event: Event) -> Option<Event> {
         let now_us = self.now_us;
         let place = self.nodes.get(&node)?;
-        if place.run.as_ref().is_none_or(|present| present.number != run) {
+        if place.process.as_ref().is_none_or(|present| present.number != process) {
             return None;
         }
         if place.frozen_until_us > now_us {
@@ -361,22 +361,22 @@ impl World {
 
     fn step(&mut self, event: Event) {
         let event = match &event {
-            Event::Wake(node, run, _)
-            | Event::Tick(node, run, _)
-            | Event::Timer(node, run, _)
-            | Event::Ring(node, run, _)
-            | Event::Beat(node, run)
-            | Event::Written(node, run)
-            | Event::Stray(node, run, ..)
-            | Event::Open(node, run, _)
-            | Event::Snapshot(node, run, ..)
-            | Event::FromClient(node, run, ..) => {
-                let (node, run) = (*node, *run);
-                self.present(node, run, event)
+            Event::Wake(node, process, _)
+            | Event::Tick(node, process, _)
+            | Event::Timer(node, process, _)
+            | Event::Ring(node, process, _)
+            | Event::Beat(node, process)
+            | Event::Written(node, process)
+            | Event::Stray(node, process, ..)
+            | Event::Open(node, process, _)
+            | Event::Snapshot(node, process, ..)
+            | Event::FromClient(node, process, ..) => {
+                let (node, process) = (*node, *process);
+                self.present(node, process, event)
             }
             Event::Ended(ended) => {
-                let (node, run) = (ended.node, ended.run);
-                self.present(node, run, event)
+                let (node, process) = (ended.node, ended.process);
+                self.present(node, process, event)
             }
             _ => Some(event),
         };
@@ -386,9 +386,9 @@ impl World {
             Event::Tick(node, _, target) => self.tick(node, target),
             Event::Timer(node, _, key) => {
                 let due = self.nodes[&node]
-                    .run
+                    .process
                     .as_ref()
-                    .and_then(|run| run.sessions.get(&key)?.timer_us);
+                    .and_then(|process| process.sessions.get(&key)?.timer_us);
                 // The timer may have been re-armed meanwhile.
                 if due.is_some_and(|due| due <= self.now_us) {
                     self.turn(node, key, Turn::Tick);
@@ -397,8 +397,8 @@ impl World {
             Event::Ring(node, _, group) => self.ring(node, group),
             Event::Beat(node, _) => self.beat(node),
             Event::Written(node, _) => {
-                if let Some(run) = &self.nodes[&node].run {
-                    run.disk.finish();
+                if let Some(process) = &self.nodes[&node].process {
+                    process.disk.finish();
                 }
                 self.after_step(node, Ok(()));
             }
@@ -431,7 +431,7 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.starting = false;
-        if node.run.is_some() || self.gone == Some(id) || node.held {
+        if node.process.is_some() || self.gone == Some(id) || node.held {
             return;
         }
         let wall_ms = node.wall_ms(now_us);
@@ -457,17 +457,17 @@ impl World {
         let founders: &[NodeId] = if is_late { &[] } else { &self.founders };
         // A founder knows the other founders; a joining node knows the current members.
         let known: &[NodeId] = if is_late { &self.members } else { &self.founders };
-        let started = NodeRun::start(node, number, known, founders, &self.options, self.mutation, wall_ms);
+        let started = NodeProcess::start(node, number, known, founders, &self.options, self.mutation, wall_ms);
         let result = match started {
-            Ok(run) => {
-                node.run = Some(run);
+            Ok(process) => {
+                node.process = Some(process);
                 Ok(())
             }
             Err(error) => Err(error),
         };
         self.say(|| format!("node {id} starts as run {number}"));
         self.reset_streams(id);
-        let peers = self.nodes[&id].run.as_ref().map(|run| run.net.peer_ids());
+        let peers = self.nodes[&id].process.as_ref().map(|process| process.net.peer_ids());
         for peer in peers.unwrap_or_default() {
             let delay = self.network.from(1_000, 20_000);
             self.after(delay, Event::Open(id, number, peer));
@@ -486,7 +486,7 @@ impl World {
             .filter(|peer| *peer != id)
             .collect::<Vec<_>>()
         {
-            let Some(run) = self.nodes[&peer].run.as_ref().map(|run| run.number) else {
+            let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) else {
                 continue;
             };
             if self.links[&(id, peer)].blocked || self.links[&(peer, id)].blocked {
@@ -500,7 +500,7 @@ impl World {
                 }
                 let ended = Ended {
                     node: peer,
-                    run,
+                    process,
                     from,
                     to,
                     stream,
@@ -516,10 +516,10 @@ impl World {
     fn may_begin(&mut self, id: NodeId, data_dir_id: u64) -> bool {
         let asked = self.members.clone();
         let asked = *self.faults.pick(&asked);
-        let Some(run) = self.nodes.get(&asked).and_then(|node| node.run.as_ref()) else {
+        let Some(process) = self.nodes.get(&asked).and_then(|node| node.process.as_ref()) else {
             return false;
         };
-        if run.catalog().is_forgotten(id, data_dir_id) {
+        if process.catalog().is_forgotten(id, data_dir_id) {
             // Data directory ids come from the clock. This node's clock is behind, so its new id is among those that
             // the cluster refuses since the node was forgotten. The operator advances the clock and resets the data
             // directory.
@@ -529,13 +529,13 @@ impl World {
             }
             return false;
         }
-        let runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let latest = runs.map(|run| run.applied().0).max();
-        if !run.is_needed(id) && (!run.is_up_to_date() || Some(run.applied().0) < latest) {
+        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let latest = runs.map(|process| process.applied().0).max();
+        if !process.is_needed(id) && (!process.is_up_to_date() || Some(process.applied().0) < latest) {
             // A real member replies only after applying the join, so a member whose metadata lag must not reply yet.
             return false;
         }
-        match run.has_joined(id, data_dir_id) {
+        match process.has_joined(id, data_dir_id) {
             Some(joined) => {
                 self.say(|| format!("node {id} has joined, says node {asked}"));
                 if let Some(node) = self.nodes.get_mut(&id) {
@@ -548,7 +548,7 @@ impl World {
                 true
             }
             None => {
-                run.ask_to_join(id, data_dir_id);
+                process.ask_to_join(id, data_dir_id);
                 self.after_step(asked, Ok(()));
                 false
             }
@@ -560,10 +560,10 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let wall_ms = node.wall_ms(now_us);
-        let Some(run) = node.run.as_mut() else { return };
-        let (letter, more) = run.boxes.take(target);
+        let Some(process) = node.process.as_mut() else { return };
+        let (letter, more) = process.boxes.take(target);
         if more {
-            let (number, delay) = (run.number, self.pace.from(1, 30));
+            let (number, delay) = (process.number, self.pace.from(1, 30));
             self.after(delay, Event::Wake(id, number, target));
         }
         let Some(letter) = letter else { return };
@@ -571,8 +571,8 @@ impl World {
             (Target::Session(key), Letter::Session(event)) => return self.turn(id, key, Turn::Event(event)),
             (_, letter) => letter,
         };
-        let run = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut());
-        let result = run.map_or(Ok(()), |run| run.letter(target, letter, wall_ms));
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+        let result = process.map_or(Ok(()), |process| process.letter(target, letter, wall_ms));
         self.look(id, target);
         self.after_step(id, result);
     }
@@ -581,17 +581,17 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let wall_ms = node.wall_ms(now_us);
-        let Some(run) = node.run.as_mut() else { return };
-        let number = run.number;
+        let Some(process) = node.process.as_mut() else { return };
+        let number = process.number;
         let result = match target {
             Target::Metadata => {
                 self.after(TICK_US, Event::Tick(id, number, target));
-                let run = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut());
-                run.map_or(Ok(()), |run| run.tick_metadata(wall_ms))
+                let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+                process.map_or(Ok(()), |process| process.tick_metadata(wall_ms))
             }
             Target::Queue(group) => {
-                run.ticking.remove(&group);
-                match run.queues.get_mut(&group) {
+                process.ticking.remove(&group);
+                match process.queues.get_mut(&group) {
                     Some(replica) => replica.tick(wall_ms),
                     None => Ok(()),
                 }
@@ -607,8 +607,8 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let wall_ms = node.wall_ms(now_us);
-        let Some(run) = node.run.as_mut() else { return };
-        let result = run.ring(group, wall_ms, now_us);
+        let Some(process) = node.process.as_mut() else { return };
+        let result = process.ring(group, wall_ms, now_us);
         self.look(id, Target::Queue(group));
         self.after_step(id, result);
     }
@@ -619,18 +619,18 @@ impl World {
             // Skip the checks: an abandoned or forgotten replica may diverge until it learns of its removal.
             return;
         }
-        let Some(run) = self.nodes.get(&id).and_then(|node| node.run.as_ref()) else {
+        let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
             return;
         };
         match target {
             Target::Metadata => {
-                self.checker.group(id, GROUP, run.metadata.core());
+                self.checker.group(id, GROUP, process.metadata.core());
             }
             Target::Queue(group) => {
-                if let Some(queue) = run.transients.get(&group) {
+                if let Some(queue) = process.transients.get(&group) {
                     self.checker.machine(id, group, queue.machine());
                 }
-                let Some(supervised) = run.queues.get(&group) else {
+                let Some(supervised) = process.queues.get(&group) else {
                     return;
                 };
                 if let Some(crash) = supervised.crashes().find(|crash| crash.reason != CRASH) {
@@ -648,13 +648,13 @@ impl World {
     /// Runs one turn of a session and forwards its output to the client.
     fn turn(&mut self, id: NodeId, key: u64, turn: Turn) {
         let now_us = self.now_us;
-        let Some(run) = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut()) else {
+        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
             return;
         };
-        let number = run.number;
-        let client = run.sessions.get(&key).and_then(|session| session.client);
-        let turned = run.turn(key, turn, now_us);
-        if let Some(due_us) = run.sessions.get(&key).and_then(|session| session.timer_us) {
+        let number = process.number;
+        let client = process.sessions.get(&key).and_then(|session| session.client);
+        let turned = process.turn(key, turn, now_us);
+        if let Some(due_us) = process.sessions.get(&key).and_then(|session| session.timer_us) {
             self.at(due_us, Event::Timer(id, number, key));
         }
         if let Some((at, connection)) = client {
@@ -673,7 +673,7 @@ impl World {
     }
 
     fn session(&mut self, id: NodeId, key: u64) -> Option<&mut super::node::Session> {
-        self.nodes.get_mut(&id)?.run.as_mut()?.sessions.get_mut(&key)
+        self.nodes.get_mut(&id)?.process.as_mut()?.sessions.get_mut(&key)
     }
 
     /// Collects the effects of a node's step.
@@ -681,7 +681,7 @@ impl World {
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
-        let failed = node.run.as_ref().is_some_and(|run| run.disk.has_failed());
+        let failed = node.process.as_ref().is_some_and(|process| process.disk.has_failed());
         if (result.is_err() || failed) && node.store.has_read_corruption() {
             // The node stops on a corrupt record, and its operator gives it an empty disk.
             self.summary.found_corrupt += 1;
@@ -701,8 +701,8 @@ impl World {
         }
         let slow = node.slow_until_us > now_us;
         let wall_ms = node.wall_ms(now_us);
-        let Some(run) = &mut node.run else { return };
-        if let Some(conflict) = run
+        let Some(process) = &mut node.process else { return };
+        if let Some(conflict) = process
             .metadata
             .conflict()
             .filter(|_| self.mutation != Some(Mutation::DoesNotFence))
@@ -710,21 +710,21 @@ impl World {
             let why = format!("ends: {conflict}");
             return self.expel(id, &why);
         }
-        if run.metadata.is_forgotten() {
+        if process.metadata.is_forgotten() {
             return self.expel(id, "has applied that it was forgotten");
         }
-        let (new, gone) = run.net.take_changes();
+        let (new, gone) = process.net.take_changes();
         if !new.is_empty() || !gone.is_empty() {
             return self.peers_change(id, new, gone);
         }
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(run) = &mut node.run else { return };
-        let number = run.number;
-        let out = run.net.take_out();
-        let snapshots = run.net.take_snapshots();
-        let filled = run.boxes.take_filled();
-        let waiting = run.waiting_sessions();
-        let needs: Vec<_> = run
+        let Some(process) = &mut node.process else { return };
+        let number = process.number;
+        let out = process.net.take_out();
+        let snapshots = process.net.take_snapshots();
+        let filled = process.boxes.take_filled();
+        let waiting = process.waiting_sessions();
+        let needs: Vec<_> = process
             .queues
             .iter_mut()
             .filter_map(|(group, replica)| {
@@ -732,10 +732,12 @@ impl World {
                 (replica.needs_ticks() || look.is_some()).then_some(*group)
             })
             .collect();
-        let writes = run.disk.begin();
+        let writes = process.disk.begin();
         let wall_ms = node.wall_ms(now_us);
-        let run = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut());
-        let rings = run.map(|run| run.alarms(wall_ms, now_us)).unwrap_or_default();
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+        let rings = process
+            .map(|process| process.alarms(wall_ms, now_us))
+            .unwrap_or_default();
         for (at_us, group) in rings {
             self.at(at_us, Event::Ring(id, number, group));
         }
@@ -762,8 +764,8 @@ impl World {
             }
         }
         for group in needs {
-            let run = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut());
-            if run.is_some_and(|run| run.ticking.insert(group)) {
+            let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+            if process.is_some_and(|process| process.ticking.insert(group)) {
                 self.after(TICK_US, Event::Tick(id, number, Target::Queue(group)));
             }
         }
@@ -792,8 +794,8 @@ impl World {
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
         // The entry version is only raised once every node has registered in the metadata.
-        let mut runs = self.nodes.values().filter_map(|node| node.run.as_ref());
-        let is_agreed = runs.any(|run| run.catalog().version() == version::NEXT);
+        let mut runs = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let is_agreed = runs.any(|process| process.catalog().version() == version::NEXT);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();
@@ -812,7 +814,7 @@ impl World {
         for id in ids {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.slow_until_us = now_us;
-                if node.run.is_none() && !node.starting && !node.held {
+                if node.process.is_none() && !node.starting && !node.held {
                     node.starting = true;
                     self.after(10_000, Event::Start(id));
                 }

@@ -207,10 +207,10 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             }
         }
         Change::NodeUp {
-            run,
+            process,
             name,
             address,
-            directory,
+            data_dir_id,
             version,
             sessions_from,
         } => {
@@ -225,10 +225,10 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             node_up(
                 edit,
                 Announcement {
-                    run,
+                    process,
                     name,
                     address,
-                    directory,
+                    data_dir_id,
                     version,
                     sessions_from,
                 },
@@ -236,7 +236,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::RaiseVersion { version, nodes } => {
             // A node that has restarted since the proposal may run an older build now.
-            let known = edit.catalog.nodes.values().map(|node| node.run);
+            let known = edit.catalog.nodes.values().map(|node| node.process);
             if !known.eq(nodes) {
                 return Err(Refusal::NodesChanged);
             }
@@ -245,13 +245,13 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
                 edit.reconfigure_queues();
             }
         }
-        Change::NodeDown { run } => node_down(edit, run),
+        Change::NodeDown { process } => node_down(edit, process),
         Change::JoinNode {
             node,
             name,
             address,
-            directory,
-        } => nodes::join(edit, node, name, address, directory)?,
+            data_dir_id,
+        } => nodes::join(edit, node, name, address, data_dir_id)?,
         Change::NodeForgotten { node } => {
             nodes::check_forget(edit.catalog, node)?;
             nodes::forget(&mut edit, node, 0);
@@ -407,18 +407,18 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
 /// queue.
 fn check_alive(catalog: &Catalog, node_incarnation: NodeIncarnation) -> Result<(), Refusal> {
     match catalog.nodes.get(&node_incarnation.node) {
-        Some(node) if node.run.incarnation > node_incarnation.incarnation => Err(Refusal::NodeDown),
-        Some(node) if node.run.incarnation == node_incarnation.incarnation && !node.live => Err(Refusal::NodeDown),
+        Some(node) if node.process.incarnation > node_incarnation.incarnation => Err(Refusal::NodeDown),
+        Some(node) if node.process.incarnation == node_incarnation.incarnation && !node.live => Err(Refusal::NodeDown),
         _ => Ok(()),
     }
 }
 
 /// What a node reports about itself when it comes up: the fields of [`Change::NodeUp`].
 struct Announcement {
-    run: NodeIncarnation,
+    process: NodeIncarnation,
     name: String,
     address: String,
-    directory: u64,
+    data_dir_id: u64,
     version: u16,
     sessions_from: u64,
 }
@@ -433,24 +433,24 @@ struct Announcement {
 /// has been up ever since the declaration.
 fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     let Announcement {
-        run,
+        process,
         name,
         address,
-        directory,
+        data_dir_id,
         version,
         sessions_from,
     } = announcement;
     // A forgotten node has to join again. Until then its announcements are ignored.
-    if edit.catalog.is_forgotten(run.node, directory) || edit.catalog.is_gone(run.node) {
+    if edit.catalog.is_forgotten(process.node, data_dir_id) || edit.catalog.is_gone(process.node) {
         return;
     }
-    let known = edit.catalog.nodes.get(&run.node).cloned();
+    let known = edit.catalog.nodes.get(&process.node).cloned();
     let since = match &known {
         // Ignore a late announcement from an earlier incarnation of the node.
-        Some(known) if known.run.incarnation > run.incarnation => return,
-        Some(known) if known.run == run && known.live => known.since,
+        Some(known) if known.process.incarnation > process.incarnation => return,
+        Some(known) if known.process == process && known.live => known.since,
         Some(known) if known.live => {
-            edit.out.push(Effect::NodeDown(known.run));
+            edit.out.push(Effect::NodeDown(known.process));
             edit.id
         }
         // Inherit the latest `since` (start of continuous cluster uptime) among the live nodes: an earlier one may
@@ -460,14 +460,16 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             others.map(|node| node.since).max().unwrap_or(edit.id)
         }
     };
-    let draining = known.as_ref().is_some_and(|known| known.run == run && known.draining);
+    let draining = known
+        .as_ref()
+        .is_some_and(|known| known.process == process && known.draining);
     let first_group = match &known {
-        Some(known) if known.directory == directory => known.first_group,
+        Some(known) if known.data_dir_id == data_dir_id => known.first_group,
         _ => edit.id,
     };
     let joined = known.as_ref().map_or(0, |known| known.joined);
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
-    let earlier = known.as_ref().filter(|known| known.run == run);
+    let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
     let is_known = known
         .as_ref()
@@ -476,37 +478,37 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         edit.out.push(Effect::NodesChanged);
     }
     // A node that is already live also counts as having come back up if it announces a new `sessions_from`.
-    let is_as_known = |known: Arc<Node>| known.run == run && known.live && known.sessions_from == sessions_from;
+    let is_as_known = |known: Arc<Node>| known.process == process && known.live && known.sessions_from == sessions_from;
     let returned = !known.is_some_and(is_as_known);
     edit.catalog.nodes.insert(
-        run.node,
+        process.node,
         Arc::new(Node {
-            run,
+            process,
             live: true,
             since,
             name,
             address,
             draining,
-            directory,
+            data_dir_id,
             first_group,
             joined,
             version,
             sessions_from,
         }),
     );
-    if run.incarnation > 0 {
-        edit.remove_transient(run.node, run.incarnation - 1);
+    if process.incarnation > 0 {
+        edit.remove_transient(process.node, process.incarnation - 1);
     }
     edit.remove_orphaned_exchanges();
     if returned {
-        edit.out.push(Effect::NodeUp(run));
+        edit.out.push(Effect::NodeUp(process));
     }
 }
 
 pub(super) fn node_down(mut edit: Edit<'_>, node_incarnation: NodeIncarnation) {
     edit.remove_transient(node_incarnation.node, node_incarnation.incarnation);
     if let Some(known) = edit.catalog.nodes.get(&node_incarnation.node).cloned()
-        && known.run.incarnation <= node_incarnation.incarnation
+        && known.process.incarnation <= node_incarnation.incarnation
     {
         mark_down(&mut edit, node_incarnation.node, &known, node_incarnation);
     }
@@ -515,12 +517,12 @@ pub(super) fn node_down(mut edit: Edit<'_>, node_incarnation: NodeIncarnation) {
 
 fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, node_incarnation: NodeIncarnation) {
     if known.live {
-        edit.out.push(Effect::NodeDown(known.run));
+        edit.out.push(Effect::NodeDown(known.process));
     }
     edit.catalog.nodes.insert(
         id,
         Arc::new(Node {
-            run: node_incarnation,
+            process: node_incarnation,
             live: false,
             ..known.clone()
         }),

@@ -73,11 +73,13 @@ pub enum Change {
     Bind(Bind),
     Unbind(Bind),
     NodeUp {
-        run: NodeIncarnation,
+        #[serde(rename = "run")]
+        process: NodeIncarnation,
         name: String,
         address: String,
         /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
-        directory: u64,
+        #[serde(rename = "directory")]
+        data_dir_id: u64,
         /// The highest entry version that the node supports.
         version: u16,
         /// This incarnation's sessions with numbers below this one have ended: the node was marked down while they were
@@ -90,9 +92,10 @@ pub enum Change {
         version: u16,
         nodes: Vec<NodeIncarnation>,
     },
-    /// All incarnations of `run.node` up to `run.incarnation` have ended.
+    /// All incarnations of `process.node` up to `process.incarnation` have ended.
     NodeDown {
-        run: NodeIncarnation,
+        #[serde(rename = "run")]
+        process: NodeIncarnation,
     },
     /// Adds the node to the cluster. Idempotent.
     JoinNode {
@@ -100,7 +103,8 @@ pub enum Change {
         name: String,
         address: String,
         /// The id of the node's data directory, which is the first incarnation that used it.
-        directory: u64,
+        #[serde(rename = "directory")]
+        data_dir_id: u64,
     },
     /// Forced recovery after quorum loss: the cluster continues with the survivors' data and forgets all other nodes.
     ForceRecovery {

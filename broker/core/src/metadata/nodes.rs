@@ -92,13 +92,13 @@ pub(super) fn join(
         }
     }
     let joined = Node {
-        run: NodeIncarnation { node, incarnation: 0 },
+        process: NodeIncarnation { node, incarnation: 0 },
         live: false,
         since: edit.id,
         name,
         address,
         draining: false,
-        directory: data_dir_id,
+        data_dir_id,
         first_group: edit.id,
         joined: edit.id,
         // The node announces its entry version only once it runs. Until then assume the agreed version, which every
@@ -169,7 +169,7 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     let earlier = edit.catalog.forgotten.get(&node).map_or(0, |earlier| earlier.until);
     let forgotten = Forgotten {
         name: known.name.clone(),
-        until: until.max(known.run.incarnation).max(known.directory).max(earlier),
+        until: until.max(known.process.incarnation).max(known.data_dir_id).max(earlier),
         at: edit.id,
     };
     edit.catalog.forgotten.insert(node, Arc::new(forgotten));

@@ -474,7 +474,8 @@ impl User {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// The node's latest incarnation.
-    pub run: NodeIncarnation,
+    #[serde(rename = "run")]
+    pub process: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
     /// The id of the command since which this incarnation knows the cluster to have been up continuously. A transient
@@ -485,7 +486,8 @@ pub struct Node {
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
     /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.
-    pub directory: u64,
+    #[serde(rename = "directory")]
+    pub data_dir_id: u64,
     /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
     /// may have lost that group's log.
     pub first_group: GroupId,

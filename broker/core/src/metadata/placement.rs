@@ -18,7 +18,7 @@ pub fn place(catalog: &Catalog, local: NodeId, live: &[NodeId], members: &[NodeI
     // Skip nodes that have joined but never started: they may never come up.
     let known = catalog
         .nodes()
-        .filter(|(_, node)| node.run.incarnation > 0)
+        .filter(|(_, node)| node.process.incarnation > 0)
         .map(|(node, _)| node);
     let told = live.iter().chain(members).copied();
     let mut nodes: BTreeSet<NodeId> = known.chain(told).chain([local]).collect();

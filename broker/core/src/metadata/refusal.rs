@@ -151,7 +151,7 @@ pub enum Refusal {
     #[error("the address {0} is that of node '{1}' already")]
     AddressInUse(String, String),
     #[error(
-        "node '{0}' was forgotten by the cluster, with its data directory; it may join again with an empty one, and \
+        "node '{0}' was forgotten by the cluster, with its data data_dir_id; it may join again with an empty one, and \
          with a clock that is not behind the others'"
     )]
     NodeForgotten(String),

@@ -287,7 +287,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.catalog.requests.nodes.insert(node, applied);
         }
         Row::Node(node) => {
-            edit.catalog.nodes.insert(node.run.node, Arc::new(node));
+            edit.catalog.nodes.insert(node.process.node, Arc::new(node));
         }
         Row::Forgotten(node, forgotten) => {
             edit.catalog.forgotten.insert(node, Arc::new(forgotten));
@@ -353,12 +353,12 @@ pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
     for user in old.users().filter(|user| new.user(&user.name).is_none()) {
         out.push(Effect::UserDeleted(user.name.clone()));
     }
-    let live = |catalog: &Catalog, run| catalog.nodes().any(|(_, node)| node.live && node.run == run);
-    for (_, node) in old.nodes().filter(|(_, node)| node.live && !live(new, node.run)) {
-        out.push(Effect::NodeDown(node.run));
+    let live = |catalog: &Catalog, process| catalog.nodes().any(|(_, node)| node.live && node.process == process);
+    for (_, node) in old.nodes().filter(|(_, node)| node.live && !live(new, node.process)) {
+        out.push(Effect::NodeDown(node.process));
     }
-    for (_, node) in new.nodes().filter(|(_, node)| node.live && !live(old, node.run)) {
-        out.push(Effect::NodeUp(node.run));
+    for (_, node) in new.nodes().filter(|(_, node)| node.live && !live(old, node.process)) {
+        out.push(Effect::NodeUp(node.process));
     }
     let draining = |catalog: &Catalog, id| catalog.nodes().any(|(node, known)| node == id && known.draining);
     for (id, node) in new.nodes() {

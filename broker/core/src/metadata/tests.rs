@@ -36,10 +36,10 @@ impl Node {
         let mut node = Self::default();
         node.apply(&bootstrap());
         node.apply(&Change::NodeUp {
-            run: run(1, 1),
+            process: process(1, 1),
             name: "one".into(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,
         });
@@ -146,7 +146,7 @@ impl Node {
     }
 }
 
-fn run(node: u64, incarnation: u64) -> NodeIncarnation {
+fn process(node: u64, incarnation: u64) -> NodeIncarnation {
     NodeIncarnation { node, incarnation }
 }
 
@@ -646,10 +646,10 @@ fn replicas_that_were_restored_are_told_what_they_missed() {
     node.apply(&Change::DeleteQueue { group });
     node.apply(&Change::DeclareQueue(declare("new")));
     node.apply(&Change::NodeUp {
-        run: run(1, 2),
+        process: process(1, 2),
         name: String::new(),
         address: String::new(),
-        directory: 0,
+        data_dir_id: 0,
         version: version::LATEST,
         sessions_from: 0,
     });
@@ -661,8 +661,8 @@ fn replicas_that_were_restored_are_told_what_they_missed() {
             Effect::QueueDeleted(queue) => Some(format!("deleted {}", queue.name)),
             Effect::QueueDeclared(queue) => Some(format!("declared {}", queue.name)),
             Effect::Bound { binding, .. } => Some(format!("bound {}", binding.destination.name())),
-            Effect::NodeUp(run) => Some(format!("up {}", run.incarnation)),
-            Effect::NodeDown(run) => Some(format!("down {}", run.incarnation)),
+            Effect::NodeUp(process) => Some(format!("up {}", process.incarnation)),
+            Effect::NodeDown(process) => Some(format!("down {}", process.incarnation)),
             Effect::ExchangeDeclared(_) | Effect::ExchangeDeleted(_) | Effect::NodesChanged => None,
             other => panic!("{other:?}"),
         })
@@ -675,10 +675,10 @@ fn sessions_that_ended_before_a_run_came_back_are_remembered_as_long_as_it_lasts
     let mut node = Node::bootstrapped();
     let mut up = |incarnation, sessions_from| {
         let effects = node.apply(&Change::NodeUp {
-            run: run(1, incarnation),
+            process: process(1, incarnation),
             name: String::new(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: version::LATEST,
             sessions_from,
         });

@@ -531,7 +531,7 @@ impl Catalog {
     /// Whether a joining node is already a member, for example one that lost its disk.
     pub fn is_rejoining(&self, node: NodeId, name: &str, data_dir_id: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.name == name);
-        let was_here = |known: &Arc<Node>| known.directory == data_dir_id || known.run.incarnation > 0;
+        let was_here = |known: &Arc<Node>| known.data_dir_id == data_dir_id || known.process.incarnation > 0;
         known.is_some_and(was_here) && !self.is_forgotten(node, data_dir_id)
     }
 

@@ -225,9 +225,10 @@ impl ChannelPrefetch {
         // The conversion to `u32` cannot saturate: each allowance has at most 16 bits now.
         let mut excess = u32::try_from(allowed.saturating_sub(u64::from(capacity))).unwrap_or(u32::MAX);
         // Reclaim unused allowance first, then allowance above the fair share, then any allowance.
-        excess -= self.reclaim(excess, |share| share.unacked.min(share.allowance));
-        excess -= self.reclaim(excess, |_| fair_share);
-        self.reclaim(excess, |_| 0);
+        let order = self.reclaim_order();
+        excess -= self.reclaim(&mut &order[..], excess, |share| share.unacked.min(share.allowance));
+        excess -= self.reclaim(&mut &order[..], excess, |_| fair_share);
+        self.reclaim(&mut &order[..], excess, |_| 0);
     }
 
     /// Raises the allowances of consumers with a backlog, at the expense of others if necessary.
@@ -269,13 +270,16 @@ impl ChannelPrefetch {
         let sum = |amount: fn(&Share) -> u32| self.shares.values().map(amount).fold(0, u32::saturating_add);
         let mut soon = sum(|share| share.in_force_max.saturating_sub(share.unacked.max(share.allowance)));
         let mut later = sum(|share| share.unacked.saturating_sub(share.allowance));
+        // A consumer that has nothing to give to one in `waiting` has nothing for the later ones either.
+        let order = self.reclaim_order();
+        let (mut with_unused, mut with_surplus) = (&order[..], &order[..]);
         for (last_delivered, id) in waiting {
             let Some(share) = self.shares.get(&id) else { continue };
             let missing = wanted(share).saturating_sub(share.allowance);
             let owed = fair_share.max(1).saturating_sub(share.allowance);
             let expected = missing.min(soon);
             soon -= expected;
-            let taken = self.reclaim(missing - expected, |share| match share.is_in_use() {
+            let taken = self.reclaim(&mut with_unused, missing - expected, |share| match share.is_in_use() {
                 true => share.allowance,
                 false => share.unacked,
             });
@@ -283,23 +287,35 @@ impl ChannelPrefetch {
             let owed = owed.saturating_sub(expected + taken);
             let expected = owed.min(later);
             later -= expected;
-            self.reclaim(owed - expected, |share| match fair_share {
+            self.reclaim(&mut with_surplus, owed - expected, |share| match fair_share {
                 0 if share.last_delivered <= last_delivered => share.allowance,
                 fair_share => fair_share,
             });
         }
     }
 
-    /// Lowers allowances by `wanted` in total, but none below its `floor`. Returns the amount by which they were
-    /// lowered.
-    fn reclaim(&mut self, wanted: u32, floor: impl Fn(&Share) -> u32) -> u32 {
+    /// The consumers in the order in which they give up allowance: the one that was served last comes first.
+    fn reclaim_order(&self) -> Vec<u32> {
+        let mut order: Vec<u32> = self.shares.keys().copied().collect();
+        order.sort_by_cached_key(|id| std::cmp::Reverse(self.shares[id].last_delivered));
+        order
+    }
+
+    /// Lowers the allowances of `donors` by `wanted` in total, but none below its `floor`. Returns the amount by which
+    /// they were lowered. Removes the donors that have reached their floor, so that repeated calls take linear time
+    /// together.
+    fn reclaim(&mut self, donors: &mut &[u32], wanted: u32, floor: impl Fn(&Share) -> u32) -> u32 {
         let mut left = wanted;
-        let mut shares: Vec<&mut Share> = self.shares.values_mut().collect();
-        shares.sort_unstable_by_key(|share| std::cmp::Reverse(share.last_delivered));
-        for share in shares {
+        while left > 0
+            && let Some((id, rest)) = donors.split_first()
+            && let Some(share) = self.shares.get_mut(id)
+        {
             let taken = share.allowance.saturating_sub(floor(share)).min(left);
             share.allowance -= taken;
             left -= taken;
+            if left > 0 {
+                *donors = rest;
+            }
         }
         wanted - left
     }

@@ -19,10 +19,10 @@ impl Node {
         let mut node = Self::default();
         node.apply(&bootstrap());
         node.apply(&Change::NodeUp {
-            run: run(1, 1),
+            process: process(1, 1),
             name: "one".into(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,
         });
@@ -52,7 +52,7 @@ impl Node {
     }
 }
 
-pub(crate) fn run(node: u64, incarnation: u64) -> NodeIncarnation {
+pub(crate) fn process(node: u64, incarnation: u64) -> NodeIncarnation {
     NodeIncarnation { node, incarnation }
 }
 

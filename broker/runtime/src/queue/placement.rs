@@ -17,8 +17,10 @@ const SPREAD_MS: u64 = 3_000;
 const REQUESTED_SPREAD_MS: u64 = 300;
 /// How often to ask a node whether it has created its replica.
 const ASK_INTERVAL_MS: u64 = 200;
-/// How often to check whether the metadata group has answered a read.
+/// The bounds for the interval at which to check whether the metadata group has answered a read. Between them, the
+/// interval is the time that the read has taken so far.
 const READ_POLL_MS: u64 = 20;
+const READ_POLL_MAX_MS: u64 = 1_000;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
 /// If leadership returns to a node within this time after the node transferred it away because of clock skew, the node
@@ -56,6 +58,7 @@ enum MetadataRead {
     NotStarted,
     Pending {
         answer: oneshot::Receiver<Outcome>,
+        started_ms: u64,
         poll_ms: u64,
     },
     Done,
@@ -107,13 +110,16 @@ impl PlacementPlan {
         start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
         now_ms: u64,
     ) -> bool {
-        let next_poll_ms = now_ms + READ_POLL_MS;
         let result = match &mut self.metadata_read {
             MetadataRead::Done => return true,
             MetadataRead::NotStarted => Err(TryRecvError::Closed),
-            MetadataRead::Pending { answer, poll_ms } => {
+            MetadataRead::Pending {
+                answer,
+                started_ms,
+                poll_ms,
+            } => {
                 if *poll_ms <= now_ms {
-                    *poll_ms = next_poll_ms;
+                    *poll_ms = now_ms + now_ms.saturating_sub(*started_ms).clamp(READ_POLL_MS, READ_POLL_MAX_MS);
                 }
                 answer.try_recv()
             }
@@ -124,7 +130,8 @@ impl PlacementPlan {
             Err(TryRecvError::Closed) => {
                 self.metadata_read = MetadataRead::Pending {
                     answer: start_read(),
-                    poll_ms: next_poll_ms,
+                    started_ms: now_ms,
+                    poll_ms: now_ms + READ_POLL_MS,
                 };
             }
         }

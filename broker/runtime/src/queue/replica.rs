@@ -883,7 +883,7 @@ fn first_leader(queue: &Queue) -> Option<NodeId> {
 /// refer to a directory that the node has lost.
 fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
     match catalog.node(io.node) {
-        Some(known) if known.directory == io.data_dir_id => known.first_group,
+        Some(known) if known.data_dir_id == io.data_dir_id => known.first_group,
         // The metadata do not know this data directory yet, so no placement refers to it; the leader says when the
         // replica has caught up.
         _ => u64::MAX,
@@ -893,7 +893,7 @@ fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
 /// Whether this node may have had a replica of the group before, in a data directory that it has lost.
 fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
     match catalog.nodes().find(|(node, _)| *node == io.node) {
-        Some((_, known)) if known.directory == io.data_dir_id => group < known.first_group,
+        Some((_, known)) if known.data_dir_id == io.data_dir_id => group < known.first_group,
         // The metadata only know an earlier data directory of this node, so the group may be older than the present
         // directory.
         _ => true,

@@ -466,7 +466,7 @@ impl MetadataReplica {
                     self.mark_joined();
                 }
                 let known = self.shell.core().machine().catalog();
-                let known = known.nodes().find(|(_, node)| node.run == node_incarnation);
+                let known = known.nodes().find(|(_, node)| node.process == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
                 self.setup
                     .directory
@@ -519,10 +519,10 @@ impl MetadataReplica {
     fn announce(&self) {
         let (node_incarnation, name, address) = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
-            run: node_incarnation,
+            process: node_incarnation,
             name,
             address,
-            directory: self.setup.io.data_dir_id,
+            data_dir_id: self.setup.io.data_dir_id,
             version: self.setup.io.versions.supported(),
             sessions_from: self.sessions_from,
         });
@@ -545,7 +545,7 @@ impl MetadataReplica {
         let own = self.setup.announce.0;
         let catalog = self.shell.core().machine().catalog();
         let known = catalog.nodes().find(|(id, _)| *id == own.node);
-        let known = known.map(|(_, node)| (node.run.incarnation, node.live));
+        let known = known.map(|(_, node)| (node.process.incarnation, node.live));
         match known {
             Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
             Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
@@ -582,7 +582,7 @@ impl MetadataReplica {
             }
         }
         for (id, node) in catalog.nodes() {
-            let (directory, incarnation) = (&self.setup.directory, node.run.incarnation);
+            let (directory, incarnation) = (&self.setup.directory, node.process.incarnation);
             if node.live {
                 directory.marked_alive(id, incarnation, node.sessions_from);
             } else {
@@ -743,7 +743,7 @@ impl MetadataReplica {
         let mut absent = std::mem::take(&mut self.unreachable_ticks);
         absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
         for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
-            let node_incarnation = known.run;
+            let node_incarnation = known.process;
             let ended = match self.peers.get(&id) {
                 Some(PeerState::Up { .. }) => {
                     absent.remove(&id);
@@ -869,9 +869,9 @@ impl MetadataReplica {
 
     fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
         if self.role == Role::Leader {
-            self.setup
-                .client
-                .submit_later(Change::NodeDown { run: node_incarnation });
+            self.setup.client.submit_later(Change::NodeDown {
+                process: node_incarnation,
+            });
         }
     }
 }

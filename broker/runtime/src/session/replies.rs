@@ -107,8 +107,8 @@ impl Session {
             None => Requester::Gone,
             // The requester's node has restarted and this node does not know that yet: the request arrived before the
             // metadata change.
-            Some((_, node)) if node.run.incarnation < other.incarnation => Requester::Elsewhere,
-            Some((_, node)) if node.run.incarnation == other.incarnation && node.live => Requester::Elsewhere,
+            Some((_, node)) if node.process.incarnation < other.incarnation => Requester::Elsewhere,
+            Some((_, node)) if node.process.incarnation == other.incarnation && node.live => Requester::Elsewhere,
             Some(_) => Requester::Gone,
         }
     }

@@ -37,10 +37,10 @@ impl World {
             },
         }));
         world.apply(&Change::NodeUp {
-            run: HOME,
+            process: HOME,
             name: "a".into(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: warren_cluster::version::LATEST,
             sessions_from: 0,
         });

@@ -287,7 +287,7 @@ async fn unreachable(addresses: &[String]) -> Vec<String> {
 
 /// After a join request, stores the cluster's answer in the joining node's data directory.
 fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Result<Vec<serde_json::Value>, Failure> {
-    let (Some(config), Request::JoinCluster { directory, .. }) = (invocation.joins(), invocation.request()) else {
+    let (Some(config), Request::JoinCluster { data_dir_id, .. }) = (invocation.joins(), invocation.request()) else {
         return Ok(rows);
     };
     let failed = |text: String| Failure::Refused {
@@ -296,7 +296,7 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Re
     };
     let answer = rows.first().cloned().and_then(|row| serde_json::from_value(row).ok());
     let joined = Joined {
-        directory: *directory,
+        data_dir_id: *data_dir_id,
         begun: false,
         answer: answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?,
     };

@@ -128,7 +128,7 @@ pub(super) fn plan(command: Membership, vhost: String) -> Result<Plan, Exit> {
             let request = Request::JoinCluster {
                 name: String::new(),
                 address: String::new(),
-                directory: 0,
+                data_dir_id: 0,
                 seeds: Vec::new(),
             };
             Plan {

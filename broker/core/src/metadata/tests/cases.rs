@@ -36,14 +36,16 @@ fn run_command(node: &mut Node, command: &str) -> String {
             return format!("{exchange} {word}: {}", names.join(" ")).trim_end().to_owned();
         }
         ["up", word] => Change::NodeUp {
-            run: parse_run(word),
+            process: parse_process(word),
             name: String::new(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: warren_proto::version::LATEST,
             sessions_from: 0,
         },
-        ["down", word] => Change::NodeDown { run: parse_run(word) },
+        ["down", word] => Change::NodeDown {
+            process: parse_process(word),
+        },
         ["forget", word] => Change::NodeForgotten {
             node: word.parse().expect("a node"),
         },
@@ -126,9 +128,9 @@ fn run_command(node: &mut Node, command: &str) -> String {
     text
 }
 
-fn parse_run(word: &str) -> NodeIncarnation {
+fn parse_process(word: &str) -> NodeIncarnation {
     let (node, incarnation) = word.split_once('.').expect("a run is node.incarnation");
-    run(
+    process(
         node.parse().expect("a node"),
         incarnation.parse().expect("an incarnation"),
     )
@@ -159,7 +161,7 @@ fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     if queue.is_transient() {
         let home = flags.iter().find_map(|flag| flag.strip_prefix("home:"));
         queue.placement = Placement::Transient {
-            home: home.map_or_else(|| run(1, 1), parse_run),
+            home: home.map_or_else(|| process(1, 1), parse_process),
         };
     }
     queue
@@ -216,8 +218,8 @@ fn describe(effect: &Effect) -> Option<String> {
                 queue.resource()
             )
         }
-        Effect::NodeUp(run) => format!("+ run {}.{}", run.node, run.incarnation),
-        Effect::NodeDown(run) => format!("- run {}.{}", run.node, run.incarnation),
+        Effect::NodeUp(process) => format!("+ run {}.{}", process.node, process.incarnation),
+        Effect::NodeDown(process) => format!("- run {}.{}", process.node, process.incarnation),
         Effect::NodeDrains(node) => format!("= node {node}"),
         Effect::NodesChanged => return None,
     })

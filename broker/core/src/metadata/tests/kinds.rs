@@ -32,7 +32,7 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
         }));
         node.apply(&Change::Bind(bind("near", to_queue(name), "")));
     }
-    let home = run(2, 1);
+    let home = process(2, 1);
     node.apply(&Change::DeclareQueue(DeclareQueue {
         durable: false,
         placement: Placement::Transient { home },

@@ -3,21 +3,21 @@
 use super::*;
 use crate::metadata::SURVIVORS_MAX;
 
-fn join(node: u64, name: &str, address: &str, directory: u64) -> Change {
+fn join(node: u64, name: &str, address: &str, data_dir_id: u64) -> Change {
     Change::JoinNode {
         node,
         name: name.into(),
         address: address.into(),
-        directory,
+        data_dir_id,
     }
 }
 
-fn up(node: u64, incarnation: u64, name: &str, address: &str, directory: u64) -> Change {
+fn up(node: u64, incarnation: u64, name: &str, address: &str, data_dir_id: u64) -> Change {
     Change::NodeUp {
-        run: run(node, incarnation),
+        process: process(node, incarnation),
         name: name.into(),
         address: address.into(),
-        directory,
+        data_dir_id,
         version: version::LATEST,
         sessions_from: 0,
     }
@@ -54,7 +54,7 @@ fn joining_is_idempotent_and_refuses_conflicts() {
     assert_eq!(node.catalog().node(3).expect("it joined").joined, joined);
     node.apply(&join(3, "n3", "h:3", 21));
     let again = node.catalog().node(3).expect("it joined").clone();
-    assert!(again.joined > joined && again.directory == 21 && !again.live);
+    assert!(again.joined > joined && again.data_dir_id == 21 && !again.live);
     // A node that never started gets no replicas.
     assert_eq!(place(node.catalog(), 1, &[1, 2], &[], 3), [1, 2]);
     node.apply(&up(3, 22, "n3", "h:3", 21));
@@ -77,7 +77,9 @@ fn forgetting_a_node_bans_its_data_directory() {
     node.apply(&Change::DeclareQueue(on(&[1, 3])));
     let forget = Change::NodeForgotten { node: 3 };
     assert!(matches!(node.refused(&forget), Refusal::NodeRuns(name) if name == "n3"));
-    node.apply(&Change::NodeDown { run: run(3, 10) });
+    node.apply(&Change::NodeDown {
+        process: process(3, 10),
+    });
     let in_use = node.refused(&forget).to_string();
     assert_eq!(
         in_use,
@@ -86,7 +88,9 @@ fn forgetting_a_node_bans_its_data_directory() {
     let group = node.catalog().queue("/", "13").expect("it was declared").group;
     node.apply(&Change::DeleteQueue { group });
     node.apply(&up(3, 12, "n3", "h:3", 10));
-    node.apply(&Change::NodeDown { run: run(3, 12) });
+    node.apply(&Change::NodeDown {
+        process: process(3, 12),
+    });
     node.apply(&forget);
     assert!(node.catalog().is_gone(3) && node.catalog().node(3).is_none());
     // `NodeUp` and join requests with the forgotten node's data directory have no effect.
@@ -103,7 +107,7 @@ fn forgetting_a_node_bans_its_data_directory() {
     node.apply(&up(3, 60, "n3", "h:3", 60));
     assert!(!node.catalog().is_gone(3) && node.catalog().is_forgotten(3, 12) && !node.catalog().is_forgotten(3, 60));
     node.apply(&up(3, 70, "n3", "h:3", 10));
-    assert_eq!(node.catalog().node(3).expect("it joined").run, run(3, 60));
+    assert_eq!(node.catalog().node(3).expect("it joined").process, process(3, 60));
     let restored = node.restored();
     assert_eq!(
         restored.catalog().forgotten().collect::<Vec<_>>(),
@@ -115,7 +119,9 @@ fn forgetting_a_node_bans_its_data_directory() {
 #[test]
 fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     let mut node = cluster(3);
-    node.apply(&Change::NodeDown { run: run(3, 10) });
+    node.apply(&Change::NodeDown {
+        process: process(3, 10),
+    });
     node.apply(&Change::NodeForgotten { node: 3 });
     node.apply(&Change::DeclareQueue(on(&[3, 1, 2])));
     let queue = node.catalog().queue("/", "312").expect("it was declared").clone();
@@ -142,15 +148,17 @@ fn a_rejoining_node_can_change_its_address() {
     let mut node = cluster(2);
     node.apply(&join(3, "n3", "h:3", 20));
     node.apply(&up(3, 21, "n3", "h:3", 20));
-    node.apply(&Change::NodeDown { run: run(3, 21) });
+    node.apply(&Change::NodeDown {
+        process: process(3, 21),
+    });
     let before = node.catalog().node(3).expect("it joined").clone();
     // n3 rejoins from another machine, with an empty disk.
     let effects = node.apply(&join(3, "n3", "h:9", 30));
     assert!(effects.iter().any(|effect| matches!(effect, Effect::NodesChanged)));
     let moved = node.catalog().node(3).expect("it joined").clone();
     assert_eq!(
-        (moved.address.as_str(), moved.joined, moved.run),
-        ("h:9", before.joined, before.run)
+        (moved.address.as_str(), moved.joined, moved.process),
+        ("h:9", before.joined, before.process)
     );
     // A rejoining node cannot take another node's address.
     let taken = node.refused(&join(3, "n3", "h:1", 30));
@@ -161,14 +169,16 @@ fn a_rejoining_node_can_change_its_address() {
 #[test]
 fn late_commands_of_a_forgotten_node_change_nothing() {
     let mut node = cluster(3);
-    node.apply(&Change::NodeDown { run: run(3, 10) });
+    node.apply(&Change::NodeDown {
+        process: process(3, 10),
+    });
     node.apply(&Change::NodeForgotten { node: 3 });
-    for (incarnation, directory) in [(10, 10), (11, 10), (99, 10), (99, 99)] {
-        let effects = node.apply(&up(3, incarnation, "n3", "h:3", directory));
+    for (incarnation, data_dir_id) in [(10, 10), (11, 10), (99, 10), (99, 99)] {
+        let effects = node.apply(&up(3, incarnation, "n3", "h:3", data_dir_id));
         assert!(effects.len() == 1, "only the answer, not {effects:?}");
         assert!(node.catalog().is_gone(3) && node.catalog().node(3).is_none());
         node.apply(&Change::NodeDown {
-            run: run(3, incarnation),
+            process: process(3, incarnation),
         });
         assert!(node.catalog().node(3).is_none());
     }

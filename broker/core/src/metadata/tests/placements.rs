@@ -14,10 +14,10 @@ fn placement() {
     assert_eq!(place(node.catalog(), 2, &[1], &[1, 2, 3, 4], 3), [2, 1, 3]);
     for id in 2..=4 {
         node.apply(&Change::NodeUp {
-            run: run(id, 1),
+            process: process(id, 1),
             name: String::new(),
             address: String::new(),
-            directory: 0,
+            data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,
         });
@@ -100,10 +100,10 @@ fn a_queue_moves_without_becoming_another() {
 fn a_node_drains_until_its_next_run() {
     let mut node = Node::bootstrapped();
     let up = |incarnation| Change::NodeUp {
-        run: run(2, incarnation),
+        process: process(2, incarnation),
         name: "b".into(),
         address: String::new(),
-        directory: 0,
+        data_dir_id: 0,
         version: version::LATEST,
         sessions_from: 0,
     };
@@ -126,7 +126,7 @@ fn a_node_drains_until_its_next_run() {
 #[test]
 fn a_placement_must_suit_its_queue() {
     let mut node = Node::bootstrapped();
-    let home = Placement::Transient { home: run(1, 1) };
+    let home = Placement::Transient { home: process(1, 1) };
     let nowhere = Placement::on(Vec::new(), 0);
     for placement in [home, nowhere] {
         let refusal = node.refused(&Change::DeclareQueue(DeclareQueue {

@@ -13,14 +13,14 @@ fn name(names: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
     prop::sample::select(names)
 }
 
-fn any_run() -> impl Strategy<Value = NodeIncarnation> {
-    (1..4u64, 1..4u64).prop_map(|(node, incarnation)| run(node, incarnation))
+fn any_process() -> impl Strategy<Value = NodeIncarnation> {
+    (1..4u64, 1..4u64).prop_map(|(node, incarnation)| process(node, incarnation))
 }
 
 fn any_session() -> impl Strategy<Value = SessionId> {
-    (any_run(), 1..3u64).prop_map(|(run, id)| SessionId {
-        node: run.node,
-        incarnation: run.incarnation,
+    (any_process(), 1..3u64).prop_map(|(process, id)| SessionId {
+        node: process.node,
+        incarnation: process.incarnation,
         id,
     })
 }
@@ -47,7 +47,7 @@ fn any_queue() -> impl Strategy<Value = Change> {
         any::<bool>(),
         owner,
         any_arguments(),
-        any_run(),
+        any_process(),
     )
         .prop_map(
             |(vhost, name, durable, auto_delete, exclusive_owner, arguments, home)| {
@@ -170,12 +170,12 @@ fn any_change() -> impl Strategy<Value = Change> {
         3 => (vhost(), name(EXCHANGES), any::<bool>()).prop_map(|(vhost, name, if_unused)| {
             Change::DeleteExchange(DeleteExchange { vhost, name: name.into(), if_unused })
         }),
-        2 => any_run().prop_map(|run| Change::NodeUp { run, name: "n".into(), address: "a".into(), directory: run.incarnation / 2, version: 2, sessions_from: 0 }),
-        1 => (1..4_u16, proptest::collection::vec(any_run(), 0..3)).prop_map(|(version, nodes)| Change::RaiseVersion { version, nodes }),
-        1 => any_run().prop_map(|run| Change::NodeDown { run }),
+        2 => any_process().prop_map(|process| Change::NodeUp { process, name: "n".into(), address: "a".into(), data_dir_id: process.incarnation / 2, version: 2, sessions_from: 0 }),
+        1 => (1..4_u16, proptest::collection::vec(any_process(), 0..3)).prop_map(|(version, nodes)| Change::RaiseVersion { version, nodes }),
+        1 => any_process().prop_map(|process| Change::NodeDown { process }),
         1 => (1..4u64).prop_map(|node| Change::NodeForgotten { node }),
-        1 => (1..5u64, 0..9u64).prop_map(|(node, directory)| {
-            Change::JoinNode { node, name: format!("n{node}"), address: format!("a{node}"), directory }
+        1 => (1..5u64, 0..9u64).prop_map(|(node, data_dir_id)| {
+            Change::JoinNode { node, name: format!("n{node}"), address: format!("a{node}"), data_dir_id }
         }),
         1 => (1..4u64, 0..2u64, 0..9u64).prop_map(|(node, more, until)| {
             Change::ForceRecovery { survivors: (node..=node + more).collect(), until, cluster_id: format!("c{until}") }
@@ -378,10 +378,10 @@ fn check_invariants(node: &Node) {
             && let Some(known) = catalog.nodes.get(&home.node)
         {
             assert!(
-                home.incarnation >= known.run.incarnation,
+                home.incarnation >= known.process.incarnation,
                 "a transient queue of a run that ended"
             );
-            assert!(home.incarnation > known.run.incarnation || known.live);
+            assert!(home.incarnation > known.process.incarnation || known.live);
         }
     }
 }

@@ -11,18 +11,18 @@ fn configured(effects: &[Effect]) -> Vec<&Effect> {
 fn a_version_is_agreed_on_once_every_node_supports_it() {
     let mut node = Node::bootstrapped();
     node.apply(&Change::NodeUp {
-        run: run(1, 1),
+        process: process(1, 1),
         name: "one".into(),
         address: String::new(),
-        directory: 0,
+        data_dir_id: 0,
         version: version::NEXT,
         sessions_from: 0,
     });
     let up = |incarnation, version| Change::NodeUp {
-        run: run(2, incarnation),
+        process: process(2, incarnation),
         name: "two".into(),
         address: String::new(),
-        directory: 0,
+        data_dir_id: 0,
         version,
         sessions_from: 0,
     };
@@ -39,7 +39,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         version::FIRST,
         "nobody knows of the third"
     );
-    node.apply(&Change::NodeDown { run: run(2, 2) });
+    node.apply(&Change::NodeDown { process: process(2, 2) });
     assert_eq!(
         node.catalog().supported(&[1, 2]),
         version::FIRST,
@@ -48,7 +48,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     node.apply(&up(3, version::NEXT));
 
     // Raising the version is refused if the proposal omits a node or predates the second node's restart.
-    for nodes in [&[run(1, 1), run(2, 2)][..], &[run(1, 1)], &[]] {
+    for nodes in [&[process(1, 1), process(2, 2)][..], &[process(1, 1)], &[]] {
         assert_eq!(node.refused(&raise(nodes)), Refusal::NodesChanged);
         assert_eq!(node.catalog().version(), version::FIRST);
     }
@@ -65,20 +65,20 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
     }));
     let before = node.catalog().queue("/", "limited").expect("declared").configured;
     assert!(before > 0);
-    let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
+    let effects = node.apply(&raise(&[process(1, 1), process(2, 3)]));
     assert_eq!(node.catalog().version(), version::NEXT);
     let [Effect::QueueConfigured(queue)] = &configured(&effects)[..] else {
         panic!("only the queue with a policy gets its settings again: {effects:?}");
     };
     assert_eq!(&*queue.name, "limited");
     assert!(queue.configured > before, "it is told anew");
-    let effects = node.apply(&raise(&[run(1, 1), run(2, 3)]));
+    let effects = node.apply(&raise(&[process(1, 1), process(2, 3)]));
     assert!(configured(&effects).is_empty(), "only once");
     assert_eq!(node.restored().catalog().version(), version::NEXT);
 
     assert!(matches!(node.refused(&up(4, version::FIRST)), Refusal::TooOld { .. }));
     let known = node.catalog().nodes().find(|(id, _)| *id == 2).expect("it was there");
-    assert_eq!(known.1.run, run(2, 3));
+    assert_eq!(known.1.process, process(2, 3));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use warren_core::amqp::{Method, Properties, Table, Value};
 use warren_core::metadata::{Change, NodeIncarnation};
 use warren_proto::record::SessionId;
 
-use super::harness::{Broker, RUN, Received, consume, declare, put_publish, short};
+use super::harness::{Broker, PROCESS, Received, consume, declare, put_publish, short};
 use crate::direct_reply::{QUEUE, Token};
 use crate::session::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
 
@@ -241,13 +241,13 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
 /// Adds a second live node, and returns the reply-to name of a requester there.
 fn with_other_node(broker: &mut Broker) -> String {
     broker.change(Change::NodeUp {
-        run: NodeIncarnation {
+        process: NodeIncarnation {
             node: 2,
             incarnation: 7,
         },
         name: "two".to_owned(),
         address: "127.0.0.1:2".to_owned(),
-        directory: 0,
+        data_dir_id: 0,
         version: warren_cluster::version::LATEST,
         sessions_from: 0,
     });
@@ -279,7 +279,7 @@ fn replies_are_only_sent_to_incarnations_that_may_be_alive() {
         (name_of_incarnation(2, 8), true),
         (name_of_incarnation(2, 6), false),
         (name_of_incarnation(3, 1), false),
-        (name_of_incarnation(RUN.node, RUN.incarnation), false),
+        (name_of_incarnation(PROCESS.node, PROCESS.incarnation), false),
         (format!("{QUEUE}.x"), false),
     ] {
         let received = publish(&mut broker, replier, &name, true, &Properties::default());

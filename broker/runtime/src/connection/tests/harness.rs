@@ -199,7 +199,7 @@ pub(super) struct Broker {
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
 }
 
-pub(super) const RUN: NodeIncarnation = NodeIncarnation {
+pub(super) const PROCESS: NodeIncarnation = NodeIncarnation {
     node: 1,
     incarnation: 1,
 };
@@ -238,10 +238,10 @@ impl Broker {
             user,
         }));
         broker.change(Change::NodeUp {
-            run: RUN,
+            process: PROCESS,
             name: "one".to_owned(),
             address: "127.0.0.1:1".to_owned(),
-            directory: 0,
+            data_dir_id: 0,
             version: warren_cluster::version::LATEST,
             sessions_from: 0,
         });
@@ -313,8 +313,8 @@ impl Broker {
     pub(super) fn connect(&mut self) -> usize {
         let at = self.clients.len();
         let id = SessionId {
-            node: RUN.node,
-            incarnation: RUN.incarnation,
+            node: PROCESS.node,
+            incarnation: PROCESS.incarnation,
             id: at as u64 + 1,
         };
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));

@@ -5,14 +5,14 @@ use std::cell::RefCell;
 use warren_core::metadata::{Change, DeclareQueue, Placement};
 
 use super::*;
-use crate::metadata::tests::{Node, declare, run, session};
+use crate::metadata::tests::{Node, declare, process, session};
 
 fn declare_exclusive(name: &str, owner: SessionId) -> Change {
     Change::DeclareQueue(DeclareQueue {
         durable: false,
         exclusive_owner: Some(owner),
         placement: Placement::Transient {
-            home: run(owner.node, 1),
+            home: process(owner.node, 1),
         },
         ..declare(name)
     })
@@ -27,16 +27,16 @@ fn deleting_orphaned_queues_is_retried() {
     // The sweep ignores the sessions of other nodes, which clean up their own.
     let of_other = SessionId { node: 2, ..session(3) };
     node.apply(&Change::NodeUp {
-        run: run(2, 1),
+        process: process(2, 1),
         name: "two".into(),
         address: String::new(),
-        directory: 0,
+        data_dir_id: 0,
         version: warren_cluster::version::LATEST,
         sessions_from: 0,
     });
     node.apply(&declare_exclusive("d", of_other));
 
-    let mut orphans = Orphans::new(run(1, 1));
+    let mut orphans = Orphans::new(process(1, 1));
     let open = RefCell::new(Vec::new());
     let mut sweep = |node: &Node, living: u64| {
         let lives = |session: SessionId| session.id == living;

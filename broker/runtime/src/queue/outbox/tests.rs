@@ -33,11 +33,11 @@ impl Transport for Link {
 
 fn outbox() -> (Arc<Link>, Outbox) {
     let link = Arc::new(Link::default());
-    let run = NodeIncarnation {
+    let process = NodeIncarnation {
         node: 1,
         incarnation: 1,
     };
-    let directory = Arc::new(Directory::new(run, View::new(), link.clone()));
+    let directory = Arc::new(Directory::new(process, View::new(), link.clone()));
     (link, Outbox::new(7, directory))
 }
 

@@ -1,135 +1,141 @@
-//! Mailbox messages that a transient queue defers while it cannot page out, because the disk does not keep up.
+//! Batches that a transient queue defers while it cannot page out, because the disk does not keep up.
 //!
 //! A deferred batch is not confirmed and still counts against its connection's memory, so its publisher slows down.
+//! The later batches of the same session wait behind it. Other sessions, such as those of consumers, go on.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use rustc_hash::FxHashSet;
+use bytes::Bytes;
+use warren_cluster::NodeId;
 
 use super::entries::Entries;
-use crate::directory::Inbound;
 use crate::queue::pending::{BatchId, id_of};
 
 /// How often a queue checks whether it can page out again.
 const RETRY_MS: u64 = 10;
+/// After this time without progress the oldest batch is applied anyway, so that other queues cannot starve this one.
+const WAIT_MAX_MS: u64 = 1_000;
 
-/// The deferred messages, in the order of their arrival.
+/// The deferred batches with their senders' nodes, in the order of their arrival.
 #[derive(Default)]
 pub(super) struct Deferred {
-    messages: VecDeque<Inbound>,
-    /// The ids of the batches in `messages`.
-    batches: FxHashSet<BatchId>,
+    batches: VecDeque<(NodeId, Bytes)>,
+    /// The ids of those batches that belong to a session.
+    ids: BTreeSet<BatchId>,
+    /// Since when the oldest batch is first in line.
+    since_ms: u64,
     retry_ms: u64,
 }
 
 impl Deferred {
-    /// Returns `message` if the queue can handle it now. Otherwise keeps it for [`Deferred::pop`].
-    pub(super) fn admit(&mut self, message: Inbound, entries: &Entries, now_ms: u64) -> Option<Inbound> {
-        if self.messages.is_empty() {
-            if !must_wait(&message, entries) {
-                return Some(message);
-            }
-            self.retry_ms = now_ms + RETRY_MS;
-        } else if !concerns_sessions(&message) {
-            return Some(message);
+    /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
+    pub(super) fn defer(&mut self, from: NodeId, bytes: &Bytes, entries: &Entries, now_ms: u64) -> bool {
+        if !entries.must_wait(bytes.len()) && !self.has_batch_before(bytes) {
+            return false;
+        }
+        if self.batches.is_empty() {
+            (self.since_ms, self.retry_ms) = (now_ms, now_ms + RETRY_MS);
         }
         // A session resends a batch that is not answered for a second. One copy is enough.
-        if batch_id(&message).is_none_or(|id| self.batches.insert(id)) {
-            self.messages.push_back(message);
+        if id_of(bytes).is_none_or(|id| self.ids.insert(id)) {
+            self.batches.push_back((from, bytes.clone()));
         }
-        None
+        true
     }
 
-    /// Returns the oldest message if the queue can handle it now.
-    pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<Inbound> {
-        if must_wait(self.messages.front()?, entries) {
+    /// Whether a deferred batch must be applied before this one. A batch of no session can end any session, so it waits
+    /// for all.
+    fn has_batch_before(&self, bytes: &[u8]) -> bool {
+        let has_batch = |(session, _)| self.ids.range((session, 0)..=(session, u64::MAX)).next().is_some();
+        !self.batches.is_empty() && id_of(bytes).is_none_or(has_batch)
+    }
+
+    /// Returns the oldest batch if the queue can apply it now.
+    pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<(NodeId, Bytes)> {
+        let (_, bytes) = self.batches.front()?;
+        if entries.must_wait(bytes.len()) && now_ms < self.since_ms + WAIT_MAX_MS {
             self.retry_ms = now_ms + RETRY_MS;
             return None;
         }
-        let message = self.messages.pop_front()?;
-        if self.messages.is_empty() {
-            // Also frees the collections' memory.
-            *self = Self::default();
-        } else if let Some(id) = batch_id(&message) {
-            self.batches.remove(&id);
+        if let Some(id) = id_of(bytes) {
+            self.ids.remove(&id);
         }
-        Some(message)
+        self.since_ms = now_ms;
+        let oldest = self.batches.pop_front();
+        if self.batches.is_empty() {
+            self.batches.shrink_to_fit();
+        }
+        oldest
     }
 
     /// When to call [`Deferred::pop`]. `None` if nothing is deferred.
     pub(super) fn next_retry_ms(&self) -> Option<u64> {
-        (!self.messages.is_empty()).then_some(self.retry_ms)
+        (!self.batches.is_empty()).then_some(self.retry_ms)
     }
-}
-
-fn must_wait(message: &Inbound, entries: &Entries) -> bool {
-    matches!(message, Inbound::Batch { bytes, .. } if entries.must_wait(bytes.len()))
-}
-
-/// Whether the message's effect depends on the batches before it, so that it must not overtake them.
-fn concerns_sessions(message: &Inbound) -> bool {
-    matches!(
-        message,
-        Inbound::Batch { .. } | Inbound::Resync(_) | Inbound::IncarnationEnded { .. } | Inbound::LinkReset(_)
-    )
-}
-
-fn batch_id(message: &Inbound) -> Option<BatchId> {
-    let Inbound::Batch { bytes, .. } = message else {
-        return None;
-    };
-    id_of(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use warren_proto::record::{BatchWriter, Command, SessionId};
+    use warren_proto::record::{BatchWriter, Command, SessionId, system};
 
     use super::super::PagingFiles;
     use super::*;
 
-    const SESSION: SessionId = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    const LONG: usize = 10_000;
 
-    /// A batch with this sequence number, padded to at least `len` bytes.
-    fn batch(seq: u64, len: usize) -> Inbound {
-        let mut writer = BatchWriter::new(SESSION, seq);
+    /// A batch of the session `id` with this sequence number, padded to at least `len` bytes.
+    fn batch(id: u64, seq: u64, len: usize) -> Bytes {
+        let (node, incarnation) = (1, 1);
+        let mut writer = BatchWriter::new(SessionId { node, incarnation, id }, seq);
         writer.push(&Command::Tick);
         while writer.len() < len {
             writer.push(&Command::Tick);
         }
-        Inbound::batch(1, writer.finish())
+        writer.finish()
     }
 
-    #[test]
-    fn batches_wait_in_order_while_the_disk_does_not_keep_up() {
-        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
-        let (mut entries, mut deferred) = (Entries::new(files.clone()), Deferred::default());
-        let resume = files.pause();
+    /// The entries of a queue that has filled its memory and the backlog of the paging thread.
+    fn backlogged(files: &Arc<PagingFiles>) -> Entries {
+        let mut entries = Entries::new(files.clone());
         for index in 0..12 {
             entries.insert(index, vec![0; 1 << 20].into());
         }
-        let other_queue = Entries::new(files.clone());
-        assert!(deferred.admit(batch(1, 10_000), &other_queue, 0).is_some(), "it fits");
-        assert!(deferred.admit(batch(1, 0), &entries, 0).is_some(), "it is short");
+        entries
+    }
 
-        for message in [batch(2, 10_000), batch(3, 0), batch(2, 10_000), Inbound::LinkReset(2)] {
-            assert!(deferred.admit(message, &entries, 0).is_none());
+    #[test]
+    fn a_sessions_batches_wait_in_order_while_the_disk_does_not_keep_up() {
+        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
+        let resume = files.pause();
+        let (entries, mut deferred) = (backlogged(&files), Deferred::default());
+        let other_queue = Entries::new(files.clone());
+        assert!(!deferred.defer(1, &batch(1, 1, LONG), &other_queue, 0), "it fits");
+        assert!(!deferred.defer(1, &batch(1, 1, 0), &entries, 0), "it is short");
+
+        let waiting = [batch(1, 2, LONG), batch(1, 3, 0), system(&Command::Tick)];
+        for bytes in waiting.iter().chain(&waiting[..2]) {
+            assert!(deferred.defer(1, bytes, &entries, 0));
         }
-        assert!(deferred.admit(Inbound::Stop { delete: true }, &entries, 0).is_some());
-        assert!(deferred.pop(&entries, RETRY_MS).is_none());
+        assert!(!deferred.defer(1, &batch(2, 1, 0), &entries, 0), "another session");
+        assert_eq!(deferred.pop(&entries, RETRY_MS), None);
         assert_eq!(deferred.next_retry_ms(), Some(2 * RETRY_MS));
 
         drop(resume);
         files.settle();
-        let handled = std::iter::from_fn(|| deferred.pop(&entries, 2 * RETRY_MS));
-        let ids: Vec<_> = handled.map(|message| batch_id(&message)).collect();
-        assert_eq!(ids, [Some((SESSION, 2)), Some((SESSION, 3)), None]);
+        let applied = std::iter::from_fn(|| deferred.pop(&entries, 2 * RETRY_MS));
+        assert_eq!(applied.map(|(_, bytes)| bytes).collect::<Vec<_>>(), waiting);
         assert_eq!(deferred.next_retry_ms(), None);
+    }
+
+    #[test]
+    fn a_lasting_backlog_does_not_starve_the_queue() {
+        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
+        let _resume = files.pause();
+        let (entries, mut deferred) = (backlogged(&files), Deferred::default());
+        assert!((1..3).all(|seq| deferred.defer(1, &batch(1, seq, LONG), &entries, 0)));
+        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), Some((1, batch(1, 1, LONG))));
+        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), None);
     }
 }

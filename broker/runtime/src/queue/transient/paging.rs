@@ -135,8 +135,8 @@ impl PagingFiles {
         }
     }
 
-    /// Whether so much waits for the paging thread that an entry of `len` bytes should wait too. Short entries, such as
-    /// acknowledgements, never have to.
+    /// Whether so much waits for the paging thread that an entry of `len` bytes should wait too. A short entry, such as
+    /// a batch of acknowledgements, need not.
     pub(super) fn is_backlogged(&self, len: usize) -> bool {
         len as u64 > BLOCK_LEN && self.shared.queued.load(Ordering::Relaxed) >= BACKLOG_BYTES
     }
@@ -254,8 +254,7 @@ impl Shared {
                     unsynced += paged.len;
                     if unsynced >= SYNC_BYTES && self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX {
                         unsynced = 0;
-                        // The sync only paces the writes. If the disk has failed, the queue finds out when it reads.
-                        let _ = paged.file.sync_data();
+                        self.sync(&paged.file);
                     }
                 }
                 Job::Free(hole) => self.free(&hole),
@@ -282,6 +281,14 @@ impl Shared {
                 tracing::warn!(%error, "messages of transient queues stay in memory: they cannot be written to a file");
             }
             Err(_) => {}
+        }
+    }
+
+    fn sync(&self, file: &File) {
+        if let Err(error) = file.sync_data()
+            && !self.has_failed.swap(true, Ordering::Relaxed)
+        {
+            tracing::error!(%error, "paged messages of transient queues may be damaged: their file cannot be synced");
         }
     }
 

@@ -31,7 +31,7 @@ impl MetadataReplica {
         // After a rollback, the catalog lists this node's previous build until its announcement is applied.
         let version = catalog.supported(&members).min(self.setup.io.versions.supported());
         if self.role == Role::Leader && version > catalog.version() {
-            let nodes = catalog.nodes().map(|(_, node)| node.run).collect();
+            let nodes = catalog.nodes().map(|(_, node)| node.process).collect();
             self.setup.client.submit_later(Change::RaiseVersion { version, nodes });
         }
     }

@@ -1,29 +1,58 @@
 #!/usr/bin/env bash
-# Compares the throughput of two builds of Warren on this machine, in alternating runs.
-#   paired.sh DIR PAIRS BEFORE AFTER [OPTION...]
-# BEFORE and AFTER are directories with the program `warren`. The options are those of compare.sh, such as
-# `--workloads abcde --seconds 3 --warmup 1`. For each workload, prints AFTER's rate divided by BEFORE's: the geometric
-# mean over the pairs, with its standard error. The results of the single runs stay in DIR.
+# Compares the throughput of two builds of Warren on this machine.
+#   paired.sh DIR PAIRS BEFORE AFTER [WORKLOADS [SECONDS]]
+# BEFORE and AFTER are directories with the program `warren`. WORKLOADS (abcde) are letters as for compare.sh.
+# A cluster of each build is up all the time, and runs of SECONDS (1) alternate between them: the two runs of a pair are
+# close in time, so a shared machine's changing speed affects both alike. AFTER generates the load for both.
+# For each workload, prints AFTER's rate divided by BEFORE's: the geometric mean over the pairs, with its standard error.
+# The results of the single runs stay in DIR.
 set -euo pipefail
 
-BENCH=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ ]] || [ "$2" -lt 2 ]; then
+TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-k]+$ ]] || [ "$2" -lt 2 ]; then
   sed -n '2,/^set /s/^# \{0,1\}//p' "$0" >&2
   exit 64
 fi
-out=$1 pairs=$2
-declare -A builds=([before]=$3 [after]=$4)
-shift 4
+# shellcheck source-path=SCRIPTDIR source=brokers.sh
+. "$TOP/tests/bench/brokers.sh"
+# shellcheck source-path=SCRIPTDIR source=workloads.sh
+. "$TOP/tests/bench/workloads.sh"
 
-mkdir -p "$out"
-for pair in $(seq "$pairs"); do
-  order=(before after)
-  [ $((pair % 2)) -eq 1 ] || order=(after before)
-  for build in "${order[@]}"; do
-    echo "pair $pair: $build" >&2
-    log=$out/$pair-$build.log
-    WARREN_BIN=${builds[$build]} "$BENCH/compare.sh" --out "$out/$pair-$build" --only warren --rounds 1 "$@" >"$log" 2>&1 ||
-      { tail -n 20 "$log" >&2; exit 1; }
+results=$1 pairs=$2 letters=${5:-abcde} seconds=${6:-1}
+broker=warren warmup=0 spread=0 nodes=3 waiting=200000
+declare -A programs=([before]=$3 [after]=$4) port_offsets=([before]=0 [after]=200)
+amqp_base=$WARREN_AMQP_BASE cluster_base=$WARREN_CLUSTER_BASE
+
+# select_build BUILD: makes the functions of brokers.sh act on that build's cluster.
+select_build() {
+  out=$results/$1
+  export WARREN_BIN=${programs[$1]} WARREN_CLUSTER_DIR=$BENCH/$1
+  export WARREN_AMQP_BASE=$((amqp_base + port_offsets[$1])) WARREN_CLUSTER_BASE=$((cluster_base + port_offsets[$1]))
+}
+
+# shellcheck disable=SC2317 # the trap calls it
+stop_both() { for build in before after; do (select_build $build && stop warren) || true; done; }
+
+for build in before after; do
+  select_build $build
+  prepare warren
+done
+trap stop_both EXIT
+for build in before after; do
+  select_build $build
+  start warren
+done
+
+for workloads in $(fold -w 1 <<<"$letters"); do
+  say "== workload $workloads"
+  for round in $(seq "$pairs"); do
+    order=(before after)
+    [ $((round % 2)) -eq 1 ] || order=(after before)
+    for build in "${order[@]}"; do
+      select_build "$build"
+      measure 2>>"$out/runs/log"
+      [ "$failed" -eq 0 ] || die "A run has failed: $out/runs/log"
+    done
   done
 done
-python3 -B "$BENCH/paired_report.py" "$out" "$pairs"
+python3 -B "$TOP/tests/bench/paired_report.py" "$results"

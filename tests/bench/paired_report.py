@@ -1,4 +1,4 @@
-"""Prints the ratios of the runs that paired.sh left in DIR: paired_report.py DIR PAIRS"""
+"""Prints the ratios of the runs that paired.sh left in DIR: paired_report.py DIR"""
 
 import math
 import statistics
@@ -8,19 +8,19 @@ from pathlib import Path
 from report import WORKLOADS, load
 
 
-def main(out, pairs):
-    runs = {build: [load(out / f"{pair}-{build}")[0] for pair in range(1, pairs + 1)] for build in ("before", "after")}
+def main(out):
+    runs = {build: load(out / build)[0] for build in ("before", "after")}
     print("| workload | before | after | after / before |\n|---|---|---|---|")
     for _, name, title, ((_, unit, read, _), *_) in WORKLOADS:
-        if unit != "/s" or ("warren", name) not in runs["before"][0]:
+        if unit != "/s" or ("warren", name) not in runs["before"]:
             continue
-        before, after = ([read(run["warren", name][0]) for run in of_build] for of_build in runs.values())
+        before, after = ([read(run) for run in of_build["warren", name]] for of_build in runs.values())
         logarithms = [math.log(new / old) for old, new in zip(before, after)]
         ratio = math.exp(statistics.mean(logarithms))
-        error = ratio * statistics.stdev(logarithms) / math.sqrt(pairs)
+        error = ratio * statistics.stdev(logarithms) / math.sqrt(len(logarithms))
         rates = " | ".join(f"{statistics.geometric_mean(values):,.0f}/s" for values in (before, after))
         print(f"| {title} | {rates} | {ratio:.3f} ± {error:.3f} |")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    main(Path(sys.argv[1]))

@@ -251,16 +251,16 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
     let mut gathering = Gathering::with_limit(store.batch_bytes_max());
     let mut pacing = Pacing::default();
     let mut admitted_all = Instant::now();
-    loop {
-        let is_congested = || store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
+    while let Some(waiting_bytes) = wait_for_requests(shared) {
+        // Asking the store takes a lock, and is of no use while no group could be held back.
+        let is_congested =
+            || waiting_bytes > LIGHT_BYTES_MAX && store.is_congested() && admitted_all.elapsed() < HOLD_BACK_MAX;
         let now = Instant::now();
         let hold_back = pacing
             .pause_left(now)
             .or_else(|| is_congested().then_some(CONGESTION_POLL));
         let (holds_back, hold_until) = (hold_back.is_some(), hold_back.map(|time| now + time));
-        if !next_batch(shared, &mut gathering, hold_until, &mut batch) {
-            return Ok(());
-        }
+        next_batch(shared, &mut gathering, hold_until, &mut batch);
         if batch.sync || !batch.writes.is_empty() {
             let started = Instant::now();
             store.write(&batch.writes, batch.sync)?;
@@ -291,23 +291,31 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
             admitted_all = Instant::now();
         }
     }
+    Ok(())
 }
 
-/// Waits for requests and moves them into the empty `batch`. Returns false once the writer is stopped and its queue is
+/// Waits until requests are queued, and returns their size in bytes. `None` once the writer is stopped and its queue is
 /// empty.
-///
-/// With `hold_until`, only takes the requests of groups that have few bytes queued. If there are none, waits until then
-/// at most, and leaves the batch empty.
-fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_until: Option<Instant>, batch: &mut Batch) -> bool {
-    let holds_back = hold_until.is_some();
+fn wait_for_requests(shared: &Shared) -> Option<usize> {
     let mut queue = shared.lock();
     while queue.waiting.is_empty() {
         if queue.stopped {
-            return false;
+            return None;
         }
         (queue.asleep, queue.enough_bytes) = (true, 0);
         queue = shared.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
     }
+    queue.asleep = false;
+    Some(queue.waiting_bytes)
+}
+
+/// Moves queued requests into the empty `batch`.
+///
+/// With `hold_until`, only takes the requests of groups that have few bytes queued. If there are none, waits until then
+/// at most, and leaves the batch empty.
+fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_until: Option<Instant>, batch: &mut Batch) {
+    let holds_back = hold_until.is_some();
+    let mut queue = shared.lock();
     if !holds_back {
         queue = gather(shared, gathering, queue);
     }
@@ -336,14 +344,13 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_until: Option<Ins
         let left = hold_until.saturating_duration_since(Instant::now());
         (queue.asleep, queue.enough_bytes) = (true, 0);
         drop(shared.wake.wait_timeout(queue, left));
-        return true;
+        return;
     }
     queue.waiting_bytes -= batch.bytes;
     queue.stats.requests += batch.requests;
     queue.stats.batches += 1;
     queue.stats.syncs += u64::from(batch.sync);
     queue.stats.bytes += batch.bytes as u64;
-    true
 }
 
 /// Delays a sync briefly so that more requests can share it, if the group commit policy allows that.

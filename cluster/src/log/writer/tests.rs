@@ -142,7 +142,7 @@ fn holding_back_leaves_all_requests_of_busy_groups_queued() {
     let next = |holds_back: bool| -> Vec<Report> {
         let (mut gathering, mut batch) = (Gathering::default(), Batch::default());
         let hold_until = holds_back.then(Instant::now);
-        assert!(next_batch(&writer.shared, &mut gathering, hold_until, &mut batch));
+        next_batch(&writer.shared, &mut gathering, hold_until, &mut batch);
         batch.done.iter().map(|done| (done.group, done.number)).collect()
     };
     assert_eq!(next(true), [(2, 1)]);

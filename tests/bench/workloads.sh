@@ -1,0 +1,75 @@
+# Sourced after brokers.sh: the workloads that compare.sh lists. `measure` runs those in $workloads against $broker.
+# Expects $out, $round, $seconds, $warmup, $waiting and $nodes.
+# shellcheck shell=bash disable=SC2154,SC2034 # the sourcing script sets these variables, and reads $failed
+
+# Time for a broker to settle after the last confirm, before its memory is measured.
+SETTLE_S=5
+
+# The consumers' default prefetch limit, and how many deliveries they acknowledge at once.
+ACKS=(--prefetch 500 --ack-every 100)
+
+# run NAME OPTION...: one run of this round; its result goes to runs/ROUND-BROKER-NAME.json.
+run() {
+  local name=$1
+  shift
+  say "-- round $round, $broker: $name"
+  perf "$out/runs/$round-$broker-$name" "${ACKS[@]}" "$@"
+}
+
+# timed NAME OPTION...: a run of fixed duration, on its own queues.
+timed() {
+  local name=$1
+  shift
+  run "$name" --seconds "$seconds" --warmup "$warmup" --queue-prefix "bench-$round-$name" --delete "$@"
+}
+
+# memory NAME: the resident memory of each node, in KiB.
+memory() {
+  local pid list=''
+  for pid in $(pids_of "$broker"); do
+    list+=${list:+, }$(awk '/^VmRSS:/ { print $2 }' "/proc/$pid/status")
+  done
+  echo "{\"rss_kib\": [$list]}" >"$out/runs/$round-$broker-$1.json"
+}
+
+wants() { [[ $workloads == *"$1"* ]]; }
+
+# Measures a lightly loaded queue twice: alone, and beside another queue under full load.
+fairness() {
+  local light=(--size 1024 --confirm 100 --rate 500 "$@") beside ACKS=(--prefetch 500 --ack-every 1)
+  timed kalone "${light[@]}"
+  "$PERF" --uri "amqp://guest:guest@127.0.0.1:$(base_of "$broker")" --quiet --size 1024 --confirm 1000 --prefetch 500 \
+    --ack-every 100 --queue-prefix "bench-$round-full" --delete --seconds $((seconds + warmup + 2)) "$@" \
+    >"$out/runs/$round-$broker-full.txt" 2>&1 &
+  beside=$!
+  timed kbeside "${light[@]}"
+  wait "$beside" || failed=1
+}
+
+measure() {
+  local durable=(--persistent)
+  if [ "$broker" = rabbitmq ] && [ "$nodes" -gt 1 ]; then durable+=(--queue-type quorum); fi
+  # Measure memory first, since a broker does not give back all the memory that it has used.
+  if wants f || wants g; then
+    memory idle
+    run fill --messages "$waiting" --size 1024 --publish-only --queue-prefix "bench-$round-f" "${durable[@]}"
+    sleep "$SETTLE_S"
+    memory f
+    run g --drain --queue-prefix "bench-$round-f" --delete "${durable[@]}"
+  fi
+  ! wants a || timed a --size 16 --confirm 1000 "${durable[@]}"
+  ! wants b || timed b --size 1024 --confirm 1000 "${durable[@]}"
+  ! wants c || timed c --size 1024 --confirm 1 "${durable[@]}"
+  ! wants d || timed d --size 1024 --confirm 1000 --queues 4 --publishers 4 --consumers 4 "${durable[@]}"
+  ! wants e || timed e --size 1024 --confirm 1000 --publish-only "${durable[@]}"
+  if wants h && [ "$broker" = warren ]; then
+    # The cheapest kind of queue, so that the cost of routing dominates.
+    local bindings
+    for bindings in 10 10000; do
+      timed "h$bindings" --topic-bindings "$bindings" --size 16 --confirm 1000 --transient --no-ack
+    done
+  fi
+  ! wants i || timed i --size 1024 --confirm 100 --fanout --queues 100 --consumers 4 "${durable[@]}"
+  ! wants j || timed j --size 16 --confirm 0 --transient
+  ! wants k || fairness "${durable[@]}"
+}

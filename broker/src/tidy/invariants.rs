@@ -70,7 +70,7 @@ const RULES: &[Rule] = &[
     Rule {
         invariant: "State machines read no clock",
         roots: &["core/src"],
-        names: "fs env process TcpStream TcpListener UdpSocket stdin stdout stderr println eprintln .await",
+        names: "fs env std::process process::id process::exit process::abort process::Command TcpStream TcpListener UdpSocket stdin stdout stderr println eprintln .await",
         only_in: &[],
     },
     Rule {

@@ -141,7 +141,7 @@ impl Writer {
         let is_quiet = request
             .group()
             .is_some_and(|group| queue.activity.record(group, bytes, now));
-        if is_quiet && request.sync && bytes <= LIGHT_BYTES_MAX {
+        if is_quiet && request.sync {
             queue.quiet_since.get_or_insert(now);
         }
         queue.waiting.push_back((request, bytes));

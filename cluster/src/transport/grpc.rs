@@ -36,7 +36,7 @@ use crate::liveness::{self, Effect, Event, Liveness, Stale};
 pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
 /// The HTTP/2 flow control window. It limits the bytes in flight: once they have left the send queue, an express
 /// envelope can no longer overtake them.
-const STREAM_WINDOW: u32 = 1 << 20;
+const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;

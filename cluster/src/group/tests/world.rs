@@ -352,10 +352,11 @@ impl World {
     }
 
     pub(super) fn receive(&mut self, index: usize) {
-        let (from, to, packet) = self.packets.remove(index);
+        let to = self.packets[index].1;
         if self.replicas.get(&to).is_none_or(|replica| replica.core.is_none()) {
-            return;
+            return self.lose(index);
         }
+        let (from, to, packet) = self.packets.remove(index);
         match packet {
             Packet::Raft(message) => self.event(to, Event::Message(message)),
             Packet::Snapshot {

@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
+use super::sharing::LIGHT_BYTES_MAX;
 use crate::GroupId;
 
-/// A group is quiet if it has submitted at most [`QUIET_BYTES_MAX`] in the current and the previous window.
+/// A group is quiet if it has submitted at most [`QUIET_BYTES_MAX`] in the current and the previous window, and no
+/// request of more than [`LIGHT_BYTES_MAX`].
 const WINDOW: Duration = Duration::from_secs(1);
 const QUIET_BYTES_MAX: usize = 256 << 10;
 /// Only a batch of at least this size is followed by a pause.
@@ -47,7 +49,11 @@ impl Activity {
             }
         }
         let current = self.current.entry(group).or_default();
-        *current += bytes;
+        *current += if bytes > LIGHT_BYTES_MAX {
+            QUIET_BYTES_MAX + 1
+        } else {
+            bytes
+        };
         *current + self.previous.get(&group).unwrap_or(&0) <= QUIET_BYTES_MAX
     }
 }
@@ -118,7 +124,7 @@ mod tests {
     #[test]
     fn a_group_is_quiet_again_two_windows_after_its_last_large_request() {
         let (mut activity, start) = (Activity::default(), Instant::now());
-        assert!(!activity.record(1, QUIET_BYTES_MAX + 1, start));
+        assert!(!activity.record(1, LIGHT_BYTES_MAX + 1, start));
         assert!(activity.record(2, 100, start));
         assert!(!activity.record(1, 100, start + WINDOW));
         assert!(activity.record(1, 100, start + 2 * WINDOW));

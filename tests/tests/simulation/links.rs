@@ -425,7 +425,7 @@ impl World {
                 continue;
             }
             let there = self.nodes[&peer].frozen_until_us <= now_us;
-            let runs = self.nodes[&peer].process.as_ref().map(|process| process.incarnation);
+            let incarnation = self.nodes[&peer].process.as_ref().map(|process| process.incarnation);
             let clear = !self.links[&(peer, id)].blocked;
             let back = !self.links[&(id, peer)].blocked;
             let inward = self.links.get_mut(&(peer, id)).expect("all pairs have links");
@@ -449,7 +449,7 @@ impl World {
                     given_up.push((id, peer, outward.sender));
                 }
             }
-            if open && let Some(incarnation) = runs {
+            if open && let Some(incarnation) = incarnation {
                 self.live(
                     id,
                     liveness::Event::Heard {

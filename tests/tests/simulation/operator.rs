@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Picks a random node that is running and has joined the cluster.
-    fn some_run(&mut self) -> Option<NodeId> {
+    fn some_ready_node(&mut self) -> Option<NodeId> {
         let ready: Vec<NodeId> = self.ready_nodes();
         (!ready.is_empty()).then(|| *self.operations.pick(&ready))
     }
@@ -131,7 +131,7 @@ impl World {
 
     fn forget(&mut self, id: NodeId) {
         let given_up = self.looks > PATIENCE || self.healed;
-        let asked = self.some_run();
+        let asked = self.some_ready_node();
         let catalog = asked.map(|asked| self.catalog_of(asked));
         let is_gone = catalog.as_ref().is_some_and(|catalog| catalog.is_gone(id));
         if given_up && !is_gone {
@@ -275,7 +275,7 @@ impl World {
 
     /// Repairs the queues after a forced recovery.
     fn mend(&mut self) {
-        let Some(asked) = self.some_run() else { return };
+        let Some(asked) = self.some_ready_node() else { return };
         let catalog = self.catalog_of(asked);
         let lost: Vec<GroupId> = catalog
             .all_queues()
@@ -331,7 +331,9 @@ impl World {
 
     /// Partitions or stops a majority of a queue's nodes.
     fn begin_shrink(&mut self) -> bool {
-        let Some(asked) = self.some_run() else { return false };
+        let Some(asked) = self.some_ready_node() else {
+            return false;
+        };
         if self.members.len() < 5 || !self.is_whole() {
             return false;
         }
@@ -425,8 +427,8 @@ impl World {
 
     /// Restores full checks for force-recovered queues that are fully replicated again and have no stale replica.
     fn end_pardons(&mut self) {
-        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let Some((_, catalog)) = runs.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied) else {
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let Some((_, catalog)) = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied) else {
             return;
         };
         let is_mended = |at: &usize| {
@@ -486,8 +488,8 @@ impl World {
 
     /// Whether every group has a leader that knows of at least `least` voters.
     pub(crate) fn is_spread(&self, least: usize) -> bool {
-        let runs = || self.nodes.values().filter_map(|node| node.process.as_ref());
-        let leads = runs().find(|process| process.metadata.core().role() == Role::Leader);
+        let processes = || self.nodes.values().filter_map(|node| node.process.as_ref());
+        let leads = processes().find(|process| process.metadata.core().role() == Role::Leader);
         let Some(leads) = leads else { return false };
         // A group is not safe yet if it has a learner and at most two voters, because its quorum needs every voter; nor
         // if a node that was removed from the cluster is still a voter.
@@ -497,7 +499,7 @@ impl World {
         };
         let queues = leads.applied().1.all_queues().filter(|queue| !queue.is_transient());
         let is_led = |queue: &Arc<Queue>| {
-            let replicas = runs()
+            let replicas = processes()
                 .filter_map(|process| process.replica(queue.group))
                 .map(|replica| replica.core());
             let mut leaders = replicas.filter(|core| core.role() == Role::Leader).peekable();

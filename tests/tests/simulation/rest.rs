@@ -235,8 +235,8 @@ impl World {
     }
 
     pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_runtime::queue::replica::QueueReplica> {
-        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
-        runs.filter_map(move |process| process.replica(group))
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        processes.filter_map(move |process| process.replica(group))
     }
 
     pub(super) fn leader_of(&self, group: u64) -> usize {
@@ -274,8 +274,8 @@ impl World {
             }
         }
         self.checker.end(&self.options);
-        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let latest = runs.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied);
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let latest = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied);
         let (_, catalog) = latest.expect("a quiescent cluster has running nodes");
         match self.checker.routing.end(catalog) {
             Ok(coverage) => self.summary.routing = coverage,

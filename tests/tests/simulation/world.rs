@@ -529,8 +529,18 @@ impl World {
             }
             return false;
         }
-        let runs = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let latest = runs.map(|process| process.applied().0).max();
+        // A corrupt disk will be lost, and two voters do not survive that while they promote a third: see `is_spread`.
+        let is_third = self.members.len() == 2 && !self.members.contains(&id);
+        if is_third
+            && self
+                .members
+                .iter()
+                .any(|member| self.nodes[member].store.memory().is_corrupt())
+        {
+            return false;
+        }
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let latest = processes.map(|process| process.applied().0).max();
         if !process.is_needed(id) && (!process.is_up_to_date() || Some(process.applied().0) < latest) {
             // A real member replies only after applying the join, so a member whose metadata lag must not reply yet.
             return false;
@@ -794,8 +804,8 @@ impl World {
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
         // The entry version is only raised once every node has registered in the metadata.
-        let mut runs = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let is_agreed = runs.any(|process| process.catalog().version() == version::NEXT);
+        let mut processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let is_agreed = processes.any(|process| process.catalog().version() == version::NEXT);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();

@@ -89,7 +89,7 @@ count() {
 }
 
 # failures LOG: the first lines that name a failed test, indented.
-failures() { grep -aE '^test .* FAILED$|^ *FAIL(ED)?[ :]|^NOT RUN ' "$1" | head -n 10 | cut -c 1-300 | sed 's/^ */  /'; }
+failures() { grep -aE '^test .* FAILED$|^thread .* panicked at|^ *FAIL(ED)?[ :]|^NOT RUN ' "$1" | head -n 10 | cut -c 1-300 | sed 's/^ */  /'; }
 
 # record NAME STATUS LOG: adds a suite's counts to the totals. A non-zero status without a failed test counts as one
 # failure, and so does a suite that ran no test.

@@ -34,6 +34,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The id of the data directory that joined, which is the first incarnation that used it.
+    #[serde(rename = "directory")]
     pub data_dir_id: u64,
     /// Whether the node has started since it joined.
     pub begun: bool,

@@ -211,8 +211,8 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
         here - usize::from(lost.contains(&queue.group))
     };
     let is_whole = |queue: &Queue| {
-        let (here, all) = (there(queue), queue.replicas().len());
-        here == all || (queue.placement_epoch() == 0 && 2 * here > all)
+        let here = there(queue);
+        here == queue.replicas().len() || queue.is_sure_quorum(here)
     };
     let mut list = |what: &str, chosen: &dyn Fn(&Queue) -> bool| {
         let queues: Vec<String> = catalog

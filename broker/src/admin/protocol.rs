@@ -263,6 +263,7 @@ pub enum Request {
         /// The node's advertised address.
         address: String,
         /// Identifies the node's data directory by the first incarnation that used it; 0: not known yet.
+        #[serde(rename = "directory")]
         data_dir_id: u64,
         /// The node's configured seeds.
         seeds: Vec<MemberRow>,

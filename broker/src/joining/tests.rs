@@ -55,3 +55,11 @@ fn a_wildcard_listener_needs_an_advertised_address() {
         other => panic!("{other:?}"),
     }
 }
+
+#[test]
+fn the_stored_record_keeps_its_field_names() {
+    let stored = serde_json::to_value(Joined::default()).expect("JSON");
+    let mut names: Vec<&String> = stored.as_object().expect("an object").keys().collect();
+    names.sort();
+    assert_eq!(names, ["answer", "begun", "directory"]);
+}

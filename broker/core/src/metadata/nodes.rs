@@ -216,9 +216,7 @@ pub(super) fn force_recovery(
             lose_queue(&mut edit, &queue);
             continue;
         }
-        // The replicas are known to be the voters only in the first placement. Added replicas are listed at once, while
-        // they may still be learners.
-        if queue.placement_epoch() == 0 && 2 * there.len() > replicas.len() {
+        if queue.is_sure_quorum(there.len()) {
             let leader = leader_among(queue.preferred_leader(), &there);
             let edit = Edit {
                 catalog: edit.catalog,

@@ -192,6 +192,12 @@ impl Queue {
         }
     }
 
+    /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to be the voters only in the
+    /// first placement: added replicas are listed at once, while they may still be learners.
+    pub fn is_sure_quorum(&self, count: usize) -> bool {
+        self.placement_epoch() == 0 && 2 * count > self.replicas().len()
+    }
+
     /// The placement epoch of the move in progress, if any.
     pub fn moves(&self) -> Option<u64> {
         match &self.placement {

@@ -10,13 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{Error, Event, GroupCore, Options, ProposeError, Role};
-use warren_cluster::transport::PeerState;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
-use warren_proto::node::{ReplicaStatus, SessionCheck, node_message::Kind};
+use warren_proto::node::{ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
-use warren_proto::record::{self, Command, SessionId, batches, system};
+use warren_proto::record::{self, Command, batches, system};
 
 use self::lost_entries::LostEntries;
 use super::Deadline;
@@ -38,6 +37,7 @@ use crate::statistics::Reporter;
 mod describe;
 mod lost_entries;
 mod members;
+mod sessions;
 
 /// While fewer entries than this are uncommitted, the leader proposes the next one at once.
 const ENTRIES_AT_ONCE: u64 = 2;
@@ -55,9 +55,6 @@ const BACKLOG_MIN: u64 = 1_000;
 /// The size limit for commands that wait for the next entry, in bytes. Beyond it, batches are dropped; their sessions
 /// send them again.
 const PENDING_BYTES_MAX: usize = 16 << 20;
-/// The delays after a forced recovery at which the leader checks again whether the queue's sessions still exist.
-/// The first check is not enough: abandoned nodes may give outdated answers until they learn of the recovery.
-const SESSION_CHECKS_MS: [u64; 3] = [2_000, 10_000, 30_000];
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
 const RESYNCS_MAX: usize = 4_096;
@@ -352,19 +349,6 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Schedules further session checks after a forced recovery. Abandoned nodes may answer the first check with
-    /// outdated information, until they learn of the recovery.
-    fn schedule_session_checks(&mut self, now_ms: u64) {
-        if self.was_recovered() {
-            self.session_checks_ms = SESSION_CHECKS_MS.map(|pause_ms| now_ms + pause_ms).to_vec();
-        }
-    }
-
-    /// Whether the queue has had a forced recovery. Either the group or the metadata can be the first to know.
-    fn was_recovered(&self) -> bool {
-        self.shell.core().recovery_epoch() > 0 || self.queue.recovery_epoch() > 0
-    }
-
     /// Handles an event for the session through which the queue sends its dead letters.
     pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
         self.dead_letters.on_event(event, now_ms);
@@ -631,109 +615,6 @@ impl QueueReplica {
             let configure = super::config(&self.queue).to_proto(version);
             self.pending.push(system(&Command::Configure(configure)));
         }
-    }
-
-    /// Ends all sessions of processes that have ended, and asks the other nodes whether their sessions still exist.
-    /// `only` limits the questions to one node.
-    fn check_sessions(&mut self, only: Option<NodeId>) {
-        for (node, state) in self.io.transport.peers() {
-            let incarnation = match state {
-                PeerState::Dead { incarnation } => incarnation,
-                PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
-            };
-            self.end_sessions_of(node, incarnation);
-        }
-        for (node, incarnation) in self.directory.ended_incarnations() {
-            self.end_sessions_of(node, incarnation);
-        }
-        let mut asked: std::collections::BTreeMap<(NodeId, u64), Vec<u64>> = std::collections::BTreeMap::new();
-        let mut gone = Vec::new();
-        for session in self.shell.core().machine().sessions() {
-            if only.is_some_and(|only| only != session.node) {
-                continue;
-            }
-            if session.node == self.io.node {
-                if !self.directory.has_session(session) {
-                    gone.push(session);
-                }
-            } else {
-                asked
-                    .entry((session.node, session.incarnation))
-                    .or_default()
-                    .push(session.id);
-            }
-        }
-        for session in gone {
-            self.pending.push(system(&Command::SessionDown(session)));
-        }
-        for ((node, incarnation), ids) in asked {
-            let check = SessionCheck {
-                group: self.group(),
-                incarnation,
-                ids,
-            };
-            self.directory.tell(node, Kind::SessionCheck(check));
-        }
-    }
-
-    /// Ends all sessions of the processes of `node` up to `incarnation`.
-    fn end_sessions_of(&mut self, node: NodeId, incarnation: u64) {
-        let has_ended = |session: SessionId| session.node == node && session.incarnation <= incarnation;
-        // Batches that are not applied yet could still create a session of an ended process.
-        let is_busy = !self.pending.is_empty() || self.shell.core().in_flight() > 0;
-        if is_busy || self.shell.core().machine().sessions().any(has_ended) {
-            self.pending.push(system(&Command::NodeDown { node, incarnation }));
-        }
-    }
-
-    /// How long the queue waits for an unreachable node. `None` if it waits forever.
-    fn disconnected_timeout_ms(&self) -> Option<u64> {
-        self.queue.settings.disconnected_timeout_ms
-    }
-
-    /// Finds the nodes that are unreachable, for a new leader.
-    fn find_unreachable_nodes(&mut self, now_ms: u64) {
-        self.unreachable_nodes.became_leader();
-        let peers = self.io.transport.peers();
-        let is_up = |node| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
-        for session in self.shell.core().machine().sessions() {
-            if session.node != self.io.node && !is_up(session.node) {
-                self.unreachable_nodes.insert(session.node, now_ms);
-            }
-        }
-    }
-
-    /// Tells the state machine which nodes have been unreachable for too long, so that it requeues the messages of
-    /// their sessions.
-    fn report_unreachable_nodes(&mut self, now_ms: u64) {
-        let Some(disconnected_timeout_ms) = self.disconnected_timeout_ms().filter(|_| self.role == Role::Leader) else {
-            return;
-        };
-        for node in self.unreachable_nodes.timed_out(disconnected_timeout_ms, now_ms) {
-            let sessions = self.shell.core().machine().sessions();
-            let incarnations = sessions.filter(|session| session.node == node);
-            let known = incarnations.map(|session| session.incarnation).max();
-            if let Some(incarnation) = known.or_else(|| self.possible_incarnation(node)) {
-                tracing::info!(queue = %self.queue.name, node, "requeueing the messages of an unreachable node");
-                self.pending
-                    .push(system(&Command::NodeUnreachable { node, incarnation }));
-            }
-        }
-    }
-
-    /// The last known incarnation of a node that has no session in this queue yet. `None` unless a batch that is not
-    /// applied yet could still create such a session.
-    fn possible_incarnation(&self, node: NodeId) -> Option<u64> {
-        if self.pending.is_empty() && self.shell.core().in_flight() == 0 {
-            return None;
-        }
-        let peers = self.io.transport.peers();
-        let known = peers.into_iter().find(|(peer, _)| *peer == node);
-        known.map(|(_, state)| match state {
-            PeerState::Up { incarnation }
-            | PeerState::Unreachable { incarnation }
-            | PeerState::Dead { incarnation } => incarnation,
-        })
     }
 
     fn batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {

@@ -1,4 +1,4 @@
-//! Starts a node in stages, each of which has everything that the next one needs:
+//! Starts a node in steps, each of which has everything that the next one needs:
 //!
 //! ```text
 //! Certificates ─▶ Data ─────────────▶ Node ──────────────────────▶ Member ─────────▶ serves clients

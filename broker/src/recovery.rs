@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_cluster::offline::Replicas;
+use warren_cluster::offline::OfflineStore;
 use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{Secret, admin_call};
 use warren_cluster::{GroupId, NodeId};
@@ -37,7 +37,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const NAMED_MAX: usize = 1_000;
 
 /// Opens the replicas of a stopped node; `None` if it has no store. `boot` provides this function.
-pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<Replicas>>;
+pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<OfflineStore>>;
 
 /// Why a forced recovery was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub struct Plan {
     pub report: String,
     kept: RecoveryRecord,
     placement_epoch: u64,
-    replicas: Replicas,
+    replicas: OfflineStore,
     voters: Vec<NodeId>,
     /// Names and addresses of the nodes that the recovery abandons.
     gone: Vec<(String, String)>,
@@ -175,7 +175,7 @@ fn check(own: &str, survivors: &[String], catalog: &Catalog) -> Result<(Vec<Stri
 
 /// The queues whose replica on this node is missing or incomplete, because the node lost its disk and had not caught
 /// up.
-fn lost_here(replicas: &Replicas, catalog: &Catalog, own: NodeId) -> anyhow::Result<BTreeSet<GroupId>> {
+fn lost_here(replicas: &OfflineStore, catalog: &Catalog, own: NodeId) -> anyhow::Result<BTreeSet<GroupId>> {
     let mut lost = BTreeSet::new();
     let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&own));
     for queue in here.filter(|queue| !queue.is_transient() && !queue.is_lost()) {

@@ -63,6 +63,17 @@ const MAY_USE: &[(&str, &str)] = &[
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
 const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
 
+/// The pure modules outside `core`, which must not contain [`IMPURE`]: the root, the module, and those of its
+/// submodules that are exempt because they are shells or edges.
+const PURE: [(&str, &str, &str); 6] = [
+    ("runtime/src", "channel", ""),
+    ("runtime/src", "connection", "actor linger registry socket tls"),
+    ("runtime/src", "replicas", "actor exchange metadata owner"),
+    ("runtime/src", "session", "catch_up"),
+    (CLUSTER, "group", "shell"),
+    (CLUSTER, "liveness", ""),
+];
+
 /// The modules, each with its submodules, that must not contain [`OF_AMQP`].
 const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
 
@@ -261,11 +272,20 @@ fn modules_use_only_what_they_may() {
 
 #[test]
 fn cores_name_no_runtime_store_or_clock() {
-    let mut channel = sources("runtime/src");
-    channel.retain(|file, _| is_within(file, "channel"));
-    assert!(!channel.is_empty(), "there is no module channel");
+    let mut cores: Vec<(String, String)> = sources("core/src").into_iter().collect();
+    for (root, module, exempt) in PURE {
+        let mut files = sources(root);
+        files.retain(|file, _| is_within(file, module));
+        assert!(!files.is_empty(), "there is no module {module}");
+        for submodule in exempt.split_whitespace() {
+            let submodule = format!("{module}/{submodule}");
+            assert!(files.contains_key(&submodule), "there is no module {submodule}");
+            files.retain(|file, _| !is_within(file, &submodule));
+        }
+        cores.extend(files);
+    }
     let mut wrong = Vec::new();
-    for (file, text) in sources("core/src").into_iter().chain(channel) {
+    for (file, text) in cores {
         wrong.extend(impure_names(&text).iter().map(|name| format!("{file}.rs names {name}")));
     }
     assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));

@@ -11,11 +11,11 @@ use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
 /// An opened data directory. No other process can use it meanwhile.
-pub struct Replicas {
+pub struct OfflineStore {
     store: RocksStore,
 }
 
-impl Replicas {
+impl OfflineStore {
     /// Opens the log in the directory `log`, which must belong to the node with `identity`.
     pub fn open(log: impl AsRef<Path>, identity: &Identity) -> Result<Self, log::Error> {
         let store = RocksStore::open(log, identity)?;

@@ -8,7 +8,9 @@
 //! ```
 //!
 //! Nothing else starts or stops a queue's actor. The metadata hold the desired state, [`Replicas`] reconciles this node
-//! with it, and the actors are registered in the [`directory`](crate::directory).
+//! with it, and the actors are registered in the [`directory`](crate::directory). There is one exception: after a
+//! panic, a transient queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
+//! rebuild it from.
 //!
 //! Each group is in exactly one [`State`] on this node, or it is gone:
 //!

@@ -1,7 +1,7 @@
 //! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
 
 use serde_json::Value;
-use warren_core::metadata::arguments::{Arguments, DeadLetterStrategy, Overflow};
+use warren_core::metadata::arguments::{Arguments, Overflow};
 use warren_core::metadata::{Kind, Queue};
 use warren_proto::record::SessionId;
 use warren_runtime::statistics::{Figures as _, Messages, QueueRow, RowKind, Spans, StatsQuery};
@@ -309,74 +309,27 @@ fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
     findings
 }
 
-type Read = fn(&Arguments) -> Option<Value>;
-
-/// Each setting's policy key, and a function that reads it from [`Arguments`].
-const SETTINGS: &[(&str, Read)] = &[
-    ("message-ttl", |settings| settings.message_ttl_ms.map(Value::from)),
-    ("expires", |settings| settings.expires_ms.map(Value::from)),
-    ("max-length", |settings| settings.len_max.map(Value::from)),
-    ("max-length-bytes", |settings| settings.bytes_max.map(Value::from)),
-    ("overflow", |settings| {
-        Some(Value::from(match settings.overflow {
-            Overflow::DropHead => "drop-head",
-            Overflow::RejectPublish => "reject-publish",
-            Overflow::RejectPublishDlx => "reject-publish-dlx",
-        }))
-    }),
-    ("dead-letter-exchange", |settings| {
-        settings.dead_letter_exchange.as_deref().map(Value::from)
-    }),
-    ("dead-letter-routing-key", |settings| {
-        settings.dead_letter_routing_key.as_deref().map(Value::from)
-    }),
-    ("dead-letter-strategy", |settings| {
-        settings.dead_letter_exchange.as_ref()?;
-        Some(Value::from(match settings.dead_letter_strategy {
-            DeadLetterStrategy::AtMostOnce => "at-most-once",
-            DeadLetterStrategy::AtLeastOnce => "at-least-once",
-        }))
-    }),
-    ("delivery-limit", |settings| settings.delivery_limit.map(Value::from)),
-    ("consumer-timeout", |settings| {
-        settings.consumer_timeout_ms.map(Value::from)
-    }),
-    ("max-priority", |settings| settings.priority_max.map(Value::from)),
-    ("single-active-consumer", |settings| {
-        settings.single_active_consumer.then_some(Value::Bool(true))
-    }),
-    ("delayed-retry-min", |settings| {
-        settings.delayed_retry.map(|retry| retry.min_ms.into())
-    }),
-    ("delayed-retry-max", |settings| {
-        settings.delayed_retry.map(|retry| retry.max_ms.into())
-    }),
-    ("max-age", |settings| {
-        settings.age_max_ms.map(|age_ms| format!("{}s", age_ms / 1_000).into())
-    }),
-];
-
 fn settings(queue: &Queue) -> Vec<SettingRow> {
     let arguments = to_json(&queue.arguments.unpack());
     let policies = [
         ("policy", &queue.policies.user),
         ("operator policy", &queue.policies.operator),
     ];
-    let row = |(name, read): &(&str, Read)| {
-        let value = read(&queue.settings)?;
+    let row = |(name, value): (&str, Value)| {
         let mut said = Vec::new();
         if let Some(value) = arguments.get(format!("x-{name}")) {
             said.push(("argument", String::new(), value.clone()));
         }
         for (source, policy) in policies {
             let Some(policy) = policy else { continue };
-            if let Some(value) = policy.set.definition.get(*name) {
+            if let Some(value) = policy.set.definition.get(name) {
                 said.push((source, policy.set.name.clone(), value.clone()));
             }
         }
-        // Find the source (argument or policy) of the effective value. For `max-age` any string matches, because the
-        // same age can be written in different units.
-        let is_it = |said: &Value| *said == value || (*name == "max-age" && said.is_string());
+        // Find the source (argument or policy) of the effective value. For two keys any string matches, because an age
+        // can be written in different units, and the locator `balanced` has older names.
+        let has_synonyms = matches!(name, "max-age" | "queue-leader-locator");
+        let is_it = |said: &Value| *said == value || (has_synonyms && said.is_string());
         let winner = said.iter().position(|(_, _, said)| is_it(said));
         let (source, policy, _) =
             winner.map_or_else(|| ("default", String::new(), Value::Null), |place| said.remove(place));
@@ -385,15 +338,15 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
             policy,
             value,
         });
-        Some(SettingRow {
-            name: (*name).to_owned(),
+        SettingRow {
+            name: name.to_owned(),
             value,
             source: source.to_owned(),
             policy,
             overruled: overruled.collect(),
-        })
+        }
     };
-    SETTINGS.iter().filter_map(row).collect()
+    queue.settings.effective(queue.kind).into_iter().map(row).collect()
 }
 
 impl Inner {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::{self, Identity, LogStore};
-use warren_cluster::offline::Replicas;
+use warren_cluster::offline::OfflineStore;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::alarms::memory_bytes;
 use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_incarnation, next_incarnation};
@@ -85,12 +85,12 @@ impl Data {
 }
 
 /// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they are dropped.
-pub fn open_replicas(config: &Config) -> anyhow::Result<Option<Replicas>> {
+pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     let path = config.node.data_dir.join(LOG);
     if !path.exists() {
         return Ok(None);
     }
-    Ok(Some(Replicas::open(path, &identity(config))?))
+    Ok(Some(OfflineStore::open(path, &identity(config))?))
 }
 
 fn identity(config: &Config) -> Identity {

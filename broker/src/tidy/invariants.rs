@@ -32,15 +32,22 @@ const RULES: &[Rule] = &[
     Rule {
         invariant: "Only `boot` opens the store",
         roots: &ROOTS,
-        names: "rocksdb RocksStore LogStore Replicas::open log::Write Writer::start GrpcTransport",
+        names: "rocksdb RocksStore LogStore OfflineStore::open log::Write Writer::start GrpcTransport",
         only_in: &["boot"],
     },
     // `recovery` is allowed only because it names the type of the store handle that `boot` gives it.
     Rule {
         invariant: "Only `boot` opens the store",
         roots: &ROOTS,
-        names: "warren_cluster::offline offline::Replicas",
+        names: "warren_cluster::offline offline::OfflineStore",
         only_in: &["boot", "recovery"],
+    },
+    // These fields of `Io` are public so that `boot` and the simulation can fill them.
+    Rule {
+        invariant: "Only `boot` opens the store",
+        roots: &NODE,
+        names: "io.store io.writer",
+        only_in: &["group/shell"],
     },
     Rule {
         invariant: "Only `replicas` starts and ends",
@@ -171,7 +178,7 @@ fn the_readme_says_what_checks_each_invariant() {
 
 #[test]
 fn names_are_found_as_whole_words() {
-    assert!(contains_name("offline::Replicas::open(path)", "Replicas::open"));
+    assert!(contains_name("offline::OfflineStore::open(path)", "OfflineStore::open"));
     assert!(contains_name("secret.expose()", ".expose"));
     assert!(!contains_name("operand random", "rand"));
 }

@@ -649,7 +649,7 @@ impl NodeProcess {
         self.sessions.insert(key, session);
     }
 
-    /// Mirrors the connection's actor: handles `input`, ends the turn, and performs the effects.
+    /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn through [`Shell`].
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         let Self {
             sessions,

@@ -8,7 +8,7 @@ use super::Connection;
 use crate::directory::SessionEvent;
 use crate::session::leaders::Leaders;
 
-/// The owner of a [`Connection`], which does its IO.
+/// The shell around a [`Connection`]: it holds the core and does its IO.
 pub trait Shell {
     /// The context passed to the methods that do IO: the actor's context, or a byte buffer in the simulation.
     type Io;

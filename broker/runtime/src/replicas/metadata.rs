@@ -50,7 +50,7 @@ const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
 /// The leader checks whether the entry version can be raised once in this many periods of [`ENDS_TICKS`].
-const RAISE_ROUNDS: u32 = 3;
+const RAISE_PERIODS: u32 = 3;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
@@ -232,7 +232,7 @@ pub struct MetadataReplica {
     leaving: BTreeMap<NodeId, u32>,
     ticks: u32,
     /// The number of periods of [`ENDS_TICKS`] that have passed.
-    rounds: u32,
+    periods: u32,
 }
 
 impl MetadataReplica {
@@ -281,7 +281,7 @@ impl MetadataReplica {
             conflict: None,
             leaving: BTreeMap::new(),
             ticks: 0,
-            rounds: 0,
+            periods: 0,
         })
     }
 
@@ -696,8 +696,8 @@ impl MetadataReplica {
             self.ticks = 0;
             self.setup.directory.retry_session_ends();
             self.transfer_leadership();
-            self.rounds += 1;
-            if self.rounds.is_multiple_of(RAISE_ROUNDS) {
+            self.periods += 1;
+            if self.periods.is_multiple_of(RAISE_PERIODS) {
                 self.raise_version();
             }
         }

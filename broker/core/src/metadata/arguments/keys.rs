@@ -1,5 +1,5 @@
-//! The table of queue arguments and policy keys: for each one its valid values, the queue types that support it, and the
-//! setting that it determines.
+//! The table of queue arguments and policy keys: for each one its valid values, the queue types that support it, the
+//! setting that it determines, and how operators see that setting.
 
 use serde_json::Value as Json;
 
@@ -16,34 +16,41 @@ pub(super) static KEYS: &[Key] = &[
         .argument(CQ, super::expires)
         .policy(CQ, checks::positive, "queue expiry")
         .operator(i64::min)
-        .read(ALL, |to, given| to.expires_ms = given.lower()),
+        .read(ALL, |to, given| to.expires_ms = given.lower())
+        .show(2, |from, _| from.expires_ms.map(Json::from)),
     key("x-message-ttl")
         .argument(CQ, super::expiry)
         .policy(CQ, checks::natural, "message TTL")
         .operator(i64::min)
-        .read(ALL, |to, given| to.message_ttl_ms = given.lower()),
+        .read(ALL, |to, given| to.message_ttl_ms = given.lower())
+        .show(1, |from, _| from.message_ttl_ms.map(Json::from)),
     key("x-dead-letter-exchange")
         .argument(CQ, super::longstr)
         .policy(CQ, checks::text, "dead letter exchange name")
-        .read(ALL, |to, given| to.dead_letter_exchange = given.text().map(Into::into)),
+        .read(ALL, |to, given| to.dead_letter_exchange = given.text().map(Into::into))
+        .show(6, |from, _| from.dead_letter_exchange.as_deref().map(Json::from)),
     key("x-dead-letter-routing-key")
         .argument(CQ, super::dead_letter_routing_key)
         .policy(CQ, checks::routing_key, "dead letter routing key")
-        .read(ALL, |to, given| to.dead_letter_routing_key = given.routing_key()),
+        .read(ALL, |to, given| to.dead_letter_routing_key = given.routing_key())
+        .show(7, |from, _| from.dead_letter_routing_key.as_deref().map(Json::from)),
     key("x-dead-letter-strategy")
         .argument(Q, super::dead_letter_strategy)
         .policy(Q, checks::strategy, "dead letter strategy")
-        .read(Q, |to, given| to.dead_letter_strategy = given.dead_letter_strategy()),
+        .read(Q, |to, given| to.dead_letter_strategy = given.dead_letter_strategy())
+        .show(8, show_dead_letter_strategy),
     key("x-max-length")
         .argument(CQ, super::natural)
         .policy(CQ, checks::natural, "maximum length")
         .operator(i64::min)
-        .read(ALL, |to, given| to.len_max = given.lower()),
+        .read(ALL, |to, given| to.len_max = given.lower())
+        .show(3, |from, _| from.len_max.map(Json::from)),
     key("x-max-length-bytes")
         .argument(ALL, super::natural)
         .policy(ALL, checks::natural, "maximum length in bytes")
         .operator(i64::min)
-        .read(ALL, |to, given| to.bytes_max = given.bytes_max()),
+        .read(ALL, |to, given| to.bytes_max = given.bytes_max())
+        .show(4, |from, _| from.bytes_max.map(Json::from)),
     key("x-max-in-memory-length")
         .argument(Q, super::natural)
         .policy(Q, checks::natural, "maximum memory in bytes")
@@ -55,12 +62,14 @@ pub(super) static KEYS: &[Key] = &[
     // This argument has no effect on quorum queues, whose priority levels are fixed.
     key("x-max-priority")
         .argument(CQ, super::max_priority)
-        .read(ALL, |to, given| to.priority_max = given.argument()),
+        .read(ALL, |to, given| to.priority_max = given.argument())
+        .show(11, |from, _| from.priority_max.map(Json::from)),
     key("x-overflow")
         .argument(CQ, super::overflow)
         .policy(CQ, checks::overflow, "overflow value")
         .operator(operator_wins)
-        .read(ALL, |to, given| to.overflow = given.overflow()),
+        .read(ALL, |to, given| to.overflow = given.overflow())
+        .show(5, |from, _| Some(overflow_name(from.overflow).into())),
     key("x-queue-mode")
         .argument(C, super::anything)
         .policy(C, checks::mode, "queue-mode value"),
@@ -70,24 +79,31 @@ pub(super) static KEYS: &[Key] = &[
         .operator(operator_wins),
     key("x-single-active-consumer")
         .argument(CQ, super::boolean)
-        .read(ALL, |to, given| to.single_active_consumer = given.is_true()),
+        .read(ALL, |to, given| to.single_active_consumer = given.is_true())
+        .show(12, |from, _| from.single_active_consumer.then_some(Json::Bool(true))),
     key("x-queue-type").argument(ALL, super::queue_type),
     key("x-quorum-initial-group-size")
         .argument(Q, super::positive)
-        .read(CQ, |to, given| to.group_size = given.argument()),
+        .read(CQ, |to, given| to.group_size = given.argument())
+        .show(20, |from, kind| {
+            from.group_size.filter(|_| kind != Kind::Stream).map(Json::from)
+        }),
     key("x-delivery-limit")
         .argument(Q, super::anything)
         .policy(Q, checks::integer, "delivery limit")
         .operator(stricter_limit)
-        .read(Q, |to, given| to.delivery_limit = given.delivery_limit()),
+        .read(Q, |to, given| to.delivery_limit = given.delivery_limit())
+        .show(9, |from, _| from.delivery_limit.map(Json::from)),
     key("x-consumer-timeout")
         .argument(Q, super::natural)
         .policy(ALL, checks::natural, "consumer timeout")
-        .read(ALL, |to, given| to.consumer_timeout_ms = given.argument_or_policy()),
+        .read(ALL, |to, given| to.consumer_timeout_ms = given.argument_or_policy())
+        .show(10, |from, _| from.consumer_timeout_ms.map(Json::from)),
     key("x-consumer-disconnected-timeout")
         .argument(Q, super::natural)
         .policy(ALL, checks::natural, "consumer disconnected timeout")
-        .read(Q, |to, given| to.disconnected_timeout_ms = given.argument_or_policy()),
+        .read(Q, |to, given| to.disconnected_timeout_ms = given.argument_or_policy())
+        .show(18, |from, _| from.disconnected_timeout_ms.map(Json::from)),
     key("x-delayed-retry-type")
         .argument(Q, super::anything)
         .policy(
@@ -96,7 +112,8 @@ pub(super) static KEYS: &[Key] = &[
             "delayed retry type. Must be one of: all, failed, returned, disabled",
         )
         .operator(operator_wins)
-        .read(Q, |to, given| to.delayed_retry = given.delayed_retry()),
+        .read(Q, |to, given| to.delayed_retry = given.delayed_retry())
+        .show(17, show_delayed_retry_type),
     key("x-delayed-retry-min")
         .argument(Q, super::anything)
         .policy(
@@ -104,7 +121,8 @@ pub(super) static KEYS: &[Key] = &[
             checks::positive,
             "delayed retry minimum delay. Must be a positive integer",
         )
-        .operator(i64::max),
+        .operator(i64::max)
+        .show(13, |from, _| from.delayed_retry.map(|retry| retry.min_ms.into())),
     key("x-delayed-retry-max")
         .argument(Q, super::anything)
         .policy(
@@ -112,15 +130,20 @@ pub(super) static KEYS: &[Key] = &[
             checks::positive,
             "delayed retry maximum delay. Must be a positive integer",
         )
-        .operator(i64::min),
+        .operator(i64::min)
+        .show(14, |from, _| from.delayed_retry.map(|retry| retry.max_ms.into())),
     key("x-max-age")
         .argument(S, super::max_age)
         .policy(S, checks::max_age, "max age")
-        .read(S, |to, given| to.age_max_ms = given.age_ms()),
+        .read(S, |to, given| to.age_max_ms = given.age_ms())
+        .show(15, |from, _| {
+            from.age_max_ms.map(|age_ms| format!("{}s", age_ms / 1_000).into())
+        }),
     key("x-stream-max-segment-size-bytes")
         .argument(S, super::natural)
         .policy(S, checks::segment_size, "segment size")
-        .read(S, |to, given| to.segment_bytes = given.policy_or_argument()),
+        .read(S, |to, given| to.segment_bytes = given.policy_or_argument())
+        .show(16, |from, _| from.segment_bytes.map(Json::from)),
     key("x-stream-filter-size-bytes").argument(S, super::natural).policy(
         ALL,
         checks::filter_size,
@@ -129,14 +152,19 @@ pub(super) static KEYS: &[Key] = &[
     key("x-initial-cluster-size")
         .argument(S, super::positive)
         .policy(S, checks::natural, "cluster size")
-        .read(S, |to, given| to.group_size = given.policy_or_argument()),
+        .read(S, |to, given| to.group_size = given.policy_or_argument())
+        .show(21, |from, kind| {
+            from.group_size.filter(|_| kind == Kind::Stream).map(Json::from)
+        }),
     key("x-message-deduplication")
         .argument(CQ, super::boolean)
-        .read(ALL, |to, given| to.deduplicates = given.is_true()),
+        .read(ALL, |to, given| to.deduplicates = given.is_true())
+        .show(19, |from, _| from.deduplicates.then_some(Json::Bool(true))),
     key("x-queue-leader-locator")
         .argument(ALL, super::leader_locator)
         .policy(ALL, checks::locator, "queue leader locator value")
-        .read(ALL, |to, given| to.leader_locator = given.leader_locator()),
+        .read(ALL, |to, given| to.leader_locator = given.leader_locator())
+        .show(22, show_leader_locator),
     key("x-queue-master-locator")
         .argument(C, super::anything)
         .policy(C, checks::text, "queue master locator value"),
@@ -181,6 +209,8 @@ type Check = fn(&Value, &Table) -> Result<(), String>;
 /// Merges the numbers of a user policy and of an operator policy.
 type Merge = fn(i64, i64) -> i64;
 type Read = fn(&mut Arguments, Given<'_>);
+/// Returns a setting's effective value for a queue of the given type; `None` if the setting is not in effect.
+type Show = fn(&Arguments, Kind) -> Option<Json>;
 
 /// The rules for one queue argument or policy key: where it is allowed, how it is checked, and what it sets.
 #[derive(Clone, Copy)]
@@ -191,6 +221,7 @@ pub(super) struct Key {
     policy: Option<PolicyRule>,
     operator: Option<Merge>,
     read: Option<(Kinds, Read)>,
+    show: Option<(u8, Show)>,
 }
 
 #[derive(Clone, Copy)]
@@ -209,6 +240,7 @@ const fn key(name: &'static str) -> Key {
         policy: None,
         operator: None,
         read: None,
+        show: None,
     }
 }
 
@@ -234,6 +266,13 @@ impl Key {
     /// Registers `read`, which turns the value into a setting for these queue types. It also runs if no value is given.
     const fn read(mut self, kinds: Kinds, read: Read) -> Self {
         self.read = Some((kinds, read));
+        self
+    }
+
+    /// Lists the setting for operators at `position`, the lowest first. Every key that is read needs this. The rows'
+    /// order cannot serve as the position, because it decides which invalid argument is reported.
+    const fn show(mut self, position: u8, show: Show) -> Self {
+        self.show = Some((position, show));
         self
     }
 
@@ -299,6 +338,18 @@ impl Arguments {
             }
         }
         settings
+    }
+
+    /// The settings in effect for a queue of type `kind`, in display order. Each is named like its argument, without
+    /// the prefix `x-`.
+    pub fn effective(&self, kind: Kind) -> Vec<(&'static str, Json)> {
+        let shown = KEYS.iter().filter_map(|known| {
+            let (position, show) = known.show?;
+            Some((position, policy_key(known.name), show(self, kind)?))
+        });
+        let mut shown: Vec<_> = shown.collect();
+        shown.sort_by_key(|(position, _, _)| *position);
+        shown.into_iter().map(|(_, name, value)| (name, value)).collect()
     }
 }
 
@@ -412,5 +463,78 @@ impl<'a> Given<'a> {
             "client-local" => LeaderLocator::ClientLocal,
             _ => LeaderLocator::Balanced,
         })
+    }
+}
+
+fn overflow_name(overflow: Overflow) -> &'static str {
+    match overflow {
+        Overflow::DropHead => "drop-head",
+        Overflow::RejectPublish => "reject-publish",
+        Overflow::RejectPublishDlx => "reject-publish-dlx",
+    }
+}
+
+fn show_dead_letter_strategy(settings: &Arguments, _: Kind) -> Option<Json> {
+    settings.dead_letter_exchange.as_ref()?;
+    Some(Json::from(match settings.dead_letter_strategy {
+        DeadLetterStrategy::AtMostOnce => "at-most-once",
+        DeadLetterStrategy::AtLeastOnce => "at-least-once",
+    }))
+}
+
+fn show_delayed_retry_type(settings: &Arguments, _: Kind) -> Option<Json> {
+    let retry = settings.delayed_retry?;
+    Some(Json::from(match (retry.failed, retry.returned) {
+        (true, true) => "all",
+        (true, false) => "failed",
+        (false, true) => "returned",
+        (false, false) => "disabled",
+    }))
+}
+
+fn show_leader_locator(settings: &Arguments, _: Kind) -> Option<Json> {
+    Some(Json::from(match settings.leader_locator? {
+        LeaderLocator::ClientLocal => "client-local",
+        LeaderLocator::Balanced => "balanced",
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exchange::tests::table;
+
+    #[test]
+    fn every_key_that_is_read_is_shown() {
+        for known in KEYS.iter().filter(|known| known.read.is_some()) {
+            assert!(known.show.is_some(), "the row of {} needs `show`", known.name);
+        }
+    }
+
+    #[test]
+    fn effective_settings_are_listed_by_position() {
+        let arguments = table([
+            "x-expires=2",
+            "x-message-ttl=1",
+            "x-quorum-initial-group-size=5",
+            "x-delayed-retry-type=failed",
+            "x-delayed-retry-min=3",
+        ]);
+        let effective = Arguments::read(Kind::Quorum, &arguments).effective(Kind::Quorum);
+        let listed: Vec<String> = effective
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let expected = [
+            "message-ttl=1",
+            "expires=2",
+            r#"overflow="drop-head""#,
+            "delivery-limit=20",
+            "delayed-retry-min=3",
+            "delayed-retry-max=3",
+            r#"delayed-retry-type="failed""#,
+            "quorum-initial-group-size=5",
+        ];
+        assert_eq!(listed, expected);
     }
 }

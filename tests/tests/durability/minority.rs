@@ -214,3 +214,25 @@ fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
     cluster.leader(0, QUEUE);
     cluster.finish();
 }
+
+/// A leader that is frozen with its followers keeps its term, but the countdown of `x-expires` starts again all the same.
+#[test]
+fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
+    const EXPIRES: Duration = Duration::from_secs(10);
+    let mut cluster = Cluster::start();
+    let policy = format!(r#"{{"expires":{}}}"#, EXPIRES.as_millis());
+    cluster
+        .ctl(0, &["set_policy", "expiry", QUEUE, &policy])
+        .expect("a whole cluster serves");
+    let mut session = publisher(&cluster, 0);
+    session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    crate::load::publish(&mut session, QUEUE, [b"kept".to_vec()]);
+    (0..NODES).for_each(|node| cluster.freeze(node));
+    #[expect(clippy::disallowed_methods, reason = "the length of the freeze is the fault")]
+    std::thread::sleep(EXPIRES);
+    (0..NODES).for_each(|node| cluster.thaw(node));
+    let declared = session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    assert_eq!(declared.messages, 1);
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}

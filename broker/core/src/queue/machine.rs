@@ -84,6 +84,12 @@ pub const REFUSED_WINDOW: u64 = 1 << 16;
 /// expired ones at once, so the leader holds commands back while many have expired: see
 /// [`QueueMachine::has_expiry_backlog`].
 const EXPIRED_MAX: usize = 10_000;
+
+/// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of that time, but not
+/// more often than this. The entries show that the queue could have been used.
+const IDLE_CHECK_MIN_MS: u64 = 5_000;
+/// If such an entry is later than this, the leader's process was frozen or its machine suspended.
+const IDLE_CHECK_LATE_MS: u64 = 2_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
 /// The priority of a message without the priority property in a quorum queue.
@@ -353,14 +359,15 @@ impl QueueMachine {
         // Whether the previous entry left expired messages in the queue. Consumers get nothing until all of them are
         // removed.
         let had_expired_left = self.attribute_index.has_due(self.now_ms);
-        self.now_ms = meta.time_ms;
+        let was_frozen = self
+            .next_idle_check()
+            .is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
+        let has_new_leader = self.term > 0 && self.term != meta.term;
+        (self.now_ms, self.term) = (meta.time_ms, meta.term);
         self.version = self.version.max(meta.version);
-        if self.term != meta.term {
-            if self.term > 0 {
-                // Restart the `x-expires` idle time, because nobody could use the queue while it had no leader.
-                self.record_use();
-            }
-            self.term = meta.term;
+        if was_frozen || has_new_leader {
+            // Restart the `x-expires` idle time, because nobody could use the queue while it had no working leader.
+            self.record_use();
         }
         self.expired_left = if self.may_expire_in_steps(payload) {
             EXPIRED_MAX

@@ -9,7 +9,8 @@ use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
 use super::{
-    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, Kind, LogRef, Overflow, QueueMachine, Reason, Totals, Unacked,
+    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Overflow, QueueMachine,
+    Reason, Totals, Unacked,
 };
 use crate::message::deduplication_key;
 
@@ -355,17 +356,24 @@ impl QueueMachine {
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
-        let unused = match self.config.settings.expires_ms {
-            Some(_) if self.last_used_ms == 0 => Some(0),
-            Some(expires_ms) if self.consumers.len() == 0 => Some(self.last_used_ms.saturating_add(expires_ms)),
-            Some(_) | None => None,
-        };
         let delay_ends = self.delayed.first_due();
         let aged = self.stream.as_ref().and_then(|stream| stream.first_due(&self.config));
-        [message, timed_out, unused, delay_ends, aged]
+        [message, timed_out, self.next_idle_check(), delay_ends, aged]
             .into_iter()
             .flatten()
             .min()
+    }
+
+    /// When `x-expires` needs the next entry: to start the idle time, to show that the leader still works, or to end the
+    /// queue. `None` if the queue does not expire, or has consumers.
+    #[inline]
+    pub(super) fn next_idle_check(&self) -> Option<u64> {
+        let expires_ms = self.config.settings.expires_ms?;
+        if self.last_used_ms == 0 {
+            return Some(0);
+        }
+        let check_ms = self.now_ms.saturating_add((expires_ms / 4).max(IDLE_CHECK_MIN_MS));
+        (self.consumers.len() == 0).then(|| check_ms.min(self.last_used_ms.saturating_add(expires_ms)))
     }
 
     /// Cancels consumers that have exceeded their acknowledgement timeout, and requeues the messages concerned.

@@ -444,7 +444,7 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
 }
 
 #[test]
-fn time_without_a_leader_does_not_count_towards_the_expiry() {
+fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
     let config = Config {
         settings: Arguments {
             expires_ms: Some(10_000),
@@ -452,10 +452,10 @@ fn time_without_a_leader_does_not_count_towards_the_expiry() {
         },
         ..Config::default()
     };
-    let ends = |term| {
+    let ends = |entries: &[(u64, u64)]| {
         let mut machine = QueueMachine::new(config.clone());
         let mut effects = Vec::new();
-        for (index, term, time_ms) in [(1, 1, 1_000), (2, term, 60_000)] {
+        for (index, &(term, time_ms)) in (1..).zip(entries) {
             let meta = Meta {
                 term,
                 time_ms,
@@ -466,8 +466,17 @@ fn time_without_a_leader_does_not_count_towards_the_expiry() {
         }
         machine.ended
     };
-    assert!(ends(1), "the leader has waited for a minute");
-    assert!(!ends(2), "a new leader has begun");
+    assert!(ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]), "the leader has waited");
+    assert!(!ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]), "a new leader has begun");
+    assert!(!ends(&[(1, 1_000), (1, 60_000)]), "the leader was frozen");
+    assert!(
+        !ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]),
+        "the leader was frozen until just before the end"
+    );
+    assert!(
+        ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]),
+        "the leader has waited after a freeze"
+    );
 }
 
 #[test]

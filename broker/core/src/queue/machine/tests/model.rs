@@ -170,13 +170,17 @@ impl Model {
             .messages
             .values()
             .filter_map(|message| self.next_timeout_ms(message.holder?));
-        let unused = self
+        expires.chain(rested).chain(late).chain(self.next_idle_check()).min()
+    }
+
+    fn next_idle_check(&self) -> Option<u64> {
+        let after = self
             .config
             .settings
             .expires_ms
-            .filter(|_| self.attached().count() == 0)
-            .map(|after| self.last_used_ms.map_or(0, |used| used + after));
-        expires.chain(rested).chain(late).chain(unused).min()
+            .filter(|_| self.attached().count() == 0)?;
+        let check_ms = self.time_ms + (after / 4).max(5_000);
+        Some(self.last_used_ms.map_or(0, |used| check_ms.min(used + after)))
     }
 
     fn consumer(&self, session: SessionId, number: u32) -> Option<&ModelConsumer> {
@@ -191,7 +195,11 @@ impl Model {
 
     /// Advances the clock to a new entry's time, and handles the deadlines that have passed.
     pub(super) fn advance_time(&mut self, time_ms: u64) {
+        let was_frozen = self.next_idle_check().is_some_and(|due_ms| time_ms > due_ms + 2_000);
         self.time_ms = time_ms;
+        if was_frozen {
+            self.record_use();
+        }
         for message in self.messages.values_mut() {
             message.delayed_until_ms = message.delayed_until_ms.filter(|until_ms| *until_ms > time_ms);
         }

@@ -226,7 +226,8 @@ struct Batch {
     requests: u64,
     bytes: usize,
     sync: bool,
-    /// When the batch's oldest request of a quiet group was submitted.
+    /// When the batch's oldest request of a quiet group was submitted. `None` also if pausing the busy groups would not
+    /// help it.
     quiet_since: Option<Instant>,
 }
 
@@ -321,7 +322,7 @@ fn next_batch(shared: &Shared, gathering: &mut Gathering, hold_until: Option<Ins
     }
     queue.asleep = false;
     (batch.requests, batch.bytes, batch.sync) = (0, 0, false);
-    batch.quiet_since = queue.quiet_since.take();
+    batch.quiet_since = queue.quiet_since.take().filter(|_| queue.activity.is_mostly_busy());
     let mut take = |request: Request, bytes| {
         batch.writes.extend(request.writes);
         batch.done.extend(request.done);

@@ -6,7 +6,8 @@
 //! pauses until fewer writes are late. A write is late if it takes longer than a full batch should. The pauses reach the
 //! publishers as later confirms, which takes load off the whole node.
 //!
-//! Without writes of quiet groups, or while they are on time, there are no pauses.
+//! Without writes of quiet groups, or while they are on time, there are no pauses. Nor are there any while the quiet
+//! groups cause much of the load themselves, as the hundreds of queues behind a fanout exchange can.
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,8 @@ use crate::GroupId;
 /// request of more than [`LIGHT_BYTES_MAX`].
 const WINDOW: Duration = Duration::from_secs(1);
 const QUIET_BYTES_MAX: usize = 256 << 10;
+/// Pausing the busy groups only helps if they submit at least this many times the bytes of the quiet ones.
+const BUSY_FACTOR_MIN: usize = 8;
 /// Only a batch of at least this size is followed by a pause.
 const LARGE_BATCH_BYTES: usize = 256 << 10;
 /// How much each write that is on time shortens the pauses, and each late one lengthens them, in percent of a batch's
@@ -29,12 +32,21 @@ const LATE_STEP: u32 = 38;
 const PAUSE_PERCENT_MAX: u32 = 300;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// The bytes that each group has submitted recently.
+/// The bytes that were submitted recently.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     window_start: Option<Instant>,
-    current: FxHashMap<GroupId, usize>,
-    previous: FxHashMap<GroupId, usize>,
+    current: Submitted,
+    previous: Submitted,
+}
+
+/// The bytes that were submitted in one window.
+#[derive(Debug, Default)]
+struct Submitted {
+    by_group: FxHashMap<GroupId, usize>,
+    /// The totals of the requests whose groups were quiet at the time, and of the others.
+    quiet: usize,
+    busy: usize,
 }
 
 impl Activity {
@@ -45,16 +57,26 @@ impl Activity {
             self.window_start = Some(now);
             self.previous = std::mem::take(&mut self.current);
             if age >= 2 * WINDOW {
-                self.previous.clear();
+                self.previous = Submitted::default();
             }
         }
-        let current = self.current.entry(group).or_default();
+        let current = self.current.by_group.entry(group).or_default();
         *current += if bytes > LIGHT_BYTES_MAX {
             QUIET_BYTES_MAX + 1
         } else {
             bytes
         };
-        *current + self.previous.get(&group).unwrap_or(&0) <= QUIET_BYTES_MAX
+        let is_quiet = *current + self.previous.by_group.get(&group).unwrap_or(&0) <= QUIET_BYTES_MAX;
+        match is_quiet {
+            true => self.current.quiet += bytes,
+            false => self.current.busy += bytes,
+        }
+        is_quiet
+    }
+
+    /// Whether the busy groups cause nearly all of the load, so that pausing them would help the quiet ones.
+    pub(super) fn is_mostly_busy(&self) -> bool {
+        self.current.busy + self.previous.busy > BUSY_FACTOR_MIN * (self.current.quiet + self.previous.quiet)
     }
 }
 
@@ -128,6 +150,16 @@ mod tests {
         assert!(activity.record(2, 100, start));
         assert!(!activity.record(1, 100, start + WINDOW));
         assert!(activity.record(1, 100, start + 2 * WINDOW));
+    }
+
+    #[test]
+    fn many_quiet_groups_together_are_not_mostly_busy() {
+        let (mut activity, now) = (Activity::default(), Instant::now());
+        activity.record(0, 8 << 20, now);
+        activity.record(1, LIGHT_BYTES_MAX, now);
+        assert!(activity.is_mostly_busy());
+        (2..100).for_each(|group| assert!(activity.record(group, LIGHT_BYTES_MAX, now)));
+        assert!(!activity.is_mostly_busy());
     }
 
     #[test]

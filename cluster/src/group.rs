@@ -30,7 +30,7 @@ use compaction::restore;
 pub use members::{Reconfiguration, TargetMembers};
 pub use storage::CachesSize;
 use storage::LogView;
-pub use types::{Cache, Effect, Error, Event, Options, ProposeError, Role, Status, check_version};
+pub use types::{Cache, Effect, Error, Event, Options, ProposeError, Role, Status, check_version, panic_if_told};
 
 mod clock;
 mod codec;

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import itertools
+import json
 import random
 import socket
 import struct
@@ -586,7 +587,7 @@ def the_prefetch_limit_of_a_channel_is_set_at_full_speed(end, me):
 
 
 @case
-def many_messages_expire_at_once(end, me):
+def messages_expire_as_fast_as_they_are_published(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
     flood(end, connection, publish(1, f"hostile.{me}", b"", expiration="500") * 500)
@@ -603,6 +604,29 @@ def a_dead_letter_key_is_too_long(end, me):
 @with_messages(1_000_000, 0)
 def a_million_messages_are_purged(end, me):
     Connection(port()).call(method(1, 50, 30, b"\0\0" + short(BACKLOG) + b"\0"), 50, 31)
+
+
+@with_messages(1_000_000, 0)
+def a_queue_with_a_million_messages_is_deleted(end, me):
+    Connection(port()).call(method(1, 50, 40, b"\0\0" + short(BACKLOG) + b"\0"), 50, 41)
+    stay(end)
+
+
+def fill_with_a_common_expiry():
+    """Publishes a million messages that expire at about the same moment, and returns shortly before it."""
+    connection, expiry = Connection(port()), time.monotonic() + 12
+    connection.queue(BACKLOG)
+    for _ in range(200):
+        left_ms = max(0, int(1000 * (expiry - time.monotonic())))
+        connection.send(publish(1, BACKLOG, b"", expiration=str(left_ms)) * 5000)
+        connection.queue(BACKLOG)
+    connection.close()
+    stay(expiry - 0.5)
+
+
+@with_setup(fill_with_a_common_expiry)
+def a_million_messages_expire_at_once(end, me):
+    stay(end)
 
 
 @case
@@ -658,17 +682,34 @@ def queues_come_and_go(end, me):
 
 
 def ask(verb, path, body=None):
-    """Sends a request to the HTTP API of the bystander's node, and reads the response."""
+    """Sends a request to the HTTP API of the bystander's node, reads the response, and returns its status."""
     connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=20, source_address=(amqp.source, 0))
     with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
         connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
-        connection.getresponse().read()
+        response = connection.getresponse()
+        response.read()
+        return response.status
+    return None
 
 
 @case
 def a_json_body_has_millions_of_values(end, me):
     body = b'{"a":[%s0]}' % (b"[0]," * 2_000_000)
     repeat(end, lambda: ask("POST", f"/exchanges/{amqp.VHOST}/amq.default/publish", body))
+
+
+@case
+def large_definitions_are_imported_again_and_again(end, me):
+    name = f"hostile.{me}"
+    binding = {"source": "amq.topic", "destination": name, "destination_type": "queue"}
+    bindings = [binding | {"routing_key": f"{me}.{number}"} for number in range(10_000)]
+    body = json.dumps({"queues": [{"name": name, "durable": True}], "bindings": bindings})
+
+    def upload():
+        status = ask("POST", f"/definitions/{amqp.VHOST}", body)
+        assert status in (204, None), f"the import was answered with {status}"
+
+    repeat(end, upload)
 
 
 @case

@@ -1,7 +1,7 @@
 //! Definitions: everything that clients and operators declare and set, as one JSON document in RabbitMQ's form.
 //!
 //! ```text
-//!   catalog ──export──▶ document ──plan──▶ stages of changes ──dry_run──▶ metadata, one stage after the other
+//!   catalog ──export──▶ document ──plan──▶ phases of changes ──dry_run──▶ metadata, one phase after the other
 //!                                   '──▶ the first invalid entry ◀─────'     and nothing is changed
 //! ```
 //!
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
+use warren_runtime::contain::contain;
 use warren_runtime::metadata::client::MetadataClient;
 
 use super::protocol::{ImportedRow, status};
@@ -40,9 +41,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes submitted concurrently.
 const CONCURRENT_CHANGES_MAX: usize = 256;
 
-/// The stages of an import, in order.
+/// The phases of an import, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(super) enum Phase {
     /// Removes a new cluster's default user and vhost, unless the document wants them.
     First,
     Vhosts,
@@ -52,7 +53,7 @@ pub(super) enum Stage {
     Limits,
     Permissions,
     Exchanges,
-    /// The stage that imports policies and parameters.
+    /// The phase that imports policies and parameters.
     Settings,
     Queues,
     Bindings,
@@ -61,7 +62,7 @@ pub(super) enum Stage {
 
 /// A change that an entry of the document asks for.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Staged {
+pub(super) struct PlannedChange {
     change: Change,
     /// The entry's label, for error messages.
     entry: String,
@@ -111,11 +112,8 @@ impl Inner {
         first: Option<&DefaultAccount>,
     ) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
-        let document =
-            document::read(text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
-        let metadata = &self.metadata;
-        let catalog = self.view.catalog();
-        let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
+        let (metadata, view) = (&self.metadata, self.view.clone());
+        let (vhost, text, first) = (vhost.map(str::to_owned), text.to_owned(), first.cloned());
         let home = NodeIncarnation {
             node: self.directory.node(),
             incarnation: self.directory.incarnation(),
@@ -123,8 +121,9 @@ impl Inner {
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
-        // Planning hashes and verifies plaintext passwords, which would block a worker for too long.
-        let planning = tokio::task::spawn_blocking(move || {
+        let plan = move || {
+            let document =
+                document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
             let target = Target {
                 vhost: vhost.as_deref(),
                 home,
@@ -134,16 +133,20 @@ impl Inner {
                 password_hashing,
                 first: first.as_ref(),
             };
-            import::plan(&catalog, &document, &target)
-        });
-        let crashed = |error: tokio::task::JoinError| refused(format!("the import could not be planned: {error}"));
-        let plan = planning.await.map_err(crashed)?.map_err(refused)?;
-        dry_run(&self.view.catalog(), &plan.stages)?;
+            let plan = import::plan(&view.catalog(), &document, &target).map_err(refused)?;
+            dry_run(&view.catalog(), &plan.phases).map(|()| plan)
+        };
+        // A large document, or one with plaintext passwords to hash, would block the metadata's thread for too long.
+        let planning = tokio::task::spawn_blocking(move || contain(plan));
+        let plan = planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
+            tracing::error!(%panic, "an import of definitions has crashed");
+            Failure::new(status::SOFTWARE, format!("the import has crashed: {panic}"))
+        })??;
         let mut changed = 0;
         for changes in plan
-            .stages
+            .phases
             .values()
-            .flat_map(|stage| stage.chunks(CONCURRENT_CHANGES_MAX))
+            .flat_map(|phase| phase.chunks(CONCURRENT_CHANGES_MAX))
         {
             self.make(metadata, changes).await?;
             changed += changes.len() as u64;
@@ -153,14 +156,14 @@ impl Inner {
     }
 
     /// Submits independent changes concurrently.
-    async fn make(&self, metadata: &MetadataClient, changes: &[Staged]) -> Result<(), Failure> {
-        let asked = changes.iter().map(|staged| metadata.submit(staged.change.clone()));
-        let revoked = revocations(changes.iter().map(|staged| &staged.change));
+    async fn make(&self, metadata: &MetadataClient, changes: &[PlannedChange]) -> Result<(), Failure> {
+        let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
+        let revoked = revocations(changes.iter().map(|planned| &planned.change));
         let (outcomes, ()) = join(join_all(asked), self.revoke_sign_ins(revoked)).await;
-        for (staged, outcome) in changes.iter().zip(outcomes) {
+        for (planned, outcome) in changes.iter().zip(outcomes) {
             match outcome {
                 Ok(Outcome::Done | Outcome::Queue(_)) => {}
-                Ok(Outcome::Refused(refusal)) => staged.refused(refusal)?,
+                Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
                 Err(_) => return Err(Failure::unavailable()),
             }
         }
@@ -169,16 +172,19 @@ impl Inner {
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
-fn dry_run(catalog: &warren_core::metadata::Catalog, stages: &BTreeMap<Stage, Vec<Staged>>) -> Result<(), Failure> {
-    let mut changes: Vec<&Staged> = stages.values().flatten().collect();
-    while let Err(refused) = catalog.dry_run(changes.iter().map(|staged| &staged.change)) {
+fn dry_run(
+    catalog: &warren_core::metadata::Catalog,
+    phases: &BTreeMap<Phase, Vec<PlannedChange>>,
+) -> Result<(), Failure> {
+    let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
+    while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
         let (at, refusal) = *refused;
         changes.remove(at).refused(refusal)?;
     }
     Ok(())
 }
 
-impl Staged {
+impl PlannedChange {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         match refusal {

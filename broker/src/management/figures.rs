@@ -9,6 +9,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::Queue;
+use warren_runtime::contain::contain_future;
 use warren_runtime::statistics::{
     ConnectionRow, ExchangeMessages, ExchangeRow, Lengths, NodeRow, QueueGauges, QueueRow, Reading, RowKind, Spans,
     StatsQuery, VhostRow,
@@ -148,7 +149,11 @@ impl Api {
             let Some((_, leaders)) = latest else {
                 return Ok(renewed.await);
             };
-            actix_rt::spawn(renewed);
+            actix_rt::spawn(async move {
+                if let Err(panic) = contain_future(renewed).await {
+                    tracing::error!(%panic, "the refresh of the queues' statistics has crashed");
+                }
+            });
             return Ok(leaders);
         }
         if queues.is_empty() {

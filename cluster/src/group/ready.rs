@@ -227,8 +227,9 @@ impl<M: Machine> GroupCore<M> {
                 payload
             };
             self.applying = Some(entry.index);
-            self.options.panic_if_told(payload);
             self.machine.apply(&meta, payload, &mut self.effects);
+            // After the machine has changed, so that tests show that a crash leaves none of those changes behind.
+            super::panic_if_told(self.options.panics_on.as_deref(), payload);
             self.applying = None;
             if leads || self.options.effects_everywhere {
                 out.extend(self.effects.drain(..).map(Effect::Machine));

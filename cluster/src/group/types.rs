@@ -75,13 +75,14 @@ impl Default for Options {
     }
 }
 
-impl Options {
-    /// For tests: panics if `payload` contains the bytes in [`Options::panics_on`].
-    pub(super) fn panic_if_told(&self, payload: &[u8]) {
-        if let Some(bytes) = &self.panics_on {
-            let found = payload.windows(bytes.len().max(1)).any(|window| window == bytes);
-            assert!(!found, "a test has asked for this panic");
-        }
+/// For tests: see [`Options::panics_on`].
+///
+/// # Panics
+/// If `payload` contains the bytes `panics_on`.
+pub fn panic_if_told(panics_on: Option<&[u8]>, payload: &[u8]) {
+    if let Some(bytes) = panics_on {
+        let found = payload.windows(bytes.len().max(1)).any(|window| window == bytes);
+        assert!(!found, "a test has asked for this panic");
     }
 }
 

@@ -4,6 +4,7 @@ use warren_tests::amqp::method::*;
 use warren_tests::amqp::shorthand::{consume, durable, exchange};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, End};
+use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 
 /// Opens a connection with `channels` channels.
@@ -87,5 +88,27 @@ fn a_node_keeps_to_the_limits_that_it_was_given() {
     far.refused(2, &consume("first", "two"))
         .connection_error::<BasicConsume>(530, "NOT_ALLOWED - reached maximum (1) of consumers per channel");
     assert_eq!(cluster.login(1).attempt().map(Client::close), Ok::<(), End>(()));
+    cluster.finish();
+}
+
+#[test]
+fn list_connections_shows_the_memory_of_an_open_transaction() {
+    const LEN: usize = 1 << 20;
+    let cluster = Cluster::start();
+    let await_memory = |what: &str, is_large: bool| {
+        await_some(what, PATIENCE, || {
+            let rows = cluster.rows(1, &["list_connections", "memory"])?;
+            let memory = rows.first().and_then(|row| row["memory"].as_u64());
+            let fits = memory.is_some_and(|memory| (memory >= LEN as u64) == is_large);
+            fits.then_some(()).ok_or_else(|| format!("{rows:?}"))
+        });
+    };
+    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("it serves");
+    session.call(&TxSelect::default(), PATIENCE).expect("it serves");
+    session.publish("nowhere", &vec![0; LEN]).expect("it is written");
+    await_memory("the message is counted", true);
+    session.call(&TxRollback::default(), PATIENCE).expect("it serves");
+    await_memory("the message is no longer counted", false);
+    session.close(PATIENCE).expect("it serves");
     cluster.finish();
 }

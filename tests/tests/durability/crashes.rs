@@ -1,7 +1,8 @@
 //! If a queue's state machine panics on a log entry, only that queue stops, until an operator skips the entry.
 //! If a connection panics, only that connection ends.
 
-use warren_tests::amqp::{self, method::ConnectionUpdateSecret};
+use warren_tests::amqp;
+use warren_tests::amqp::method::{ConnectionUpdateSecret, QueueDeclare};
 use warren_tests::client::{End, Event, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 
@@ -135,6 +136,27 @@ fn a_crashed_queue_can_be_deleted_and_declared_again() {
     ctl(&cluster, 1, &["delete_queue", "sick"]);
     let mut session = publisher(&cluster, 0);
     session.declare("sick", "classic", PATIENCE).expect("it serves");
+    publish(&mut session, "sick", [b"sound".to_vec()]);
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_transient_queue_that_crashes_is_deleted_and_its_publish_nacked() {
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut session = publisher(&cluster, 0);
+    let declare = QueueDeclare {
+        queue: "sick".to_owned(),
+        exclusive: true,
+        ..QueueDeclare::default()
+    };
+    session.call(&declare, PATIENCE).expect("it serves");
+    session.publish("sick", POISON.as_bytes()).expect("it is written");
+    let event = session.next(PATIENCE).expect("the connection stays open");
+    assert!(matches!(event, Some(Event::Nacked(_))), "{event:?}");
+    assert!(cluster.log(0).contains("a transient queue has crashed and is deleted"));
+
+    session.call(&declare, PATIENCE).expect("it can be declared again");
     publish(&mut session, "sick", [b"sound".to_vec()]);
     session.close(PATIENCE).expect("it serves");
     cluster.finish();

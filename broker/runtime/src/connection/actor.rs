@@ -162,7 +162,7 @@ impl ConnectionActor {
         if let Some(eviction) = eviction {
             context.spawn(fut::wrap_future(eviction).map(|evicted, actor: &mut Self, context| {
                 if evicted.is_ok() && !actor.core.has_logged_in() {
-                    actor.begin(context).on_lost();
+                    actor.contained(context, |actor, context| actor.begin(context).on_lost());
                 }
             }));
         }
@@ -359,11 +359,13 @@ impl ConnectionActor {
         let delay = Duration::from_millis(due_ms.saturating_sub(self.now_ms()).max(1));
         let handle = context.run_later(delay, |actor, context| {
             actor.timer = None;
-            actor.leaders.on_tick(actor.now_ms());
             if actor.input.is_empty() {
                 actor.input = BytesMut::new();
             }
-            actor.contained(context, |actor, context| actor.begin(context).on_tick());
+            actor.contained(context, |actor, context| {
+                actor.leaders.on_tick(actor.now_ms());
+                actor.begin(context).on_tick();
+            });
         });
         self.timer = Some((handle, due_ms));
     }
@@ -426,7 +428,9 @@ impl Shell for ConnectionActor {
                     directory.ask_reply(self.core.id(), channel, self.core.vhost(), &token);
                     let timer = context.run_later(REPLY_TIMEOUT, move |actor, context| {
                         actor.reply_timers.remove(&channel);
-                        actor.begin(context).on_reply_queue(channel, &token.name(), false);
+                        actor.contained(context, |actor, context| {
+                            actor.begin(context).on_reply_queue(channel, &token.name(), false);
+                        });
                     });
                     self.reply_timers.insert(channel, timer);
                 }
@@ -444,7 +448,7 @@ impl Shell for ConnectionActor {
                             // A warning is enough: the periodic search for orphans deletes the exclusive queues later.
                             tracing::warn!(%error, "exclusive queues of an ended connection remain for a while");
                         }
-                        actor.begin(context).on_session_ended();
+                        actor.contained(context, |actor, context| actor.begin(context).on_session_ended());
                     }));
                 }
             }
@@ -490,10 +494,12 @@ impl Shell for ConnectionActor {
         let writable = async move { socket.writable().await.is_ok() }.into_actor(self);
         context.spawn(writable.map(|is_writable, actor, context| {
             actor.awaits_writable = false;
-            let core = actor.begin(context);
-            if !is_writable {
-                core.on_lost();
-            }
+            actor.contained(context, |actor, context| {
+                let core = actor.begin(context);
+                if !is_writable {
+                    core.on_lost();
+                }
+            });
         }));
     }
 }
@@ -572,7 +578,9 @@ impl Handler<EndTurn> for ConnectionActor {
 impl Handler<Describe> for ConnectionActor {
     type Result = Option<Description>;
 
-    fn handle(&mut self, _: Describe, _: &mut Context<Self>) -> Option<Description> {
-        Some(self.core.describe())
+    fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<Description> {
+        let mut description = None;
+        self.contained(context, |actor, _| description = Some(actor.core.describe()));
+        description
     }
 }

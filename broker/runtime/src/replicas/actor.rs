@@ -102,8 +102,8 @@ impl Start for Starter {
         let (directory, client) = (self.directory.clone(), self.client.clone());
         if queue.is_transient() {
             let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
-            let files = self.paging_files.clone();
-            return TransientActor::start(&arbiter, queue, directory, client, files, register);
+            let (files, panics_on) = (self.paging_files.clone(), self.options.panics_on.clone());
+            return TransientActor::start(&arbiter, queue, directory, client, files, panics_on, register);
         }
         let (io, options) = (self.io.clone(), self.options.clone());
         let register = |actor: Addr<QueueActor>| register(Arc::new(actor.recipient()));

@@ -13,7 +13,7 @@ use warren_core::exchange;
 use warren_core::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
 use super::entry::{Checked, Entry};
-use super::{Stage, Staged};
+use super::{Phase, PlannedChange};
 
 mod accounts;
 mod settings;
@@ -45,8 +45,8 @@ pub struct DefaultAccount {
 /// The changes that an import will make.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Stages run in order. The changes within a stage are independent of each other.
-    pub(super) stages: BTreeMap<Stage, Vec<Staged>>,
+    /// Phases run in order. The changes within a phase are independent of each other.
+    pub(super) phases: BTreeMap<Phase, Vec<PlannedChange>>,
     /// Notes for the operator about entries that were skipped or have no effect.
     pub(super) notes: Vec<String>,
 }
@@ -79,7 +79,7 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
         return Err("the definitions are no JSON object".to_owned());
     };
     let mut before = accounts::replace_first(catalog, document, target);
-    let begun = catalog.dry_run(before.iter().map(|staged| &staged.change));
+    let begun = catalog.dry_run(before.iter().map(|planned| &planned.change));
     let begun = begun.map_err(|refused| refused.1.to_string())?;
     let mut importer = Importer {
         catalog: &begun,
@@ -101,7 +101,7 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
     importer.read(document)?;
     importer.stage_limits()?;
     let mut plan = importer.plan;
-    plan.stages.entry(Stage::First).or_default().append(&mut before);
+    plan.phases.entry(Phase::First).or_default().append(&mut before);
     Ok(plan)
 }
 
@@ -141,9 +141,9 @@ impl<'a> Importer<'a> {
         Ok(())
     }
 
-    fn stage(&mut self, stage: Stage, entry: &Entry<'_>, change: Change, may_exist: bool) {
+    fn phase(&mut self, phase: Phase, entry: &Entry<'_>, change: Change, may_exist: bool) {
         let entry = entry.label();
-        self.plan.stages.entry(stage).or_default().push(Staged {
+        self.plan.phases.entry(phase).or_default().push(PlannedChange {
             change,
             entry,
             may_exist,

@@ -74,10 +74,10 @@ impl World {
     fn plan(&self, document: &Value, vhost: Option<&str>) -> Result<Vec<Change>, String> {
         let plan = self.whole_plan(document, vhost, None)?;
         Ok(plan
-            .stages
+            .phases
             .into_values()
             .flatten()
-            .map(|staged| staged.change)
+            .map(|planned| planned.change)
             .collect())
     }
 
@@ -97,7 +97,7 @@ impl World {
             first,
         };
         let plan = import::plan(self.catalog(), document, &target)?;
-        dry_run(self.catalog(), &plan.stages).map_err(|failure| failure.text)?;
+        dry_run(self.catalog(), &plan.phases).map_err(|failure| failure.text)?;
         Ok(plan)
     }
 

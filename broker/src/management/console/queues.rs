@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
 use warren_core::metadata::{Binding, Catalog, Destination, Kind, Queue};
 use warren_runtime::clock;
+use warren_runtime::contain::contain_future;
 use warren_runtime::statistics::{Figures as _, Lengths, Messages, QueueRow, Span, Spans};
 
 use crate::management::access::{may_see, user_of};
@@ -299,7 +300,9 @@ async fn lines(api: &Rc<Api>) -> Rc<Snapshot> {
     if known.is_older_than(AGE_MIN) && !table.is_renewing.replace(true) {
         let api = api.clone();
         actix_rt::spawn(async move {
-            renew(&api).await;
+            if let Err(panic) = contain_future(renew(&api)).await {
+                tracing::error!(%panic, "the refresh of the console's queue list has crashed");
+            }
             api.queue_table.is_renewing.set(false);
         });
     }

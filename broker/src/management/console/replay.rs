@@ -21,6 +21,7 @@ use warren_core::model::{Properties, Table};
 use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
+use warren_runtime::contain::contain_future;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::admin::browse::{Contents, check_search, words};
@@ -261,7 +262,13 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
             published: 0,
             kept: 0,
         };
-        let outcome = replay.run().await;
+        let outcome = match contain_future(replay.run()).await {
+            Ok(outcome) => outcome.map_err(|refusal| refusal.text),
+            Err(panic) => {
+                tracing::error!(%panic, "a replay has crashed");
+                Err(format!("The replay has crashed: {panic}"))
+            }
+        };
         let row = replay.end(outcome).await;
         drop(permit);
         api.admin.note_replay(&row);
@@ -387,9 +394,9 @@ impl Replay {
     }
 
     /// Returns the final progress report.
-    async fn end(mut self, outcome: Result<(), Refusal>) -> ReplayRow {
-        if let Err(refusal) = outcome {
-            self.row.reason = refusal.text;
+    async fn end(mut self, outcome: Result<(), String>) -> ReplayRow {
+        if let Err(reason) = outcome {
+            self.row.reason = reason;
             self.row.state = ReplayState::Failed;
         } else if self.row.state == ReplayState::Running {
             self.row.state = ReplayState::Done;

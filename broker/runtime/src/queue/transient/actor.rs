@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use actix::prelude::*;
+use bytes::Bytes;
+use warren_cluster::group::panic_if_told;
 use warren_core::metadata::Queue;
 
 use super::{PagingFiles, TransientQueue};
@@ -20,6 +22,8 @@ const MAILBOX: usize = 1_024;
 pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,
+    /// For tests: the queue panics on a batch that contains these bytes.
+    panics_on: Option<Bytes>,
 }
 
 impl TransientActor {
@@ -30,6 +34,7 @@ impl TransientActor {
         directory: Arc<Directory>,
         metadata: MetadataClient,
         files: Arc<PagingFiles>,
+        panics_on: Option<Bytes>,
         register: impl FnOnce(Addr<Self>),
     ) {
         start_registered(arbiter, MAILBOX, register, move |ctx| {
@@ -37,6 +42,7 @@ impl TransientActor {
             Self {
                 core: TransientQueue::new(queue, directory, metadata, files, dead_letter_events, now_ms()),
                 timer: QueueTimer::default(),
+                panics_on,
             }
         });
     }
@@ -84,6 +90,9 @@ impl Handler<Inbound> for TransientActor {
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
         self.contained(ctx, |actor, ctx, now| {
+            if let Inbound::Batch { bytes, .. } = &message {
+                panic_if_told(actor.panics_on.as_deref(), bytes);
+            }
             let ends = matches!(message, Inbound::Stop { .. });
             actor.core.handle(message, now);
             if ends {

@@ -7,7 +7,7 @@ use warren_core::metadata::{
     USER_LIMITS, VHOST_LIMITS,
 };
 
-use super::{Catalog, Checked, Entry, Importer, Stage, Staged, Target};
+use super::{Catalog, Checked, Entry, Importer, Phase, PlannedChange, Target};
 
 /// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
 pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
@@ -21,7 +21,11 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
 
 /// The changes to a new cluster's default user and vhost. The user and its permissions are deleted unless the document
 /// lists them. The vhost is deleted if it has no queues and the document lists only other vhosts.
-pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, target: &Target<'_>) -> Vec<Staged> {
+pub(super) fn replace_first(
+    catalog: &Catalog,
+    document: &Map<String, Value>,
+    target: &Target<'_>,
+) -> Vec<PlannedChange> {
     let Some(first) = target.first else { return Vec::new() };
     let is_untouched = |user: &warren_core::metadata::User| user.password.is_none() && user.tags.is_empty();
     if catalog.users().count() != 1 || !catalog.user(&first.user).is_some_and(|user| is_untouched(user)) {
@@ -54,13 +58,13 @@ pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, ta
     if is_unused && !vhosts.is_empty() && !vhosts.iter().any(keeps_vhost) {
         changes.push(Change::DeleteVhost { name: vhost.into() });
     }
-    let staged = |change| Staged {
+    let planned = |change| PlannedChange {
         change,
         entry: format!("the first user '{}'", first.user),
         // Another node may have imported the same definitions first.
         may_exist: true,
     };
-    changes.into_iter().map(staged).collect()
+    changes.into_iter().map(planned).collect()
 }
 
 impl Importer<'_> {
@@ -91,24 +95,24 @@ impl Importer<'_> {
                     password,
                     tags,
                 };
-                self.stage(Stage::Users, entry, Change::AddUser(add), true);
+                self.phase(Phase::Users, entry, Change::AddUser(add), true);
                 self.users.insert(name.to_owned());
                 self.own_permissions(entry, name)?;
             }
             Some(known) => {
                 if known.password != password {
                     let name = name.into();
-                    self.stage(Stage::Users, entry, Change::ChangePassword { name, password }, false);
+                    self.phase(Phase::Users, entry, Change::ChangePassword { name, password }, false);
                 }
                 if known.tags != tags {
                     let name = name.into();
-                    self.stage(Stage::Users, entry, Change::SetTags { name, tags }, false);
+                    self.phase(Phase::Users, entry, Change::SetTags { name, tags }, false);
                 }
             }
         }
         if let Some(limits) = entry.limits(entry.fields.get("limits"), USER_LIMITS)? {
             let user = name.into();
-            self.stage(Stage::UserLimits, entry, Change::SetUserLimits { user, limits }, false);
+            self.phase(Phase::UserLimits, entry, Change::SetUserLimits { user, limits }, false);
         }
         Ok(())
     }
@@ -214,14 +218,14 @@ impl Importer<'_> {
         };
         let is_new = self.vhosts.insert(name.to_owned(), default_queue_type).is_none();
         if is_new {
-            self.stage(Stage::Vhosts, entry, Change::AddVhost(describe), true);
+            self.phase(Phase::Vhosts, entry, Change::AddVhost(describe), true);
         } else if known.is_some_and(|known| {
             known.description != describe.description
                 || known.tags != describe.tags
                 || known.default_queue_type != describe.default_queue_type
                 || known.is_protected != describe.is_protected
         }) {
-            self.stage(Stage::Vhosts, entry, Change::SetVhost(describe), false);
+            self.phase(Phase::Vhosts, entry, Change::SetVhost(describe), false);
         }
         match entry.limits(entry.fields.get("limits"), VHOST_LIMITS) {
             Ok(Some(limits)) => {
@@ -248,7 +252,7 @@ impl Importer<'_> {
             match self.limits.remove(vhost) {
                 Some((entry, limits)) if fits(&limits) => {
                     let vhost = vhost.as_str().into();
-                    self.plan.stages.entry(Stage::Limits).or_default().push(Staged {
+                    self.plan.phases.entry(Phase::Limits).or_default().push(PlannedChange {
                         change: Change::SetVhostLimits { vhost, limits },
                         entry,
                         may_exist: false,
@@ -264,7 +268,7 @@ impl Importer<'_> {
             }
         }
         let limits = std::mem::take(&mut self.limits).into_iter();
-        let staged = limits.map(|(vhost, (entry, limits))| Staged {
+        let planned = limits.map(|(vhost, (entry, limits))| PlannedChange {
             change: Change::SetVhostLimits {
                 vhost: vhost.into(),
                 limits,
@@ -272,7 +276,7 @@ impl Importer<'_> {
             entry,
             may_exist: false,
         });
-        self.plan.stages.entry(Stage::LastLimits).or_default().extend(staged);
+        self.plan.phases.entry(Phase::LastLimits).or_default().extend(planned);
         Ok(())
     }
 
@@ -293,7 +297,7 @@ impl Importer<'_> {
                 write: write.into(),
                 read: read.into(),
             };
-            self.stage(Stage::Permissions, entry, Change::SetPermissions(set), false);
+            self.phase(Phase::Permissions, entry, Change::SetPermissions(set), false);
         }
         Ok(())
     }
@@ -310,7 +314,7 @@ impl Importer<'_> {
             write: write.into(),
             read: read.into(),
         };
-        self.stage(Stage::Permissions, entry, Change::SetTopicPermission(set), false);
+        self.phase(Phase::Permissions, entry, Change::SetTopicPermission(set), false);
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
-use super::{Checked, Entry, Importer, Stage};
+use super::{Checked, Entry, Importer, Phase};
 
 /// Parameter components that belong to RabbitMQ plugins, each with the reason why it has no effect here.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
@@ -20,7 +20,7 @@ impl Importer<'_> {
             name: entry.name("name")?.to_owned(),
             value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
         };
-        self.stage(Stage::Settings, entry, Change::SetParameter(parameter), false);
+        self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         Ok(())
     }
 
@@ -67,7 +67,7 @@ impl Importer<'_> {
         }
         let known = self.catalog.policies(&vhost, operator);
         if !known.into_iter().any(|known| known.set == set) {
-            self.stage(Stage::Settings, entry, Change::SetPolicy(set), false);
+            self.phase(Phase::Settings, entry, Change::SetPolicy(set), false);
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Importer<'_> {
                     name: name.to_owned(),
                     value: value.to_string(),
                 };
-                self.stage(Stage::Settings, entry, Change::SetParameter(parameter), false);
+                self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use warren_core::metadata::{
 };
 use warren_core::model::Value;
 
-use super::{Checked, Entry, Importer, Stage, Target};
+use super::{Checked, Entry, Importer, Phase, Target};
 use crate::admin::definitions::entry::NAME_LEN_MAX;
 
 impl Importer<'_> {
@@ -52,7 +52,7 @@ impl Importer<'_> {
             arguments,
         };
         self.exchanges.insert((vhost, name.to_owned()), matching);
-        self.stage(Stage::Exchanges, entry, Change::DeclareExchange(declare), true);
+        self.phase(Phase::Exchanges, entry, Change::DeclareExchange(declare), true);
         Ok(())
     }
 
@@ -105,7 +105,7 @@ impl Importer<'_> {
         }
         *self.new_queues.entry(vhost).or_default() += 1;
         self.queues.insert(key, Kind::of(&declare.arguments));
-        self.stage(Stage::Queues, entry, Change::DeclareQueue(declare), true);
+        self.phase(Phase::Queues, entry, Change::DeclareQueue(declare), true);
         Ok(())
     }
 
@@ -200,7 +200,7 @@ impl Importer<'_> {
             session: warren_proto::record::SessionId::SYSTEM,
         };
         if !self.catalog.check_bind(&bind).is_ok_and(|known| known.is_some()) {
-            self.stage(Stage::Bindings, entry, Change::Bind(bind), false);
+            self.phase(Phase::Bindings, entry, Change::Bind(bind), false);
         }
         Ok(())
     }

@@ -54,8 +54,8 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
             let plan = world
                 .whole_plan(&document, None, Some(&first))
                 .expect("every entry does");
-            for staged in plan.stages.into_values().flatten() {
-                world.apply(&staged.change);
+            for planned in plan.phases.into_values().flatten() {
+                world.apply(&planned.change);
             }
         }
         world
@@ -85,5 +85,5 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
         "permissions": [{"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"}],
     });
     let plan = World::new_with(None).whole_plan(&file, None, Some(&first));
-    assert!(plan.expect("the file is valid").stages[&Stage::First].is_empty());
+    assert!(plan.expect("the file is valid").phases[&Phase::First].is_empty());
 }

@@ -44,6 +44,9 @@ const BYTES_MAX: usize = 4 << 20;
 /// The limit for unapplied bytes while a dead letter's copies are sent to its targets. A new dead letter is only
 /// started below the lower [`BYTES_MAX`], so a small one goes to all its targets at once.
 const FANOUT_BYTES_MAX: usize = 2 * BYTES_MAX;
+/// The average limit for the cost of a queue's dead letters, in routing steps: about half of a thread's time. A limit
+/// for each turn is not enough: other actors of the thread would wait for such a turn at each of their steps.
+const STEPS_PER_MS: u32 = 10_000;
 /// How long to wait before sending a dead letter again that a target has refused, or that had no target.
 const REDELIVERY_MS: u64 = 1_000;
 /// The shortest time between two log lines about dead-letter cycles.
@@ -93,8 +96,11 @@ struct PublisherSession {
     undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
     /// Whether the last call of [`DeadLetterPublisher::work`] stopped before all dead letters were processed.
     has_more: bool,
-    /// The cost of the current call of [`DeadLetterPublisher::work`] so far, in routing steps: see [`TURN_STEPS_MAX`].
+    /// The cost of recent dead letters in routing steps, as a leaky bucket that loses [`STEPS_PER_MS`]. No dead letter
+    /// is started while it holds [`TURN_STEPS_MAX`].
     steps: u32,
+    /// When `steps` was last reduced.
+    steps_ms: u64,
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
@@ -188,6 +194,7 @@ impl DeadLetterPublisher {
                 undelivered: BTreeMap::new(),
                 has_more: false,
                 steps: 0,
+                steps_ms: now_ms,
                 to_repeat: BTreeSet::new(),
                 repeat_ms: 0,
                 due: BTreeSet::new(),
@@ -205,7 +212,7 @@ impl DeadLetterPublisher {
                 .map(|(id, dead_letter)| (id, *dead_letter))
         };
         let floor = first(source, 0).map_or(0, |(id, _)| id);
-        self.session.as_mut()?.steps = 0;
+        self.session.as_mut()?.leak_steps(now_ms);
         let mut looked_at = 0;
         loop {
             let session = self.session.as_mut()?;
@@ -436,7 +443,7 @@ impl DeadLetterPublisher {
         } else {
             session.clients.needs_tick().then_some(now_ms + TICK_MS)
         };
-        let behind = session.has_more.then_some(now_ms);
+        let behind = session.has_more.then(|| session.resume_ms().max(now_ms));
         to_repeat.into_iter().chain(clients).chain(behind).min()
     }
 
@@ -458,6 +465,18 @@ fn pseudo_random(group: GroupId, id: u64) -> u64 {
 }
 
 impl PublisherSession {
+    fn leak_steps(&mut self, now_ms: u64) {
+        let passed_ms = u32::try_from(now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
+        self.steps = self.steps.saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS));
+        self.steps_ms = now_ms;
+    }
+
+    /// When the cost of earlier dead letters allows the next one.
+    fn resume_ms(&self) -> u64 {
+        let excess = (self.steps + 1).saturating_sub(TURN_STEPS_MAX);
+        self.steps_ms + u64::from(excess.div_ceil(STEPS_PER_MS))
+    }
+
     /// Whether the byte and count limits allow sending the current dead letter's next copy or, if there is no current
     /// one, starting the next dead letter.
     fn has_room(&self) -> bool {

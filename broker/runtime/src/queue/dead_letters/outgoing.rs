@@ -17,6 +17,8 @@ use warren_proto::record::{Stored, short_strings};
 const DEATHS: &str = "x-death";
 /// This many bytes of a message's properties and routing keys count as one step of work.
 const BYTES_PER_STEP: usize = 4;
+/// The steps for each additional routing key, which is copied several times.
+const STEPS_PER_KEY: usize = 16;
 
 /// The message to send for a dead letter.
 #[derive(Debug)]
@@ -24,6 +26,8 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) stored: Stored<'a>,
     /// All routing keys. Consumers see only the first.
     pub(super) routing_keys: Vec<String>,
+    /// The number of routing keys that the message had before.
+    keys_len: usize,
     pub(super) headers: Table,
     pub(super) properties: Bytes,
     /// The message's TTL in the target queue.
@@ -51,6 +55,7 @@ impl<'a> OutgoingMessage<'a> {
         headers.insert(DEATHS, Value::Array(deaths.into_iter().map(Value::Table).collect()));
         death.write_summary(&mut headers);
         let new = with_headers(&old, Some(&headers), false).ok()?;
+        let keys_len = keys.all.len();
         let routing_keys = match &queue.settings.dead_letter_routing_key {
             Some(key) => vec![key.to_string()],
             None => keys.all,
@@ -58,6 +63,7 @@ impl<'a> OutgoingMessage<'a> {
         Some(Self {
             stored,
             routing_keys,
+            keys_len,
             headers,
             properties: new,
             ttl_ms: None,
@@ -79,6 +85,7 @@ impl<'a> OutgoingMessage<'a> {
         let ttl_ms = properties.expiration.and_then(|text| expiration_ms(&text).ok());
         Some(Self {
             stored,
+            keys_len: routing_keys.len(),
             routing_keys,
             headers,
             properties: new,
@@ -89,7 +96,8 @@ impl<'a> OutgoingMessage<'a> {
     /// The cost of building this message, in the steps that routing counts.
     pub(super) fn steps(&self) -> u32 {
         let bytes = self.stored.properties.len() + self.stored.bcc.len();
-        u32::try_from(bytes / BYTES_PER_STEP).unwrap_or(u32::MAX)
+        let steps = bytes / BYTES_PER_STEP + STEPS_PER_KEY * (self.keys_len - 1);
+        u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
     /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and no
@@ -133,23 +141,21 @@ struct Keys {
 impl Keys {
     fn of(stored: &Stored<'_>, headers: &Table) -> Self {
         let cc = headers.get("CC").and_then(Value::as_array).unwrap_or_default();
-        let cc: Vec<String> = cc.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-        let others: Vec<String> = short_strings(stored.bcc).map(text).collect();
-        let key = vec![text(stored.routing_key)];
+        let cc = || cc.iter().filter_map(Value::as_str);
+        let others = short_strings(stored.bcc).map(text);
+        let key = || std::iter::once(text(stored.routing_key));
         if stored.origin.is_some() {
             // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left over from an
             // earlier publish.
-            let cc: BTreeSet<String> = cc.into_iter().collect();
-            let visible = others.iter().filter(|key| cc.contains(key.as_str())).cloned();
-            Self {
-                visible: key.iter().cloned().chain(visible).collect(),
-                all: [key, others].concat(),
-            }
+            let cc: BTreeSet<&str> = cc().collect();
+            let all: Vec<String> = key().chain(others).collect();
+            let visible = all[1..].iter().filter(|key| cc.contains(key.as_str())).cloned();
+            let visible = key().chain(visible).collect();
+            Self { all, visible }
         } else {
-            Self {
-                visible: [key.clone(), cc.clone()].concat(),
-                all: [key, cc, others].concat(),
-            }
+            let visible: Vec<String> = key().chain(cc().map(str::to_owned)).collect();
+            let all = visible.iter().cloned().chain(others).collect();
+            Self { all, visible }
         }
     }
 }

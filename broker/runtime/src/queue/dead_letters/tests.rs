@@ -273,6 +273,18 @@ fn large_dead_letters_for_one_target_are_sent_a_few_at_a_time() {
 }
 
 #[test]
+fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken() {
+    let mut world = World::new(AT_MOST_ONCE, 3, 16_000, 0);
+    for sent in 1..=3 {
+        (0..10).for_each(|_| world.run_after(0));
+        assert_eq!(world.ready(), [sent; TARGETS]);
+        let pause_ms = world.publisher.next_tick_ms(world.now_ms).expect("it goes on") - world.now_ms;
+        assert!((10..50).contains(&pause_ms), "{pause_ms}");
+        world.now_ms += pause_ms;
+    }
+}
+
+#[test]
 fn a_new_leader_completes_a_partly_sent_dead_letter_without_duplicates() {
     let mut world = World::new(AT_MOST_ONCE, 1, TARGETS, LARGE);
     world.work();

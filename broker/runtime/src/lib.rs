@@ -11,6 +11,7 @@ pub mod contain;
 pub mod data_dir;
 pub mod direct_reply;
 pub mod directory;
+mod fairness;
 pub mod fatal;
 pub mod files;
 pub mod listener;

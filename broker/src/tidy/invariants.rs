@@ -97,7 +97,7 @@ const RULES: &[Rule] = &[
         invariant: "No handler that changes state awaits",
         roots: &NODE,
         names: "ctx.wait context.wait",
-        only_in: &["replicas/actor"],
+        only_in: &["replicas/actor", "fairness"],
     },
     Rule {
         invariant: "A panic ends the queue",

@@ -2,18 +2,16 @@
 //! other connections of the thread.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use futures_util::Stream;
 use futures_util::future::LocalBoxFuture;
-use futures_util::task::AtomicWaker;
 use tokio::net::TcpStream;
 
+use crate::fairness::yield_fairly;
 use crate::session::catch_up::BUSY_TURN;
 
 /// Pauses and resumes the reading of a socket.
@@ -81,46 +79,11 @@ pub(super) struct Readiness {
     next_turn: Option<LocalBoxFuture<'static, ()>>,
 }
 
-/// Lets all other tasks of the thread run between two turns of a client that never stops sending, including tasks whose
-/// sockets become ready meanwhile. A plain yield is not enough: while any task is runnable, the runtime checks the
-/// sockets only now and then, and each turn of such a client is long.
-#[derive(Debug, Default)]
-struct FairYield {
-    have_others_run: AtomicBool,
-    client: AtomicWaker,
-}
-
-impl Wake for FairYield {
-    fn wake(self: Arc<Self>) {
-        self.have_others_run.store(true, Ordering::Relaxed);
-        self.client.wake();
-    }
-}
-
-impl FairYield {
-    /// Arranges to be woken after all runnable tasks have run and the runtime has checked the sockets.
-    fn start(self: &Arc<Self>) {
-        let waker = Waker::from(Arc::clone(self));
-        // Polling the yield future once is enough to register the waker.
-        let _yields = std::pin::pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
-    }
-
-    fn poll_turn(&self, context: &Context<'_>) -> Poll<()> {
-        self.client.register(context.waker());
-        match self.have_others_run.swap(false, Ordering::Relaxed) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        }
-    }
-}
-
 /// Lets the other tasks of the thread run. A busy connection first waits for those that were busy before it.
 async fn wait_for_turn(is_busy: bool) {
     let busy_turn = BUSY_TURN.with(Arc::clone);
     let _permit = if is_busy { busy_turn.acquire().await.ok() } else { None };
-    let fair_yield = Arc::new(FairYield::default());
-    fair_yield.start();
-    poll_fn(|context| fair_yield.poll_turn(context)).await;
+    yield_fairly().await;
 }
 
 impl Readiness {

@@ -12,6 +12,7 @@ use super::supervisor::{Environment, SupervisedReplica};
 use super::timer::{HasTimer, QueueTimer};
 use crate::clock::now_ms;
 use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::fairness::yield_if_slow;
 use crate::fatal;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
@@ -56,19 +57,29 @@ impl QueueActor {
         });
     }
 
-    fn after(&mut self, result: Result<(), Error>, ctx: &mut Context<Self>) {
+    /// Calls `act` with the current time, and then sets the timers.
+    fn run(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, u64) -> Result<(), Error>) {
+        let began_ms = now_ms();
+        let result = act(self, began_ms);
+        self.after(result, began_ms, ctx);
+    }
+
+    fn after(&mut self, result: Result<(), Error>, began_ms: u64, ctx: &mut Context<Self>) {
         if let Err(error) = result {
             fatal::stop_group(&error);
         }
         self.run_ticks(ctx);
-        match self.replica.next_wake(now_ms()) {
+        let ended_ms = now_ms();
+        match self.replica.next_wake(ended_ms) {
             Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
-                let is_due = actor.timer.needs_entry(now_ms());
-                let result = actor.replica.wake(is_due, now_ms());
-                actor.after(result, ctx);
+                actor.run(ctx, |actor, now| {
+                    let is_due = actor.timer.needs_entry(now);
+                    actor.replica.wake(is_due, now)
+                });
             }),
             None => self.timer.stop(ctx),
         }
+        yield_if_slow(ctx, began_ms, ended_ms);
     }
 
     /// Runs the Raft ticks only while the replica needs them.
@@ -76,8 +87,7 @@ impl QueueActor {
         match (self.replica.needs_ticks(), self.ticking) {
             (true, None) => {
                 self.ticking = Some(ctx.run_interval(TICK, |actor, ctx| {
-                    let result = actor.replica.tick(now_ms());
-                    actor.after(result, ctx);
+                    actor.run(ctx, |actor, now| actor.replica.tick(now));
                 }));
             }
             (false, Some(handle)) => {
@@ -100,8 +110,7 @@ impl Actor for QueueActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        let result = self.replica.begin(now_ms());
-        self.after(result, ctx);
+        self.run(ctx, |actor, now| actor.replica.begin(now));
     }
 }
 
@@ -110,12 +119,13 @@ impl Handler<Inbound> for QueueActor {
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
         let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
-        let result = self.replica.handle(message, now_ms());
+        let began_ms = now_ms();
+        let result = self.replica.handle(message, began_ms);
         if ends {
             ctx.stop();
             return;
         }
-        self.after(result, ctx);
+        self.after(result, began_ms, ctx);
     }
 }
 
@@ -124,7 +134,6 @@ impl Handler<SessionEvent> for QueueActor {
 
     /// Handles an event for the session through which the queue sends its dead letters.
     fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
-        let result = self.replica.handle_dead_letter_event(event, now_ms());
-        self.after(result, ctx);
+        self.run(ctx, |actor, now| actor.replica.handle_dead_letter_event(event, now));
     }
 }

@@ -11,6 +11,7 @@ use super::{PagingFiles, TransientQueue};
 use crate::clock::now_ms;
 use crate::contain::contain;
 use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::fairness::yield_if_slow;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
 use crate::queue::timer::{HasTimer, QueueTimer};
@@ -49,9 +50,13 @@ impl TransientActor {
 
     /// Calls `act` with the current time. A panic in `act` stops only this queue.
     fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
-        if let Err(panic) = contain(|| act(self, ctx, now_ms())) {
+        let began_ms = now_ms();
+        if let Err(panic) = contain(|| act(self, ctx, began_ms)) {
             self.core.crashed(&panic);
             ctx.stop();
+        }
+        if ctx.state().alive() {
+            yield_if_slow(ctx, began_ms, now_ms());
         }
     }
 

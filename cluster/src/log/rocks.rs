@@ -676,6 +676,9 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(BLOCK);
+    // Without a filter, looking for a new group's state would read the block after all states, which holds a whole
+    // snapshot chunk and is too large for the cache.
+    table.set_bloom_filter(10.0, false);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_format_version(6);
@@ -684,9 +687,7 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
 
 fn entries_options(cache: &Cache, memtable_bytes: usize) -> Options {
     let mut options = Options::default();
-    let mut table = table_options(cache);
-    table.set_bloom_filter(10.0, false);
-    options.set_block_based_table_factory(&table);
+    options.set_block_based_table_factory(&table_options(cache));
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(memtable_bytes);
     options.set_max_write_buffer_number(ENTRIES_BUFFERS);

@@ -1,6 +1,8 @@
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
 use super::super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
@@ -422,4 +424,35 @@ fn the_direct_io_probe_leaves_no_file() {
     assert_eq!(left.count(), 1);
     assert!(!supports_direct_io(&directory.0.join("missing")));
     assert!(!supports_direct_io(Path::new("/proc/self")));
+}
+
+#[test]
+fn opening_a_new_group_reads_no_snapshot_of_another() {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    let chunk = Write::SnapshotChunk {
+        group: 1,
+        generation: 0,
+        snapshot_index: 1,
+        number: 0,
+        data: vec![0; MIB].into(),
+    };
+    let state = Write::State {
+        group: 1,
+        state: ReplicaState::default(),
+    };
+    store.write(&[state, chunk], true).expect("a working disk");
+    store.db.flush_cf(store.replicas()).expect("a working disk");
+
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut reads = PerfContext::default();
+    reads.reset();
+    assert_eq!(store.state(2), Ok(None));
+    assert_eq!(store.generations(2), Ok(Vec::new()));
+    assert!(reads.metric(PerfMetric::BlockReadByte) < BLOCK as u64);
+    store.snapshot_chunk(1, 0, 1, 0).expect("a working disk");
+    assert!(
+        reads.metric(PerfMetric::BlockReadByte) >= MIB as u64,
+        "reads are counted"
+    );
 }

@@ -1,7 +1,7 @@
 //! Slows down the busy groups while they delay the writes of quiet ones.
 //!
 //! A fair share of each batch is not enough if busy groups saturate the disk or the processors: a quiet group's request
-//! then waits for a long write, and at every thread and link on its way. So while more than one in twenty writes of
+//! then waits for a long write, and at every thread and link on its way. So while more than one in fifty writes of
 //! quiet groups is late, the writer halves its batches, pauses the busy groups after each large one, and lengthens the
 //! pauses until fewer writes are late. A write is late if it takes longer than a full batch should. The pauses reach the
 //! publishers as later confirms, which takes load off the whole node.
@@ -25,12 +25,12 @@ const BUSY_FACTOR_MIN: usize = 8;
 /// Only a batch of at least this size is followed by a pause.
 const LARGE_BATCH_BYTES: usize = 256 << 10;
 /// How much each write that is on time shortens the pauses, and each late one lengthens them, in percent of a batch's
-/// duration. They balance if one write in twenty is late.
-const ON_TIME_STEP: u32 = 2;
-const LATE_STEP: u32 = 38;
-/// The longest pause, in percent of the batch's duration. So the busy groups keep a quarter of the writer's time.
-const PAUSE_PERCENT_MAX: u32 = 300;
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// duration. They balance if one write in fifty is late.
+const ON_TIME_STEP: u32 = 1;
+const LATE_STEP: u32 = 49;
+/// The longest pause, in percent of the batch's duration. So the busy groups keep a fifth of the writer's time.
+const PAUSE_PERCENT_MAX: u32 = 400;
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The bytes that were submitted recently.
 #[derive(Debug, Default)]
@@ -167,9 +167,9 @@ mod tests {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         assert_eq!(pause(&mut pacing, now), None);
         (0..100).for_each(|_| pacing.quiet_write(true, now));
-        assert_eq!(pause(&mut pacing, now), Some(3 * BATCH));
-        assert_eq!(pacing.pause_left(now + 3 * BATCH), None);
-        (0..400).for_each(|number| pacing.quiet_write(number % 50 == 0, now));
+        assert_eq!(pause(&mut pacing, now), Some(4 * BATCH));
+        assert_eq!(pacing.pause_left(now + 4 * BATCH), None);
+        (0..1_000).for_each(|number| pacing.quiet_write(number % 100 == 0, now));
         assert_eq!(pause(&mut pacing, now), None);
     }
 

@@ -66,11 +66,20 @@ fn entries(indexes: &[u64]) -> Result<SnapshotPart, BoxError> {
 }
 
 fn send(handle: &Handle, to: NodeId, message: &'static str, parts: Parts) -> Result<(), SnapshotError> {
+    send_lazily(handle, to, message, parts.into_iter())
+}
+
+fn send_lazily(
+    handle: &Handle,
+    to: NodeId,
+    message: &'static str,
+    parts: impl Iterator<Item = Result<SnapshotPart, BoxError>> + Send + 'static,
+) -> Result<(), SnapshotError> {
     let (done_tx, done_rx) = mpsc::channel();
     let snapshot = OutgoingSnapshot {
         group: 42,
         message: Bytes::from_static(message.as_bytes()),
-        chunks: Box::new(parts.into_iter()),
+        chunks: Box::new(parts),
         done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
     handle.transport().send_snapshot(to, snapshot);
@@ -115,7 +124,14 @@ fn a_snapshot_arrives_part_by_part() {
 #[test]
 fn a_source_that_fails_aborts() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
-    let error = send(&h1, 2, "news", vec![state(100), Err("lost an entry".into()), state(1)]).expect_err("aborted");
+    // The source fails only once the first part has arrived, because an abort discards what is still on its way.
+    let receiver = Arc::clone(&r2);
+    let failure = std::iter::once_with(move || {
+        receiver.wait_for(&Seen::SinkEvent(SinkEvent::State(100)));
+        Err("lost an entry".into())
+    });
+    let parts = [state(100)].into_iter().chain(failure).chain([state(1)]);
+    let error = send_lazily(&h1, 2, "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "its source failed: lost an entry");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
     assert_eq!(

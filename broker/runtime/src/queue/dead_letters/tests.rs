@@ -315,8 +315,8 @@ fn targets_that_do_not_answer_delay_the_other_copies_only_until_the_timeout() {
 #[test]
 fn routing_keys_count_as_work_even_if_they_are_replaced() {
     let mut world = World::new(&[("x-dead-letter-routing-key", "t0")], 20, 16_000, 0);
-    world.work();
-    assert!(world.source.machine.dead_letters_len() >= 10);
     world.run_after(0);
+    assert_eq!(world.ready(), [1, 0, 0, 0, 0, 0]);
+    (1..20).for_each(|_| world.run_after(50));
     assert_eq!(world.ready(), [20, 0, 0, 0, 0, 0]);
 }

@@ -4,6 +4,7 @@
 # BEFORE and AFTER are directories with the program `warren`. WORKLOADS (abcde) are letters as for compare.sh.
 # A cluster of each build is up all the time, and runs of SECONDS (1) alternate between them: the two runs of a pair are
 # close in time, so a shared machine's changing speed affects both alike. AFTER generates the load for both.
+# PAIRS should be a multiple of 4, so that both builds get each placement on threads equally often.
 # For each workload, prints AFTER's rate divided by BEFORE's: the geometric mean over the pairs, with its standard error.
 # The results of the single runs stay in DIR.
 set -euo pipefail
@@ -30,6 +31,10 @@ select_build() {
   export WARREN_AMQP_BASE=$((amqp_base + port_offsets[$1])) WARREN_CLUSTER_BASE=$((cluster_base + port_offsets[$1]))
 }
 
+# A node assigns connections and queues to its threads round-robin, and it matters whether a queue shares its publisher's
+# thread. Without an extra connection now and then, a build could get the same placement in all its runs.
+shift_threads() { : <>"/dev/tcp/127.0.0.1/$WARREN_AMQP_BASE"; }
+
 # shellcheck disable=SC2317 # the trap calls it
 stop_both() { for build in before after; do (select_build $build && stop warren) || true; done; }
 
@@ -50,6 +55,7 @@ for workloads in $(fold -w 1 <<<"$letters"); do
     [ $((round % 2)) -eq 1 ] || order=(after before)
     for build in "${order[@]}"; do
       select_build "$build"
+      [ $((round % 2)) -eq 1 ] || shift_threads
       measure 2>>"$out/runs/log"
       [ "$failed" -eq 0 ] || die "A run has failed: $out/runs/log"
     done

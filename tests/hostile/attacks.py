@@ -614,12 +614,19 @@ def a_queue_with_a_million_messages_is_deleted(end, me):
 
 def fill_with_a_common_expiry():
     """Publishes a million messages that expire at about the same moment, and returns shortly before it."""
-    connection, expiry = Connection(port()), time.monotonic() + 12
-    connection.queue(BACKLOG)
-    for _ in range(200):
-        left_ms = max(0, int(1000 * (expiry - time.monotonic())))
-        connection.send(publish(1, BACKLOG, b"", expiration=str(left_ms)) * 5000)
-        connection.queue(BACKLOG)
+    connection = Connection(port())
+
+    def send(thousands, expiry):
+        for _ in range(thousands // 5):
+            connection.queue(BACKLOG)
+            left_ms = max(0, int(1000 * (expiry - time.monotonic())))
+            connection.send(publish(1, BACKLOG, b"", expiration=str(left_ms)) * 5000)
+
+    # A trial with a tenth of the messages shows how long this machine needs. The million gets twice that.
+    started = time.monotonic()
+    send(100, started)
+    expiry = time.monotonic() + 20 * (time.monotonic() - started)
+    send(1000, expiry)
     connection.close()
     stay(expiry - 0.5)
 
@@ -707,7 +714,7 @@ def large_definitions_are_imported_again_and_again(end, me):
 
     def upload():
         status = ask("POST", f"/definitions/{amqp.VHOST}", body)
-        assert status in (204, None), f"the import was answered with {status}"
+        assert status == 204, f"the import was answered with {status}"
 
     repeat(end, upload)
 

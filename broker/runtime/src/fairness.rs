@@ -8,6 +8,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use actix::{Actor, AsyncContext as _, fut};
 use futures_util::task::AtomicWaker;
 
+/// How long an actor may handle messages before it yields. With shorter turns, a publisher on a transient queue's thread
+/// gets ahead of the queue's consumers.
+const TURN_MS: u64 = 3;
+
 /// Completes after all runnable tasks of the thread have run and the runtime has checked the sockets.
 ///
 /// A plain yield is not enough: it completes as soon as anything else wakes its task, and while any task is runnable,
@@ -40,14 +44,30 @@ impl Wake for FairYield {
     }
 }
 
-/// Makes an actor yield before its next message if the clock has advanced since it began to handle this one. So a busy
-/// actor yields about once per millisecond. Otherwise actix handles messages for as long as the mailbox has any.
-pub(crate) fn yield_if_slow<A>(ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
-where
-    A: Actor<Context = actix::Context<A>>,
-{
-    if now_ms != began_ms {
-        ctx.wait(fut::wrap_future(yield_fairly()));
+/// The time in which an actor has handled messages without a break. Left alone, actix goes on for as long as the mailbox
+/// has any.
+#[derive(Debug, Default)]
+pub(crate) struct Turn {
+    began_ms: u64,
+    /// When the latest handler ended.
+    handled_ms: u64,
+}
+
+impl Turn {
+    /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After [`TURN_MS`] without a break,
+    /// makes the actor yield before its next message.
+    pub(crate) fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
+    where
+        A: Actor<Context = actix::Context<A>>,
+    {
+        if began_ms != self.handled_ms {
+            self.began_ms = began_ms;
+        }
+        self.handled_ms = now_ms;
+        if now_ms >= self.began_ms + TURN_MS {
+            self.began_ms = now_ms;
+            ctx.wait(fut::wrap_future(yield_fairly()));
+        }
     }
 }
 
@@ -63,12 +83,14 @@ mod tests {
     #[derive(Message)]
     #[rtype(result = "()")]
     struct Work {
-        ms: u64,
+        began_ms: u64,
+        ended_ms: u64,
     }
 
     struct Worker {
         name: char,
         turns: Rc<RefCell<String>>,
+        turn: Turn,
     }
 
     impl Actor for Worker {
@@ -80,29 +102,41 @@ mod tests {
 
         fn handle(&mut self, work: Work, ctx: &mut Self::Context) {
             self.turns.borrow_mut().push(self.name);
-            yield_if_slow(ctx, 0, work.ms);
+            self.turn.handled(ctx, work.began_ms, work.ended_ms);
         }
     }
 
-    /// The order in which two actors handle their messages, if each of the first one's takes `ms`.
-    fn turns(ms: u64) -> String {
+    /// The order in which two actors handle their messages, if the first one's begin and end at these times.
+    fn turns(times_ms: [(u64, u64); 3]) -> String {
         actix_rt::System::new().block_on(async {
             let turns = Rc::new(RefCell::new(String::new()));
             let start = |name| {
                 let turns = Rc::clone(&turns);
-                Worker { name, turns }.start()
+                Worker {
+                    name,
+                    turns,
+                    turn: Turn::default(),
+                }
+                .start()
             };
             let (busy, quiet) = (start('b'), start('q'));
-            let mut handled: Vec<_> = (0..3).map(|_| busy.send(Work { ms })).collect();
-            handled.push(quiet.send(Work { ms: 0 }));
+            let mut handled: Vec<_> = times_ms
+                .map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms }))
+                .into();
+            handled.push(quiet.send(Work {
+                began_ms: 0,
+                ended_ms: 0,
+            }));
             futures_util::future::try_join_all(handled).await.expect("they run");
             turns.take()
         })
     }
 
     #[test]
-    fn an_actor_yields_after_a_slow_message_only() {
-        assert_eq!(turns(0), "bbbq");
-        assert_eq!(turns(1), "bqbb");
+    fn an_actor_yields_after_working_without_a_break() {
+        assert_eq!(turns([(10, 10), (10, 11), (11, 12)]), "bbbq");
+        assert_eq!(turns([(10, 12), (20, 22), (30, 32)]), "bbbq");
+        assert_eq!(turns([(10, 12), (12, 14), (14, 16)]), "bbqb");
+        assert_eq!(turns([(10, 20), (20, 21), (21, 22)]), "bqbb");
     }
 }

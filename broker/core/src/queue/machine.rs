@@ -88,7 +88,7 @@ const EXPIRED_MAX: usize = 10_000;
 /// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of that time, but not
 /// more often than this. The entries show that the queue could have been used.
 const IDLE_CHECK_MIN_MS: u64 = 5_000;
-/// If such an entry is later than this, the leader's process was frozen or its machine suspended.
+/// If such an entry is more than this many milliseconds late, the leader's process was frozen or its machine suspended.
 const IDLE_CHECK_LATE_MS: u64 = 2_000;
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;

@@ -12,7 +12,7 @@ use super::supervisor::{Environment, SupervisedReplica};
 use super::timer::{HasTimer, QueueTimer};
 use crate::clock::now_ms;
 use crate::directory::{Directory, Inbound, SessionEvent};
-use crate::fairness::yield_if_slow;
+use crate::fairness::Turn;
 use crate::fatal;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
@@ -27,6 +27,7 @@ pub struct QueueActor {
     replica: SupervisedReplica,
     ticking: Option<SpawnHandle>,
     timer: QueueTimer,
+    turn: Turn,
 }
 
 impl QueueActor {
@@ -53,6 +54,7 @@ impl QueueActor {
                 replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
                 ticking: None,
                 timer: QueueTimer::default(),
+                turn: Turn::default(),
             }
         });
     }
@@ -79,7 +81,7 @@ impl QueueActor {
             }),
             None => self.timer.stop(ctx),
         }
-        yield_if_slow(ctx, began_ms, ended_ms);
+        self.turn.handled(ctx, began_ms, ended_ms);
     }
 
     /// Runs the Raft ticks only while the replica needs them.

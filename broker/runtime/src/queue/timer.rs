@@ -10,6 +10,9 @@ use crate::clock::now_ms;
 
 /// A running timer is not re-armed if it would fire at most this long after the new deadline.
 const SLACK_MS: u64 = 1;
+/// The longest delay. The node's clock can run 1 % faster than the timer's, and an entry for `x-expires` that is seconds
+/// late counts as a freeze.
+const DELAY_MAX_MS: u64 = 60_000;
 
 /// The timer for a queue actor's next deadline.
 #[derive(Default)]
@@ -39,7 +42,7 @@ impl QueueTimer {
             }
             ctx.cancel_future(timer);
         }
-        let delay = Duration::from_millis(due_ms.saturating_sub(now_ms()).max(1));
+        let delay = Duration::from_millis(due_ms.saturating_sub(now_ms()).clamp(1, DELAY_MAX_MS));
         let timer = ctx.run_later(delay, |actor: &mut A, ctx| {
             actor.queue_timer().timer = None;
             on_timer(actor, ctx);

@@ -26,7 +26,7 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) stored: Stored<'a>,
     /// All routing keys. Consumers see only the first.
     pub(super) routing_keys: Vec<String>,
-    /// The number of routing keys that the message had before.
+    /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces them.
     keys_len: usize,
     pub(super) headers: Table,
     pub(super) properties: Bytes,

@@ -11,7 +11,7 @@ use super::{PagingFiles, TransientQueue};
 use crate::clock::now_ms;
 use crate::contain::contain;
 use crate::directory::{Directory, Inbound, SessionEvent};
-use crate::fairness::yield_if_slow;
+use crate::fairness::Turn;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
 use crate::queue::timer::{HasTimer, QueueTimer};
@@ -23,6 +23,7 @@ const MAILBOX: usize = 1_024;
 pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,
+    turn: Turn,
     /// For tests: the queue panics on a batch that contains these bytes.
     panics_on: Option<Bytes>,
 }
@@ -43,6 +44,7 @@ impl TransientActor {
             Self {
                 core: TransientQueue::new(queue, directory, metadata, files, dead_letter_events, now_ms()),
                 timer: QueueTimer::default(),
+                turn: Turn::default(),
                 panics_on,
             }
         });
@@ -56,7 +58,7 @@ impl TransientActor {
             ctx.stop();
         }
         if ctx.state().alive() {
-            yield_if_slow(ctx, began_ms, now_ms());
+            self.turn.handled(ctx, began_ms, now_ms());
         }
     }
 

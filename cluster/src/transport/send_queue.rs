@@ -34,6 +34,9 @@ const EXPRESS_LEN_MAX: usize = 16 << 10;
 /// The size limit for the express lane, including the overhead. Further envelopes take the bulk lane. It applies to Raft
 /// messages and to the others separately, so that clients cannot push votes and heartbeats out of the lane.
 const EXPRESS_BYTES_MAX: usize = 128 << 10;
+/// Long envelopes for sessions are refused while such envelopes take one part in this many of the queue's size limit.
+/// Their deliveries can wait in the log, where they take no memory and leave room for replication.
+const DELIVERIES_DIVISOR: usize = 4;
 
 /// Envelopes that must arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -104,6 +107,8 @@ struct State {
     bulk_flows: FxHashMap<Flow, usize>,
     /// How many of them are Raft messages.
     bulk_raft_len: usize,
+    /// The payload bytes of the long envelopes for sessions.
+    delivery_bytes: usize,
     /// Bytes of the bulk lane's first envelope that were sent already.
     front_sent: usize,
     /// The size of the queued envelopes in bytes, including their overhead.
@@ -155,7 +160,9 @@ impl Queue {
             (CLOSED_BYTES_MAX.min(self.bytes_max), CLOSED_LEN_MAX.min(self.len_max))
         };
         let empty = state.len() == 0;
-        if !empty && (state.bytes + len > bytes_max || state.len() >= len_max) {
+        let deliveries_are_full =
+            delivery_bytes(&envelope) > 0 && state.delivery_bytes >= bytes_max / DELIVERIES_DIVISOR;
+        if !empty && (state.bytes + len > bytes_max || state.len() >= len_max || deliveries_are_full) {
             state.refusing = true;
             state.counters.refused += 1;
             return Err(SendError::Full(envelope));
@@ -199,6 +206,7 @@ impl Queue {
         state.bulk.clear();
         state.bulk_flows.clear();
         state.bulk_raft_len = 0;
+        state.delivery_bytes = 0;
         state.front_sent = 0;
         state.bytes = 0;
         state.counters.resets += 1;
@@ -227,7 +235,10 @@ impl Queue {
             return Taken::Nothing;
         }
         let envelopes = state.take_batch();
-        let writable = state.refusing && state.bytes < self.bytes_max / 2 && state.len() < self.len_max / 2 + 1;
+        let writable = state.refusing
+            && state.bytes < self.bytes_max / 2
+            && state.len() < self.len_max / 2 + 1
+            && state.delivery_bytes < self.bytes_max / DELIVERIES_DIVISOR / 2;
         if writable {
             state.refusing = false;
         }
@@ -269,6 +280,7 @@ impl State {
         } else {
             *self.bulk_flows.entry(flow).or_default() += 1;
             self.bulk_raft_len += usize::from(flow.is_raft());
+            self.delivery_bytes += delivery_bytes(&envelope);
             self.bulk.push_back(envelope);
         }
     }
@@ -328,12 +340,21 @@ impl State {
         self.counters.count_sent(sent.payload.len());
         let flow = Flow::of(sent.port, sent.to);
         self.bulk_raft_len -= usize::from(flow.is_raft());
+        self.delivery_bytes -= delivery_bytes(&sent);
         if let Entry::Occupied(mut count) = self.bulk_flows.entry(flow) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
             }
         }
+    }
+}
+
+/// What the envelope counts towards the limit for deliveries: see [`DELIVERIES_DIVISOR`].
+fn delivery_bytes(envelope: &Envelope) -> usize {
+    match envelope.payload.len() {
+        len if envelope.port == Port::SESSION && len > EXPRESS_LEN_MAX => len,
+        _ => 0,
     }
 }
 

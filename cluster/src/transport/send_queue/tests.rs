@@ -53,6 +53,26 @@ fn limits_are_lower_while_the_link_is_down() {
 }
 
 #[test]
+fn long_deliveries_leave_room_for_replication_and_for_short_events() {
+    let queue = Queue::new(4 << 20, 100_000);
+    let token = queue.open();
+    let event = |len| Envelope {
+        port: Port::SESSION,
+        ..envelope(1, len)
+    };
+    let fill = || (0..).take_while(|_| queue.push(event(BATCH_LEN)).is_ok()).count();
+    assert_eq!(fill(), 4);
+    queue.push(event(EXPRESS_LEN_MAX)).expect("it is short");
+    queue.push(envelope(1, BATCH_LEN)).expect("it is no delivery");
+    let writable = [(); 3].map(|()| take(&queue, &token).expect("a batch").writable);
+    assert_eq!(writable, [false, false, true]);
+    assert_eq!(fill(), 3);
+    queue.reset();
+    queue.open();
+    assert_eq!(fill(), 4);
+}
+
+#[test]
 fn writable_is_reported_once_after_a_refusal() {
     let queue = Queue::new(4 << 20, 100_000);
     let token = queue.open();

@@ -106,7 +106,7 @@ mod tests {
         }
     }
 
-    /// The order in which two actors handle their messages, if the first one's begin and end at these times.
+    /// The order in which two actors handle their messages, if the first actor's handlers begin and end at these times.
     fn turns(times_ms: [(u64, u64); 3]) -> String {
         actix_rt::System::new().block_on(async {
             let turns = Rc::new(RefCell::new(String::new()));

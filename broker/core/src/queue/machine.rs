@@ -90,6 +90,7 @@ const EXPIRED_MAX: usize = 10_000;
 const IDLE_CHECK_MIN_MS: u64 = 5_000;
 /// If such an entry is more than this many milliseconds late, the leader's process was frozen or its machine suspended.
 const IDLE_CHECK_LATE_MS: u64 = 2_000;
+
 /// The highest priority of a quorum queue; the lowest is 0.
 const QUORUM_PRIORITY_MAX: u8 = 31;
 /// The priority of a message without the priority property in a quorum queue.

@@ -71,6 +71,10 @@ def declare(channel, queue, durable=True, exclusive=False, arguments=None):
     return method(channel, 50, 10, b"\0\0" + short(queue) + bytes([flags]) + table(arguments or {}))
 
 
+def delete(channel, queue):
+    return method(channel, 50, 40, b"\0\0" + short(queue) + b"\0")
+
+
 def bind(channel, queue, exchange, key, arguments=None):
     fields = short(queue) + short(exchange) + short(key) + b"\0" + table(arguments or {})
     return method(channel, 50, 20, b"\0\0" + fields)

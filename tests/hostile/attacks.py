@@ -531,7 +531,7 @@ def routes_change_among_thousands_of_headers_exchanges(end, me):
         connection.queue(name)
         for publisher in publishers:
             publisher.send(publish(1, "none", b"", "amq.direct"))
-        connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
+        connection.call(amqp.delete(1, name), 50, 41)
 
     repeat(end, cycle)
 
@@ -608,7 +608,7 @@ def a_million_messages_are_purged(end, me):
 
 @with_messages(1_000_000, 0)
 def a_queue_with_a_million_messages_is_deleted(end, me):
-    Connection(port()).call(method(1, 50, 40, b"\0\0" + short(BACKLOG) + b"\0"), 50, 41)
+    Connection(port()).call(amqp.delete(1, BACKLOG), 50, 41)
     stay(end)
 
 
@@ -680,7 +680,7 @@ def queues_come_and_go(end, me):
     def cycle():
         name = f"hostile.{me}.{random.random()}"
         connection.queue(name)
-        connection.call(method(1, 50, 40, b"\0\0" + short(name) + b"\0"), 50, 41)
+        connection.call(amqp.delete(1, name), 50, 41)
 
     repeat(end, cycle)
 

@@ -44,7 +44,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// The limit for unapplied bytes while a dead letter's copies are sent to its targets. A new dead letter is only
 /// started below the lower [`BYTES_MAX`], so a small one goes to all its targets at once.
 const FANOUT_BYTES_MAX: usize = 2 * BYTES_MAX;
-/// The average limit for the cost of a queue's dead letters, in routing steps: about half of a thread's time. A limit
+/// The average limit for the cost of a queue's dead letters, in routing steps, which are only an estimate. A limit
 /// for each turn is not enough: other actors of the thread would wait for such a turn before each message.
 const STEPS_PER_MS: u32 = 10_000;
 /// How long to wait before sending a dead letter again that a target has refused, or that had no target.

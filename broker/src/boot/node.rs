@@ -171,6 +171,7 @@ impl Node {
         let options = transport::Options {
             unreachable_after_ms: config.cluster.silence_ms,
             tls: certificates.cluster.clone(),
+            queue_bytes_max: link_queue_bytes(config),
             ..transport::Options::default()
         };
         let founds_alone_after = Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK;
@@ -368,6 +369,14 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
             tags: is_open.then(|| "administrator".to_owned()).into_iter().collect(),
         },
     }
+}
+
+/// The size limit for each link's send queue: a tenth of the memory watermark, between half of the default and all of it.
+fn link_queue_bytes(config: &Config) -> usize {
+    let default = transport::Options::default().queue_bytes_max;
+    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
+    let tenth = usize::try_from(node_memory.unwrap_or(u64::MAX) / 10).unwrap_or(usize::MAX);
+    tenth.clamp(default / 2, default)
 }
 
 /// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues crash

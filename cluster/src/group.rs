@@ -884,7 +884,7 @@ impl<M: Machine> GroupCore<M> {
     /// Frees the caches and buffers of an idle group.
     pub fn release_memory(&mut self) {
         let applied = self.applied;
-        self.raw.mut_store().evict(applied, true);
+        self.raw.mut_store().evict(applied, storage::Retention::Nothing);
         self.effects.shrink_to_fit();
         self.freed.shrink_to_fit();
     }

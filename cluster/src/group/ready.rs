@@ -4,6 +4,7 @@ use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::codec::{self, EntryId};
+use super::storage::Retention;
 use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
@@ -124,7 +125,11 @@ impl<M: Machine> GroupCore<M> {
             self.apply(committed, out)?;
             self.raw.advance_apply_to(applied);
             self.compact(out);
-            self.raw.mut_store().evict(applied, false);
+            let retention = match self.raw.raft.state {
+                StateRole::Leader => Retention::Full,
+                _ => Retention::Small,
+            };
+            self.raw.mut_store().evict(applied, retention);
         }
         Ok(())
     }

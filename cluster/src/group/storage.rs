@@ -26,10 +26,21 @@ const RECENT_READS_MAX: usize = 4;
 /// The size limit for the read cache, in bytes. Its newest entry is kept even if it is larger.
 const READ_CACHE_BYTES: usize = 2 << 20;
 
-/// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it, each group shrinks its
-/// cache to a small fraction of the normal size.
+/// The limit for all groups' caches together, as a multiple of one cache's size limit. Above it, all caches are small.
 const FULL_CACHES_MAX: usize = 32;
+/// A small cache has one part in this many of the normal size.
 const SMALL_CACHE_PART: usize = 16;
+
+/// How many of the entries that are persisted and applied stay in the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retention {
+    /// For a leader, which reads entries again to deliver them and to send them to followers that are behind.
+    Full,
+    /// For a follower, which only needs them if it is elected.
+    Small,
+    /// For an idle replica.
+    Nothing,
+}
 
 /// The size of several groups' caches together, in bytes.
 #[derive(Debug)]
@@ -220,16 +231,17 @@ impl LogView {
         self.persisted = self.persisted.max(index.min(self.last_index));
     }
 
-    /// Evicts cached entries that are persisted and applied, oldest first, until the cache is within its size limit.
-    /// With `all`, evicts every such entry.
-    pub(super) fn evict(&mut self, applied: u64, all: bool) {
+    /// Evicts cached entries that are persisted and applied, oldest first, until the cache is as small as `retention`
+    /// says.
+    pub(super) fn evict(&mut self, applied: u64, retention: Retention) {
         let full_caches = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX);
         let total_max = full_caches.min(self.caches_size.bytes_max);
-        let keep = match all {
-            true => 0,
-            false if self.count_cache() > total_max => self.cache_bytes_max / SMALL_CACHE_PART,
-            false => self.cache_bytes_max,
+        let keep = match retention {
+            Retention::Full if self.count_cache() <= total_max => self.cache_bytes_max,
+            Retention::Full | Retention::Small => self.cache_bytes_max / SMALL_CACHE_PART,
+            Retention::Nothing => 0,
         };
+        let all = retention == Retention::Nothing;
         while self.cache_bytes > keep || all {
             match self.cache.front() {
                 Some(entry) if entry.index <= self.persisted && entry.index <= applied => {

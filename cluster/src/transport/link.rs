@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
@@ -19,9 +18,6 @@ use crate::liveness::Event;
 
 /// A link that was open for at least this long reconnects without backoff when it breaks.
 const STEADY_MS: u64 = 500;
-/// A received payload below this length is always copied, even if it makes up most of its batch: several batches can
-/// share a receive buffer, and a slice would keep that whole buffer allocated.
-const SHARED_LEN_MIN: usize = 16 << 10;
 
 /// Keeps an outgoing stream open until the peer is removed.
 pub(super) async fn keep(shared: Arc<Shared>, link: Arc<Link>) {
@@ -289,9 +285,7 @@ fn deliver(
     if !link.is_current_incoming(incoming_stream) {
         return Err("a newer stream took its place");
     }
-    let batch_len = batch.envelopes.iter().map(|piece| piece.payload.len()).sum();
-    for mut piece in batch.envelopes {
-        piece.payload = detach(piece.payload, batch_len);
+    for piece in batch.envelopes {
         let Some(envelope) = reassembler
             .join(piece)
             .map_err(|_| "a long payload arrived in inconsistent fragments")?
@@ -305,16 +299,6 @@ fn deliver(
         shared.inbox().deliver(link.peer.node, envelope);
     }
     Ok(())
-}
-
-/// Copies a payload that is only a small part of the receive buffer. As a slice it would keep the whole buffer allocated,
-/// and a quiet queue's cached log entries would pin the traffic of all busy queues.
-fn detach(payload: Bytes, batch_len: usize) -> Bytes {
-    if payload.len() < SHARED_LEN_MIN.max(batch_len / 8) {
-        Bytes::copy_from_slice(&payload)
-    } else {
-        payload
-    }
 }
 
 /// Exponential backoff with jitter.
@@ -335,21 +319,6 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_large_payloads_keep_the_receive_buffer() {
-        let buffer = Bytes::from(vec![7; 1 << 20]);
-        for (len, batch_len, is_shared) in [
-            (100, 100, false),
-            (100 << 10, 1 << 20, false),
-            (100 << 10, 200 << 10, true),
-            (1 << 20, 1 << 20, true),
-        ] {
-            let payload = detach(buffer.slice(..len), batch_len);
-            assert_eq!(payload, buffer[..len]);
-            assert_eq!(payload.as_ptr() == buffer.as_ptr(), is_shared, "{len} of {batch_len}");
-        }
-    }
 
     #[test]
     fn pauses_double_up_to_the_bound() {

@@ -391,6 +391,9 @@ pub(super) struct InvalidFragment;
 
 impl Reassembler {
     /// Adds a fragment. Returns the envelope once it is complete.
+    ///
+    /// The envelope's payload is always a copy. A slice would keep the whole receive buffer allocated for as long as a log
+    /// entry is cached, and the stream would need a new buffer for the next batch, which costs more than the copy.
     pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, InvalidFragment> {
         let wire::Envelope {
             port,
@@ -405,7 +408,7 @@ impl Reassembler {
             return Ok(Some(Envelope {
                 port: Port(port),
                 to,
-                payload,
+                payload: Bytes::copy_from_slice(&payload),
             }));
         }
         let Some(partial) = &mut self.partial else {

@@ -364,7 +364,12 @@ pub struct BatchWriter {
 impl BatchWriter {
     /// Starts a batch. `first_seq` is the sequence number of its first command.
     pub fn new(session: SessionId, first_seq: u64) -> Self {
-        let mut bytes = BytesMut::with_capacity(512);
+        Self::with_capacity(session, first_seq, 0)
+    }
+
+    /// Like [`BatchWriter::new`], with room for a batch of at least `capacity` bytes.
+    pub fn with_capacity(session: SessionId, first_seq: u64, capacity: usize) -> Self {
+        let mut bytes = BytesMut::with_capacity(capacity.max(512));
         bytes.resize(BATCH_HEADER_LEN, 0);
         Self {
             session,

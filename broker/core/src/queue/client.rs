@@ -589,9 +589,11 @@ impl QueueClient {
             self.seal(now_ms);
             self.settlements = settlements;
         }
-        let batch = self
-            .current_batch
-            .get_or_insert_with(|| BatchWriter::new(self.session, self.next_seq));
+        let batch = self.current_batch.get_or_insert_with(|| {
+            // Under load, a batch is about as long as the one before it, and growing it would copy it several times.
+            let expected_len = self.unapplied.back().map_or(0, |before| before.bytes.len());
+            BatchWriter::with_capacity(self.session, self.next_seq, expected_len.min(BATCH_BYTES_MAX))
+        });
         push(batch);
         let seq = self.next_seq;
         self.next_seq = batch.next_seq();

@@ -176,7 +176,7 @@ pub struct Definitions {
 pub struct Limits {
     /// Back-pressure: once a connection has this many bytes in flight to queues, its socket is no longer read.
     pub unapplied_bytes_max: u64,
-    /// Bytes of recent log entries that one queue keeps in memory.
+    /// Bytes of recent log entries that a queue's leader keeps in memory.
     pub queue_cached_bytes_max: u64,
     /// The size of each of three memory budgets: one for deliveries that clients have not read, one for channels and
     /// consumers, and one for queues, exchanges and bindings.

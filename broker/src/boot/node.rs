@@ -371,7 +371,8 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
     }
 }
 
-/// The size limit for each link's send queue: a tenth of the memory watermark, between half of the default and all of it.
+/// The size limit for each link's send queue: a tenth of the memory watermark, but no more than the default and no less
+/// than half of it.
 fn link_queue_bytes(config: &Config) -> usize {
     let default = transport::Options::default().queue_bytes_max;
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);

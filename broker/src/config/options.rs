@@ -453,7 +453,7 @@ pub(super) static OPTIONS: &[Opt] = &[
         "limits",
         "queue_cached_bytes_max",
         "SIZE",
-        "Recent log entries that one queue keeps in memory",
+        "Recent log entries that a queue's leader keeps in memory",
         |c, v| put(&mut c.limits.queue_cached_bytes_max, bytes(v, 64 << 10..=1 << 30)),
     ),
     option(

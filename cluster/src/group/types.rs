@@ -19,7 +19,7 @@ pub struct Options {
     pub appends_in_flight_max: usize,
     /// The limit for uncommitted proposals, in bytes. Beyond it, new proposals are refused.
     pub uncommitted_bytes_max: u64,
-    /// The size limit for the cache of applied entries, in bytes.
+    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a sixteenth of it.
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,

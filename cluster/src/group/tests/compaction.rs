@@ -1,4 +1,5 @@
-//! Tests that freed entries are removed, even after a restart, but not before their effects can read them.
+//! Tests that freed entries are removed, even after a restart, but not before their effects can read them; and which
+//! entries stay cached.
 
 use super::single::Single;
 use super::*;
@@ -96,4 +97,17 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
 
     alone.propose(1);
     assert!(!stored(&alone).contains(&old), "the next poll has not removed it");
+}
+
+#[test]
+fn followers_cache_less_than_the_leader() {
+    let mut world = World::new(1);
+    world.heal();
+    for value in 0..20 {
+        assert!(world.propose(value));
+        world.settle();
+    }
+    let mut cached: Vec<u64> = world.cores().map(|core| core.cache().bytes).collect();
+    cached.sort_unstable();
+    assert!(matches!(cached[..], [0..=12, 0..=12, 100..=200]), "{cached:?}");
 }

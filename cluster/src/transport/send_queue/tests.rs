@@ -262,3 +262,20 @@ fn pieces_that_do_not_fit_are_refused() {
     check(&[piece(1, 10, 10), piece(1, 5, 4)]);
     check(&[piece(1, 10, 10), piece(1, 0, 10)]);
 }
+
+#[test]
+fn a_received_payload_does_not_keep_the_receive_buffer() {
+    let buffer = Bytes::from(vec![7; BATCH_LEN]);
+    let piece = wire::Envelope {
+        port: 1,
+        to: 1,
+        payload: buffer.slice(1..),
+        rest: 0,
+    };
+    let received = Reassembler::default().join(piece).expect("a valid piece");
+    assert_eq!(
+        received.as_ref().map(|envelope| &envelope.payload[..]),
+        Some(&buffer[1..])
+    );
+    assert!(buffer.is_unique());
+}

@@ -11,7 +11,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -22,10 +22,12 @@ use rocksdb::{
 use rustix::fs::OFlags;
 
 use self::upkeep::Upkeep;
+use self::wal_cache::WalCache;
 use super::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write, keys};
 use crate::GroupId;
 
 mod upkeep;
+mod wal_cache;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
 pub const FORMAT_VERSION: u32 = 2;
@@ -70,6 +72,7 @@ pub struct RocksStore {
     memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
+    wal_cache: Mutex<WalCache>,
     /// The thread that reclaims disk space. It holds a reference to the database, so it stops before the database is
     /// closed.
     upkeep: Upkeep,
@@ -118,6 +121,7 @@ impl RocksStore {
             db,
             memtable_bytes,
             failed: OnceLock::new(),
+            wal_cache: Mutex::default(),
             upkeep,
         };
         store.check_identity(identity)?;
@@ -472,7 +476,13 @@ impl LogStore for RocksStore {
         result.map_err(|error| {
             let error = no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string()));
             self.failed.get_or_init(|| error).clone()
-        })
+        })?;
+        let mut wal_cache = self.wal_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = wal_cache.wrote(&self.path, writes.iter().map(Write::len).sum(), sync) {
+            // Not fatal: the write has succeeded.
+            tracing::debug!(%error, "the write-ahead log stays in the page cache");
+        }
+        Ok(())
     }
 
     fn batch_bytes_max(&self) -> usize {

@@ -7,7 +7,7 @@ use super::super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
 /// A temporary directory that is deleted on drop.
-pub(super) struct Directory(PathBuf);
+pub(super) struct Directory(pub(super) PathBuf);
 
 impl Directory {
     pub(super) fn new() -> Self {
@@ -22,7 +22,7 @@ impl Directory {
         RocksStore::open(&self.0, &identity("rabbits", "a"))
     }
 
-    fn file(&self, name: &str, content: &[u8]) {
+    pub(super) fn file(&self, name: &str, content: &[u8]) {
         std::fs::write(self.0.join(name), content).expect("a writable temporary directory");
     }
 }

@@ -352,6 +352,9 @@ pub enum Command<'a> {
     Configure(queue::Configure),
 }
 
+/// The bytes that are allocated for even the shortest batch.
+const BATCH_CAPACITY_MIN: usize = 512;
+
 /// Encodes a batch of commands of one session.
 #[derive(Clone, Debug)]
 pub struct BatchWriter {
@@ -369,7 +372,7 @@ impl BatchWriter {
 
     /// Like [`BatchWriter::new`], with room for a batch of at least `capacity` bytes.
     pub fn with_capacity(session: SessionId, first_seq: u64, capacity: usize) -> Self {
-        let mut bytes = BytesMut::with_capacity(capacity.max(512));
+        let mut bytes = BytesMut::with_capacity(capacity.max(BATCH_CAPACITY_MIN));
         bytes.resize(BATCH_HEADER_LEN, 0);
         Self {
             session,
@@ -537,6 +540,10 @@ impl BatchWriter {
         header.put_u64_le(self.first_seq);
         header.put_u32_le(self.count);
         header.put_u32_le(len);
+        // A transient queue may keep the batch for long, and counts only its length.
+        if self.bytes.capacity() > 2 * self.bytes.len().max(BATCH_CAPACITY_MIN) {
+            return Bytes::copy_from_slice(&self.bytes);
+        }
         self.bytes.freeze()
     }
 

@@ -143,3 +143,11 @@ proptest! {
         let _ = Events::decode(&Bytes::from(bytes));
     }
 }
+
+#[test]
+fn a_short_batch_does_not_keep_a_large_buffer() {
+    let mut batch = BatchWriter::with_capacity(SESSION, 1, 64 << 10);
+    batch.publish(&message(&[]));
+    let finished = batch.finish().try_into_mut().expect("the only reference");
+    assert!(finished.capacity() <= BATCH_CAPACITY_MIN, "{}", finished.capacity());
+}

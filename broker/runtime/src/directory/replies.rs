@@ -79,7 +79,7 @@ impl Directory {
         self.deliver_reply(Reply {
             token,
             vhost: message.vhost.as_str().into(),
-            // Copied, so that the reply does not keep the whole receive buffer alive.
+            // Copied, so that the reply does not keep the rest of its envelope alive.
             properties: Bytes::copy_from_slice(&message.properties),
             body: Bytes::copy_from_slice(&message.body),
             in_transit: None,

@@ -116,10 +116,10 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                if self.deferred.defer(from, &bytes, &self.entries, now_ms) {
+                if self.deferred.defer(&bytes, &self.entries, now_ms) {
                     return;
                 }
-                self.apply_batch(from, bytes, now_ms);
+                self.apply_batch(bytes, now_ms);
             }
             Inbound::Resync(request) => {
                 self.outbox.on_resync(request.session());
@@ -196,8 +196,8 @@ impl TransientQueue {
     /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has passed.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
-        while let Some((from, bytes)) = self.deferred.pop(&self.entries, now_ms) {
-            self.apply_batch(from, bytes, now_ms);
+        while let Some(bytes) = self.deferred.pop(&self.entries, now_ms) {
+            self.apply_batch(bytes, now_ms);
         }
         if is_due {
             self.apply(system(&Command::Tick), now_ms);
@@ -221,16 +221,13 @@ impl TransientQueue {
         self.queue.group
     }
 
-    fn apply_batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
+    fn apply_batch(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;
         }
         self.tail.sample(&bytes, now_ms);
-        // A batch from another node is a slice of the link's buffer. It is copied, because otherwise a single
-        // message could keep the whole buffer in memory.
-        let own = from == self.directory.node();
-        self.apply(if own { bytes } else { Bytes::copy_from_slice(&bytes) }, now_ms);
+        self.apply(bytes, now_ms);
     }
 
     fn apply(&mut self, bytes: Bytes, now_ms: u64) {

@@ -109,5 +109,6 @@ fn followers_cache_less_than_the_leader() {
     }
     let mut cached: Vec<u64> = world.cores().map(|core| core.cache().bytes).collect();
     cached.sort_unstable();
-    assert!(matches!(cached[..], [0..=12, 0..=12, 100..=200]), "{cached:?}");
+    // A follower keeps its last entry, of 18 bytes, if it applied that entry before it was persisted.
+    assert!(matches!(cached[..], [0..=18, 0..=18, 100..=200]), "{cached:?}");
 }

@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use warren_cluster::NodeId;
 
 use super::entries::Entries;
 use crate::queue::pending::{BatchId, id_of};
@@ -16,10 +15,10 @@ const RETRY_MS: u64 = 10;
 /// After this time without progress the oldest batch is applied anyway, so that other queues cannot starve this one.
 const WAIT_MAX_MS: u64 = 1_000;
 
-/// The deferred batches with their senders' nodes, in the order of their arrival.
+/// The deferred batches, in the order of their arrival.
 #[derive(Default)]
 pub(super) struct Deferred {
-    batches: VecDeque<(NodeId, Bytes)>,
+    batches: VecDeque<Bytes>,
     /// The ids of those batches that belong to a session.
     ids: BTreeSet<BatchId>,
     /// Since when the oldest batch is first in line.
@@ -29,7 +28,7 @@ pub(super) struct Deferred {
 
 impl Deferred {
     /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
-    pub(super) fn defer(&mut self, from: NodeId, bytes: &Bytes, entries: &Entries, now_ms: u64) -> bool {
+    pub(super) fn defer(&mut self, bytes: &Bytes, entries: &Entries, now_ms: u64) -> bool {
         if !entries.must_wait(bytes.len()) && !self.has_batch_before(bytes) {
             return false;
         }
@@ -38,7 +37,7 @@ impl Deferred {
         }
         // A session resends a batch that is not answered for a second. One copy is enough.
         if id_of(bytes).is_none_or(|id| self.ids.insert(id)) {
-            self.batches.push_back((from, bytes.clone()));
+            self.batches.push_back(bytes.clone());
         }
         true
     }
@@ -51,8 +50,8 @@ impl Deferred {
     }
 
     /// Returns the oldest batch if the queue can apply it now.
-    pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<(NodeId, Bytes)> {
-        let (_, bytes) = self.batches.front()?;
+    pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<Bytes> {
+        let bytes = self.batches.front()?;
         if entries.must_wait(bytes.len()) && now_ms < self.since_ms + WAIT_MAX_MS {
             self.retry_ms = now_ms + RETRY_MS;
             return None;
@@ -111,21 +110,21 @@ mod tests {
         let resume = files.pause();
         let (entries, mut deferred) = (backlogged(&files), Deferred::default());
         let other_queue = Entries::new(files.clone());
-        assert!(!deferred.defer(1, &batch(1, 1, LONG), &other_queue, 0), "it fits");
-        assert!(!deferred.defer(1, &batch(1, 1, 0), &entries, 0), "it is short");
+        assert!(!deferred.defer(&batch(1, 1, LONG), &other_queue, 0), "it fits");
+        assert!(!deferred.defer(&batch(1, 1, 0), &entries, 0), "it is short");
 
         let waiting = [batch(1, 2, LONG), batch(1, 3, 0), system(&Command::Tick)];
         for bytes in waiting.iter().chain(&waiting[..2]) {
-            assert!(deferred.defer(1, bytes, &entries, 0));
+            assert!(deferred.defer(bytes, &entries, 0));
         }
-        assert!(!deferred.defer(1, &batch(2, 1, 0), &entries, 0), "another session");
+        assert!(!deferred.defer(&batch(2, 1, 0), &entries, 0), "another session");
         assert_eq!(deferred.pop(&entries, RETRY_MS), None);
         assert_eq!(deferred.next_retry_ms(), Some(2 * RETRY_MS));
 
         drop(resume);
         files.settle();
         let applied = std::iter::from_fn(|| deferred.pop(&entries, 2 * RETRY_MS));
-        assert_eq!(applied.map(|(_, bytes)| bytes).collect::<Vec<_>>(), waiting);
+        assert_eq!(applied.collect::<Vec<_>>(), waiting);
         assert_eq!(deferred.next_retry_ms(), None);
     }
 
@@ -134,8 +133,8 @@ mod tests {
         let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
         let _resume = files.pause();
         let (entries, mut deferred) = (backlogged(&files), Deferred::default());
-        assert!((1..3).all(|seq| deferred.defer(1, &batch(1, seq, LONG), &entries, 0)));
-        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), Some((1, batch(1, 1, LONG))));
+        assert!((1..3).all(|seq| deferred.defer(&batch(1, seq, LONG), &entries, 0)));
+        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), Some(batch(1, 1, LONG)));
         assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), None);
     }
 }

@@ -84,8 +84,8 @@ progress() {
   crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
   begun=$(grep -c '^ *Compiling ' "$1" || true)
   # RocksDB's sources are compiled in groups. Each finished group leaves one large object file; the other objects are
-  # small.
-  groups=$(find "$CARGO_TARGET_DIR"/release/build/librocksdb-sys-*/out -name '*.o' -size +100k 2>/dev/null | wc -l)
+  # small. `find` fails until RocksDB's directory exists.
+  groups=$(find "$CARGO_TARGET_DIR"/release/build/librocksdb-sys-*/out -name '*.o' -size +100k 2>/dev/null | wc -l || true)
   own=$(grep -c '^ *Compiling warren-' "$1" || true)
   now=$(awk '/^ *Compiling / { crate = $2 } END { print crate }' "$1")
   percent=$((30 * begun / crates + 30 * groups / 6 + own))

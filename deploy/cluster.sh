@@ -4,7 +4,9 @@
 #   cluster.sh down        stop all nodes in order; their data stays
 #   cluster.sh status      which nodes run, and what they say of the cluster
 #   cluster.sh kill N      SIGKILL node N
-#   cluster.sh start N     start node N again
+#   cluster.sh freeze N    SIGSTOP node N: it keeps its connections, and answers nobody
+#   cluster.sh start N     start node N again, or let it go on if it is frozen
+#   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
 #   cluster.sh join        start one more node, which joins the cluster
 #   cluster.sh logs N [-f] the end of node N's log (-f: and what follows)
 #   cluster.sh ctl ARGS... warrenctl, on a node that runs
@@ -17,6 +19,7 @@
 # WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
+# A cluster remembers the ports that it was given.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -24,13 +27,22 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$TOP/deploy/prepare.sh"
 
 DIR=$(realpath -m "${WARREN_CLUSTER_DIR:-$TOP/.cluster}")
+if [ -f "$DIR/ports" ]; then
+  while IFS='=' read -r name port; do [ -n "${!name:-}" ] || declare "$name=$port"; done <"$DIR/ports"
+fi
+PORTS=()
+for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS}_BASE; do
+  [ -n "${!name:-}" ] || continue
+  if ! [[ ${!name} =~ ^[1-9][0-9]{0,4}$ ]] || [ "${!name}" -gt 65400 ]; then die "$name is ${!name}: a port up to 65400"; fi
+  PORTS+=("$name=${!name}")
+done
 AMQP_BASE=${WARREN_AMQP_BASE:-5672}
 CLUSTER_BASE=${WARREN_CLUSTER_BASE:-7101}
 HTTP_BASE=${WARREN_HTTP_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 15672 || echo $((AMQP_BASE + 70)))}
 METRICS_BASE=${WARREN_METRICS_BASE:-$((HTTP_BASE + 20))}
 HTTPS_BASE=${WARREN_HTTPS_BASE:-$((METRICS_BASE + 10))}
-# An existing cluster keeps its size.
 TLS_BASE=${WARREN_TLS_BASE:-}
+# An existing cluster keeps its size.
 SIZE=$(compgen -G "$DIR/node*/warren.toml" | wc -l || true)
 if [ "$SIZE" -eq 0 ]; then
   SIZE=${WARREN_NODES:-3}
@@ -42,6 +54,9 @@ mapfile -t NODES < <(seq "$SIZE")
 BIN=${WARREN_BIN:-${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}/release}
 READY_S=120
 STOP_S=30
+# A drill keeps a record of each message in memory, so its length and its rate, in messages per second, are limited.
+DRILL_S_MAX=3600
+DRILL_RATE=3000
 
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
@@ -69,11 +84,13 @@ pid_of() {
 
 ctl_of() { local n=$1; shift; "$BIN/warren" ctl --config "$(file_of "$n")" "$@"; }
 
-# Prints the number of the first running node.
+is_frozen() { grep -q '^State:[[:space:]]*T' "/proc/$1/status" 2>/dev/null; }
+
+# Prints the number of the first node that runs and is not frozen.
 any_node() {
-  local n
+  local n pid
   for n in "${NODES[@]}"; do
-    if pid_of "$n" >/dev/null; then echo "$n"; return; fi
+    if pid=$(pid_of "$n") && ! is_frozen "$pid"; then echo "$n"; return; fi
   done
   die "No node of $DIR runs: $0 up"
 }
@@ -82,6 +99,8 @@ any_node() {
 make_certificates() {
   local tls=$DIR/tls who
   [ ! -s "$tls/client.pem" ] || return 0
+  # shellcheck disable=SC2046 # a list of words
+  install $(missing openssl openssl)
   mkdir -p "$tls"
   (
     umask 077
@@ -95,7 +114,7 @@ make_certificates() {
         -out $who.pem
       rm -f $who.csr $who.ext
     done
-  ) || die "The certificates in $tls could not be made"
+  ) || die "The certificates in $tls could not be made: see $tls/openssl.log"
 }
 
 quietly() { "$@" >/dev/null 2>>"$DIR/tls/openssl.log"; }
@@ -105,7 +124,7 @@ write_files() {
   mkdir -p "$DIR"
   [ -z "$TLS_BASE" ] || make_certificates
   for n in "${NODES[@]}"; do seeds+="${seeds:+, }\"warren$n=127.0.0.1:$(cluster_port "$n")\""; done
-  mkdir -p "$DIR"
+  for n in "${PORTS[@]}"; do echo "$n"; done >"$DIR/ports"
   if [ ! -s "$DIR/secret" ]; then
     (umask 077; head -c 32 /dev/urandom | od -An -v -tx1 | tr -d ' \n' >"$DIR/secret")
   fi
@@ -163,8 +182,14 @@ check_ports() {
   [ -z "$TLS_BASE" ] || { check_port "$(tls_port "$1")" WARREN_TLS_BASE; check_port "$(https_port "$1")" WARREN_HTTPS_BASE; }
 }
 
+# Starts node N, or lets it go on if it runs and may be frozen.
 launch() {
-  local n=$1
+  local n=$1 pid
+  if pid=$(pid_of "$n"); then
+    kill -CONT "$pid"
+    return
+  fi
+  [ -x "$BIN/warren" ] || die "There is no program $BIN/warren"
   ulimit -n "$(ulimit -Hn)" 2>/dev/null || true
   setsid "$BIN/warren" --config "$(file_of "$n")" >>"$DIR/node$n/log" 2>&1 </dev/null &
   echo $! >"$DIR/node$n/pid"
@@ -210,7 +235,7 @@ up() {
   write_files
   local n
   for n in "${NODES[@]}"; do pid_of "$n" >/dev/null || check_ports "$n"; done
-  for n in "${NODES[@]}"; do pid_of "$n" >/dev/null || launch "$n"; done
+  for n in "${NODES[@]}"; do launch "$n"; done
   for n in "${NODES[@]}"; do await "$n"; done
   cat <<TEXT
 The cluster is ready. AMQP 0-9-1 (guest/guest), at any node:
@@ -222,6 +247,7 @@ $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  https://localhost:$(h
 Metrics for Prometheus, of each node:
 $(for n in "${NODES[@]}"; do echo "  http://127.0.0.1:$(metrics_port "$n")/metrics"; done)
 Look into it:       deploy/cluster.sh ctl list_queues name messages_ready messages_unacknowledged
+Try to break it:    deploy/cluster.sh drill
 Kill a node:        deploy/cluster.sh kill 1      and start it again: deploy/cluster.sh start 1
 Stop it:            deploy/cluster.sh down        Logs: deploy/cluster.sh logs 1
 TEXT
@@ -243,7 +269,7 @@ down() {
   local n pid pids=() late=0
   for n in "${NODES[@]}"; do
     if pid=$(pid_of "$n"); then
-      kill -TERM "$pid" 2>/dev/null || true
+      { kill -TERM "$pid" && kill -CONT "$pid"; } 2>/dev/null || true
       pids+=("$n:$pid")
     else
       rm -f "$DIR/node$n/pid"
@@ -260,16 +286,48 @@ down() {
     rm -f "$DIR/node$n/pid"
   done
   say "${#pids[@]} nodes stopped; their data is in $DIR"
-  return $late
+  exit $late
 }
 
 status() {
   local n pid
   for n in "${NODES[@]}"; do
-    if pid=$(pid_of "$n"); then echo "node $n: pid $pid, AMQP 127.0.0.1:$(amqp_port "$n")"; else echo "node $n: down"; fi
+    if pid=$(pid_of "$n"); then
+      echo "node $n: pid $pid, AMQP 127.0.0.1:$(amqp_port "$n")$(! is_frozen "$pid" || echo ', frozen')"
+    else
+      echo "node $n: down"
+    fi
   done
-  n=$(any_node)
-  ctl_of "$n" cluster_status
+  n=$(any_node) || exit
+  ctl_of "$n" cluster_status || exit
+}
+
+# Each node is killed and frozen in turn, one at a time. `warren perf` runs the clients and the faults, and cleans up.
+drill() {
+  local seconds=$1 n pid turn self arguments=()
+  if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then
+    die "A drill of $seconds seconds? 1 to $DRILL_S_MAX"
+  fi
+  any_node >/dev/null
+  for n in "${NODES[@]}"; do
+    if ! pid=$(pid_of "$n") || is_frozen "$pid"; then die "A drill begins with all nodes at work: $0 start $n"; fi
+    arguments+=(--uri "amqp://guest:guest@127.0.0.1:$(amqp_port "$n")")
+  done
+  # shellcheck disable=SC2016 # the faults' shell expands it
+  self='"$CLUSTER_SH"'
+  for turn in 0 1; do
+    for n in "${NODES[@]}"; do
+      if [ $(((n + turn) % 2)) -eq 1 ]; then
+        arguments+=(--fault "node $n killed" "$self kill $n" "$self start $n")
+      else
+        arguments+=(--fault "node $n frozen" "$self freeze $n" "$self start $n")
+      fi
+    done
+  done
+  say "For $seconds s, 9 publishers and 9 consumers work on 3 durable queues while nodes fail. Ctrl-C ends it early."
+  [ "$SIZE" -ge 3 ] || say "With fewer than 3 nodes, no majority is left when one fails: clients wait until it is back."
+  CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check --seconds "$seconds" --rate $DRILL_RATE \
+    --queues 3 --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "${arguments[@]}"
 }
 
 case ${1:-} in
@@ -277,21 +335,26 @@ case ${1:-} in
   join) join ;;
   down) down ;;
   status) status ;;
+  drill) drill "${2:-30}" ;;
   kill)
-    n=$(number "${2:-}")
+    n=$(number "${2:-}") || exit
     pid=$(pid_of "$n") || die "Node $n does not run"
     kill -KILL "$pid"
     ends "$pid" 10 || die "Process $pid is still there"
     rm -f "$DIR/node$n/pid" ;;
+  freeze)
+    n=$(number "${2:-}") || exit
+    pid=$(pid_of "$n") || die "Node $n does not run"
+    kill -STOP "$pid" ;;
   start)
-    n=$(number "${2:-}")
+    n=$(number "${2:-}") || exit
     [ -e "$(file_of "$n")" ] || die "There is no cluster in $DIR: $0 up"
-    if ! pid_of "$n" >/dev/null; then
-      check_ports "$n"
-      launch "$n"
-    fi
+    pid_of "$n" >/dev/null || check_ports "$n"
+    launch "$n"
     running=0
-    for other in "${NODES[@]}"; do if pid_of "$other" >/dev/null; then running=$((running + 1)); fi; done
+    for other in "${NODES[@]}"; do
+      if pid=$(pid_of "$other") && ! is_frozen "$pid"; then running=$((running + 1)); fi
+    done
     if [ "$running" -gt $((SIZE / 2)) ]; then
       await "$n"
     else
@@ -299,13 +362,15 @@ case ${1:-} in
         "Start the others as well: $0 up"
     fi ;;
   logs)
-    n=$(number "${2:-}")
-    tail -n 100 ${3:+-F} "$DIR/node$n/log" ;;
+    n=$(number "${2:-}") || exit
+    exec tail -n 100 ${3:+-F} "$DIR/node$n/log" ;;
   ctl)
     shift
-    n=$(any_node)
-    ctl_of "$n" "$@" ;;
+    n=$(any_node) || exit
+    ctl_of "$n" "$@" || exit ;;
+  -h | --help | help) usage ;;
   *)
-    sed -n '2,/^set /s/^# \{0,1\}//p' "$0"
+    [ $# -eq 0 ] || say "No such command: $1"
+    usage >&2
     exit 64 ;;
 esac

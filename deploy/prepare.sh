@@ -1,37 +1,98 @@
-# Build prerequisites, for scripts to source: system packages, Rust, a compiler cache, one target directory.
+# What all scripts share, for them to source: saying why they stop, background jobs, system packages, and the build.
 # shellcheck shell=bash
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
-# missing COMMAND PACKAGE: prints PACKAGE if COMMAND is not installed.
-missing() { command -v "$1" >/dev/null 2>&1 || printf '%s ' "$2"; }
+# Prints the comment at the head of the script.
+usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
+
+minutes() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
+
+# `set -e` ends a script without a word, so this names the command that failed. A command that says why by itself is
+# followed by `|| exit`. A failure in a subshell is named by the command that started the subshell, if that fails too.
+set -E
+trap 'name_failure $? "${BASH_SOURCE[0]}:$LINENO"' ERR
+name_failure() { [ "$BASH_SUBSHELL" -gt 0 ] || say "$2: stopped, because this ended with status $1: $BASH_COMMAND"; }
+
+trap 'interrupted 129' HUP
+trap 'interrupted 130' INT
+trap 'interrupted 143' TERM
+interrupted() {
+  end_job
+  # After a hangup, the terminal is gone.
+  say "Interrupted. What was installed and built so far is kept for the next time." || true
+  exit "$1"
+}
+
+# start_job LOG COMMAND...: runs COMMAND in the background, with its output in LOG. One job runs at a time. It has a
+# process group of its own, which ends when this script does, even by SIGKILL.
+JOB=
+start_job() {
+  local log=$1
+  shift
+  : >"$log"
+  set -m
+  (
+    { tail --pid=$$ -s 0.2 -f /dev/null && kill -TERM 0; } &
+    "$@"
+  ) >>"$log" 2>&1 </dev/null &
+  JOB=$!
+  set +m
+}
+
+# Waits for the job, ends what it left behind, and returns its status.
+await_job() {
+  local status=0
+  wait "$JOB" || status=$?
+  end_job
+  return "$status"
+}
+
+end_job() {
+  [ -n "$JOB" ] || return 0
+  { kill -TERM -- "-$JOB" && wait "$JOB"; } 2>/dev/null || true
+  JOB=
+}
+
+# missing COMMAND PACKAGE: prints PACKAGE if COMMAND is not installed, for this user or for root.
+missing() { PATH=$PATH:/usr/sbin:/sbin command -v "$1" >/dev/null 2>&1 || printf '%s ' "$2"; }
+
+# need_root WHAT: sets AS_ROOT to the words that run a command as root. sudo asks for a password now, if it needs one.
+need_root() {
+  AS_ROOT=()
+  [ "$(id -u)" -ne 0 ] || return 0
+  command -v sudo >/dev/null || die "There is no sudo here, and root is needed to $1"
+  sudo -p "Root is needed to $1. Password for %u: " true || die "sudo has refused, and root is needed to $1"
+  AS_ROOT=(sudo)
+}
 
 # install PACKAGE...: installs the packages from Debian's archive, as root or through sudo.
 install() {
   [ $# -gt 0 ] || return 0
-  command -v apt-get >/dev/null || die "Please install: $*"
-  local as=()
-  if [ "$(id -u)" -ne 0 ]; then
-    command -v sudo >/dev/null || die "Please install (there is no sudo to do it): $*"
-    as=(sudo)
-  fi
+  command -v apt-get >/dev/null || die "Please install what Debian's packages call: $*"
+  need_root "run: apt-get install $*"
   say "Installing $* ..."
-  local log; log=$(mktemp)
-  # A machine that never updated its package lists finds no packages, so the second try updates them.
-  if ! "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$@" >"$log" 2>&1 &&
-     ! { "${as[@]}" apt-get update -q && "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$@"; } >"$log" 2>&1
-  then
-    tail -n 20 "$log" >&2
-    rm -f "$log"
-    die "Could not install: $*"
-  fi
-  rm -f "$log"
+  # On a machine that has just booted, an automatic upgrade may hold the lock.
+  local output as=("${AS_ROOT[@]}" env DEBIAN_FRONTEND=noninteractive "PATH=$PATH:/usr/sbin:/sbin")
+  local apt=("${as[@]}" apt-get install -yq --no-install-recommends -o DPkg::Lock::Timeout=300 "$@")
+  "${apt[@]}" >/dev/null 2>&1 </dev/null && return
+  # The package lists may be missing or old, or an earlier installation may have been interrupted.
+  output=$({ "${as[@]}" dpkg --configure -a; "${as[@]}" apt-get update -q; "${apt[@]}"; } 2>&1 </dev/null) && return
+  tail -n 20 <<<"$output" >&2
+  die "Could not install: $*"
 }
 
 # Installs the packages that `cargo build` needs, and sets the target directory that all scripts share.
 prepare_build() {
-  local packages
+  local packages needed found
+  command -v cargo >/dev/null || PATH=$PATH:$HOME/.cargo/bin
+  needed=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$TOP/Cargo.toml")
+  found=$(cargo --version 2>&1) || die "Warren needs Rust $needed or later (https://rustup.rs): ${found#*: line *: }"
+  found=$(sed -n 's/^cargo \([0-9.]*\).*/\1/p' <<<"$found")
+  printf '%s\n' "$needed" "$found" | sort -VC ||
+    die "Warren needs Rust $needed or later (https://rustup.rs), and $(command -v cargo) is $found"
+
   packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
              missing pkg-config pkg-config; missing ccache ccache)
   # bindgen needs libclang and its headers at build time.
@@ -39,69 +100,76 @@ prepare_build() {
   # shellcheck disable=SC2086 # a list of words
   install $packages
 
-  command -v cargo >/dev/null || PATH=$PATH:$HOME/.cargo/bin
-  command -v cargo >/dev/null || die "Rust is missing: see https://rustup.rs (1.91 or later)"
-  export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}
+  if [ -z "${CARGO_TARGET_DIR:-}" ]; then
+    export CARGO_TARGET_DIR=$HOME/.cache/warren-target
+    mkdir -p "$CARGO_TARGET_DIR"
+    # With this link, a plain `cargo` command finds what the scripts have built. It fails if `target` exists.
+    ln -sT "$CARGO_TARGET_DIR" "$TOP/target" 2>/dev/null || true
+  fi
 }
 
-# Builds the program `warren` into $CARGO_TARGET_DIR/release. The first build takes minutes, so this prints the current
-# step, the progress and an estimate of the remaining time. Later builds show cargo's own output.
+# Builds the program `warren` into $CARGO_TARGET_DIR/release.
 build_program() {
   prepare_build
-  local command=(cargo build --release --locked --workspace --bins --manifest-path "$TOP/Cargo.toml")
-  if compgen -G "$CARGO_TARGET_DIR/release/warren" >/dev/null; then
-    say "Building ..."
-    "${command[@]}"
-    return
-  fi
-  say "Building Warren and the libraries that it uses. Later builds only compile what has changed."
-  local log pid status=0 began=$SECONDS
-  log=$(mktemp)
-  "${command[@]}" >"$log" 2>&1 &
-  pid=$!
-  while kill -0 $pid 2>/dev/null; do
-    progress "$log" $((SECONDS - began))
-    sleep 1
-  done
-  wait $pid || status=$?
-  [ ! -t 2 ] || printf '\r\033[K' >&2
-  if [ "$status" -eq 0 ]; then
-    say "Built in $(minutes $((SECONDS - began)))"
+  build Warren cargo build --release --locked --workspace --bins
+}
+
+# build WHAT COMMAND...: runs a build in the top directory, where cargo finds its configuration, and shows its progress.
+# If it fails, the script ends with its errors.
+build() {
+  local what=$1 log=$CARGO_TARGET_DIR/build.$$.log began=$SECONDS shown=$SECONDS is_first='' status=0
+  shift
+  mkdir -p "$CARGO_TARGET_DIR"
+  if [ -e "$CARGO_TARGET_DIR/release/warren" ]; then
+    say "Building $what ..."
   else
+    say "Building $what and the libraries that it uses. Later builds only compile what has changed."
+    is_first=1
+  fi
+  start_job "$log" in_top "$@"
+  while kill -0 "$JOB" 2>/dev/null; do
+    if [ -t 2 ]; then
+      printf '\033[K%s\r' "$(progress "$log" $((SECONDS - began)) "$is_first")" >&2
+    elif [ $((SECONDS - shown)) -ge 60 ]; then
+      say "$(progress "$log" $((SECONDS - began)) "$is_first")"
+      shown=$SECONDS
+    fi
+    sleep 0.5
+  done
+  [ ! -t 2 ] || printf '\033[K' >&2
+  await_job || status=$?
+  if [ "$status" -ne 0 ]; then
     # Hide cargo's progress lines.
-    grep -vE '^ +(Compiling|Downloaded|Downloading|Locking|Updating) ' "$log" >&2 || true
+    sed -E '/^ +(Compiling|Downloaded|Downloading|Locking|Updating) /d' "$log" | tail -n 60 >&2
+    die "The build failed with status $status. All its output is in $log"
   fi
   rm -f "$log"
-  return "$status"
+  say "Built in $(minutes $((SECONDS - began)))"
 }
 
-minutes() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
+in_top() {
+  cd "$TOP" || return
+  CARGO_TERM_COLOR=never "$@"
+}
 
-# progress LOG SECONDS: prints a progress line SECONDS into a first build. Approximate shares of the build time:
-# third-party crates 30 %, RocksDB 30 %, Warren's own crates the rest, most of it for the last two.
+# progress LOG SECONDS IS_FIRST: one line on what a build is doing SECONDS after its start. For a first build it also
+# estimates how much is done, from what lies in the target directory, so that an interrupted build counts on.
 progress() {
-  local crates begun groups own now percent what rest=''
-  crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
-  begun=$(grep -c '^ *Compiling ' "$1" || true)
-  # RocksDB's sources are compiled in groups. Each finished group leaves one large object file; the other objects are
-  # small. `find` fails until RocksDB's directory exists.
-  groups=$(find "$CARGO_TARGET_DIR"/release/build/librocksdb-sys-*/out -name '*.o' -size +100k 2>/dev/null | wc -l || true)
-  own=$(grep -c '^ *Compiling warren-' "$1" || true)
-  now=$(awk '/^ *Compiling / { crate = $2 } END { print crate }' "$1")
-  percent=$((30 * begun / crates + 30 * groups / 6 + own))
-  if [ "$groups" -ge 6 ] && grep -q 'Compiling warren-runtime' "$1"; then
-    # The last two crates report no progress, so estimate by time: they take about a third of the build.
-    LAST_BEGAN=${LAST_BEGAN:-$2}
-    percent=$((66 + 66 * ($2 - LAST_BEGAN) / (LAST_BEGAN + 1)))
-    [ "$percent" -lt 98 ] || percent=98
+  local what release=$CARGO_TARGET_DIR/release crates libraries groups own percent=
+  what=$(awk '/^ *Compiling / { now = "compiling " $2 } /Blocking waiting/ { now = "waiting for another cargo" }
+    /^ *Download/ { now = "" } /network error/ { now = "the network fails; trying again" } END { print now }' "$1")
+  if [ -n "$3" ]; then
+    # deploy/c++ compiles RocksDB in six groups. Each leaves one large object file; the other objects are small.
+    groups=$(count_files "$release"/build/librocksdb-sys-*/out -name '*.o' -size +100k)
+    libraries=$(count_files "$release/deps" -name '*.rlib')
+    own=$(count_files "$release/deps" -name 'libwarren_*.rlib')
+    crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
+    if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
+    # The shares of a build's time on 2 cores.
+    percent="$((35 * libraries / crates + 5 * (groups < 6 ? groups : 6) + 5 * (own < 6 ? own : 6))) %"
   fi
-  what="compiling ${now:-nothing yet}"
-  if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
-  # No estimate of the remaining time in the first 20 seconds.
-  [ "$2" -lt 20 ] || [ "$percent" -eq 0 ] || rest=", about $(minutes $(($2 * (100 - percent) / percent))) left"
-  if [ -t 2 ]; then
-    printf '\r\033[K%3d %%  %s%s' "$percent" "$what" "$rest" >&2
-  elif [ $(($2 % 15)) -eq 0 ]; then
-    say "$(printf '%3d %%  %s%s' "$percent" "$what" "$rest")"
-  fi
+  printf '%7s  %s%s' "$(minutes "$2")" "${percent:+$percent, }" "${what:-fetching libraries}"
 }
+
+# count_files ARGUMENT...: how many files `find` lists. A directory that does not exist yet has none.
+count_files() { { find "$@" 2>/dev/null || true; } | wc -l; }

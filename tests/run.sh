@@ -1,75 +1,71 @@
 #!/usr/bin/env bash
-# Runs every suite, or those named: tests/run.sh [unit] [fuzz] [simulation] [conformance] [interop]
-# [durability] [chaos] [hostile] [console]
-#   unit         tests inside the crates, and suites that need no cluster; PROPTEST_RNG_SEED (1) chooses the inputs of
-#                the property tests
+# Builds and runs tests: tests/run.sh [-v] [SUITE... | long | all]
+# Without a name, it runs these, which need nothing but what the build needs:
+#   unit         tests inside the crates, and of the scripts; PROPTEST_RNG_SEED (1) chooses the property tests' inputs
+#   simulation   a whole cluster's cores in one thread per seed: the first seeds, those that once found a bug, and
+#                injected bugs that must be caught
+#   conformance  AMQP 0-9-1 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
+#   durability   confirmed messages survive when nodes are killed
+# `long` is these, which install what they need from Debian and other registries, and `all` is both:
+#   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root or sudo
+#   single       the conformance cases against a single node
+#   seeds        more of the simulation: SIMULATION_SEEDS (5,000) seeds, the same ones each time, or as many as fit in
+#                SIMULATION_S (240) seconds
 #   fuzz         the AMQP codec against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
-#   simulation   a whole cluster's cores in one thread per seed: SIMULATION_SEEDS (5,000) seeds, the same ones each
-#                time, or as many as fit in SIMULATION_S (240) seconds
-#   conformance  AMQP 0-9-1 behaviour over raw sockets, for each topology in CONFORMANCE (single apart): a single
-#                node, and a cluster of three in which clients and their queues' leaders are on different nodes
 #   interop      old and current clients in several languages against the same cluster
-#   durability   confirmed messages survive when nodes are killed
-#   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root
-#   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
 #   console      the web console in Chromium
-# Installs what is missing. Ends with each suite's counts and failed tests, and a line `N passed, N failed`; the status
-# is 0 only if every suite ran and nothing failed. The cluster has a directory and ports (WARREN_AMQP_BASE,
-# WARREN_CLUSTER_BASE) of its own, so that one started with deploy/cluster.sh is left alone. Logs of a failed run stay in
-# the directory it names.
+#   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
+# tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/fresh.sh.
+# It prints a line for each suite and the output of what failed; with -v, all output. The last line is
+# `N passed, N failed`, and the status is 0 only if every suite ran and nothing failed. The suites have directories and
+# ports of their own, so that a cluster started with deploy/cluster.sh is left alone. Logs of a failed run stay in the
+# directory that it names.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-cd "$TOP"
 # shellcheck source-path=SCRIPTDIR source=../deploy/prepare.sh
-. deploy/prepare.sh
+. "$TOP/deploy/prepare.sh"
 
-ALL=(unit fuzz simulation conformance interop durability chaos console hostile)
-# Test binaries that are suites of their own.
-OWN=(simulation conformance durability machine)
-FUZZ_S=${FUZZ_S:-20}
+QUICK=(unit simulation conformance durability)
+# `chaos` comes first, so that sudo asks for its password while somebody still looks.
+LONG=(chaos single seeds fuzz interop console hostile)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
-read -ra CONFORMANCE <<<"${CONFORMANCE:-single apart}"
 
-case ${1:-} in -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; exit 0 ;; esac
-wanted=("$@")
-[ $# -gt 0 ] || wanted=("${ALL[@]}")
-for name in "${wanted[@]}"; do
-  [[ " ${ALL[*]} " == *" $name "* ]] || { say "No such suite: $name. There are: ${ALL[*]}"; exit 64; }
+[ "${1:-}" != fresh ] || exec "$TOP/tests/fresh.sh" "${@:2}"
+wanted=() is_verbose=
+for name; do
+  case $name in
+    -h | --help) usage; exit 0 ;;
+    -v) is_verbose=1 ;;
+    long) wanted+=("${LONG[@]}") ;;
+    all) wanted+=("${QUICK[@]}" "${LONG[@]}") ;;
+    *)
+      [[ " ${QUICK[*]} ${LONG[*]} " == *" $name "* ]] || { say "No such suite: $name. There are: ${QUICK[*]} ${LONG[*]}"; exit 64; }
+      wanted+=("$name") ;;
+  esac
 done
+[ ${#wanted[@]} -gt 0 ] || wanted=("${QUICK[@]}")
+wants() { [[ " ${wanted[*]} " == *" $1 "* ]]; }
+cd "$TOP"
 
-for name in "${CONFORMANCE[@]}"; do
-  [[ $name =~ ^(single|apart)$ ]] || { say "CONFORMANCE names single, apart or both, not $name"; exit 64; }
+# Unset inherited variables that would reconfigure the clusters under test.
+for name in "${!WARREN_@}"; do
+  case $name in WARREN_CHAOS_DIR | WARREN_TEST_*) ;; *) unset "$name" ;; esac
 done
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/warren-tests.XXXXXX")
-export WARREN_CLUSTER_DIR=$WORK/cluster
-export WARREN_AMQP_BASE=${WARREN_AMQP_BASE:-25872} WARREN_CLUSTER_BASE=${WARREN_CLUSTER_BASE:-27101}
-export WARREN_TLS_BASE=${WARREN_TLS_BASE:-$((WARREN_AMQP_BASE + 50))}
-export WARREN_HTTP_BASE=${WARREN_HTTP_BASE:-$((WARREN_AMQP_BASE + 70))}
-export WARREN_METRICS_BASE=${WARREN_METRICS_BASE:-$((WARREN_HTTP_BASE + 20))}
-# Unset inherited variables that would reconfigure the clusters under test.
-for name in $(compgen -v WARREN_); do
-  case $name in
-    WARREN_AMQP_BASE | WARREN_CLUSTER_BASE | WARREN_TLS_BASE | WARREN_HTTP_BASE | WARREN_METRICS_BASE | WARREN_CLUSTER_DIR | WARREN_CHAOS_DIR | WARREN_TEST_*) ;;
-    *) unset "$name" ;;
-  esac
-done
-
-passed=0 failed=0 summary=()
+passed=0 failed=0 failed_names=()
 
 cleanup() {
-  local status=$?
-  trap - EXIT INT TERM
-  [ ! -d "$WORK/single" ] || WARREN_CLUSTER_DIR=$WORK/single deploy/cluster.sh down >/dev/null 2>&1 || status=1
-  [ ! -d "$WARREN_CLUSTER_DIR" ] || deploy/cluster.sh down >/dev/null 2>&1 || status=1
-  if [ "$status" -eq 0 ]; then rm -rf "$WORK"; else say "Logs: $WORK"; fi
+  local status=$? cluster
+  for cluster in "$WORK"/*.cluster; do
+    [ ! -d "$cluster" ] || WARREN_CLUSTER_DIR=$cluster deploy/cluster.sh down >/dev/null 2>&1 || true
+  done
+  [ "$failed" -gt 0 ] || rm -rf "$WORK"
   exit "$status"
 }
 trap cleanup EXIT
-trap 'exit 130' INT
-trap 'exit 143' TERM
 
 # count LOG: "PASSED FAILED IGNORED", summed over cargo's results and lines such as `12 passed, 0 failed`.
 # Between `running N tests` and `test result:`, such lines are output of failed tests and do not count.
@@ -91,26 +87,26 @@ count() {
 # failures LOG: the first lines that name a failed test, indented.
 failures() { grep -aE '^test .* FAILED$|^thread .* panicked at|^ *FAIL(ED)?[ :]|^NOT RUN ' "$1" | head -n 10 | cut -c 1-300 | sed 's/^ */  /'; }
 
-# record NAME STATUS LOG: adds a suite's counts to the totals. A non-zero status without a failed test counts as one
+# suite NAME: runs the function NAME, and prints its line. A non-zero status without a failed test counts as one
 # failure, and so does a suite that ran no test.
-record() {
-  local name=$1 status=$2 p f n note=
-  read -r p f n < <(count "$3")
+suite() {
+  local name=$1 log=$WORK/$1.log began=$SECONDS status=0 p f n note=
+  [ ! -t 1 ] || printf '%-12s runs; its log is %s\r' "$name" "$log"
+  start_job "$log" "$name"
+  [ -z "$is_verbose" ] || tail -n +1 -s 0.2 --pid="$JOB" -f "$log"
+  await_job || status=$?
+  [ ! -t 1 ] || printf '\033[K'
+  read -r p f n < <(count "$log")
   if [ "$n" -gt 0 ]; then f=$((f + n)) note=" ($n not run)"; fi
   if [ "$status" -ne 0 ] && [ "$f" -eq 0 ]; then f=1 note=" (ended with status $status)"; fi
   if [ "$p" -eq 0 ] && [ "$f" -eq 0 ]; then f=1 note=" (nothing ran)"; fi
   passed=$((passed + p)) failed=$((failed + f))
-  summary+=("$(printf '%-18s %5d passed, %d failed%s' "$name" "$p" "$f" "$note")")
-  [ "$f" -eq 0 ] || mapfile -t -O "${#summary[@]}" summary < <(failures "$3")
-}
-
-# suite NAME COMMAND...: runs COMMAND, shows its output, and records its counts of passed and failed tests.
-suite() {
-  local name=$1 status=0 log=$WORK/$1.log
-  shift
-  say "== $name"
-  "$@" 2>&1 </dev/null | tee "$log" || status=$?
-  record "$name" "$status" "$log"
+  printf '%-12s %4d passed, %d failed  %5d s%s\n' "$name" "$p" "$f" $((SECONDS - began)) "$note"
+  [ "$f" -gt 0 ] || return 0
+  mapfile -t -O "${#failed_names[@]}" failed_names < <(failures "$log")
+  [ -n "$is_verbose" ] ||
+    sed -E '/^(test .* \.\.\. ok|ok .*|test result: ok.*|running [0-9]+ tests?| +(Compiling|Finished|Running) .*|)$/d; s/^/    /' "$log" |
+    tail -n 200 | cut -c 1-2000
 }
 
 # Runs the tests inside the crates, unoptimized: optimizing a second copy of the broker would take longer than running
@@ -124,160 +120,139 @@ crate_tests() {
   cargo test --release --workspace "${options[@]}" --no-fail-fast --lib "$@"
 }
 
+# Builds the program and the tests. With --workspace, cargo reuses the program's libraries: for a single package it
+# would resolve other features and rebuild them.
+build_tests() {
+  cargo build --release --locked --workspace --bins --test '*'
+  if wants unit || wants fuzz; then
+    crate_tests --no-run
+    cargo test --release --workspace --bins --no-run
+  fi
+}
+
+# test_binary NAME ARGUMENT...: runs tests/NAME.rs of any crate.
+test_binary() { cargo test --release --workspace --test "$@"; }
+
 unit() {
-  local targets=() target list status=0
-  list=$(cargo metadata --no-deps --format-version 1 | python3 -c '
-import json, sys
-for package in json.load(sys.stdin)["packages"]:
-    for target in package["targets"]:
-        if "test" in target["kind"]:
-            print(target["name"])') || return
-  for target in $list; do
-    [[ " ${OWN[*]} " == *" $target "* ]] || targets+=(--test "$target")
+  local file targets=() status=0
+  for file in {proto,cluster,broker,broker/*,tests}/tests/*.rs; do
+    case $file in
+      *'*'* | tests/tests/simulation.rs | tests/tests/conformance.rs | tests/tests/durability.rs | tests/tests/machine.rs) ;;
+      *) targets+=(--test "$(basename "$file" .rs)") ;;
+    esac
   done
   crate_tests || status=1
   cargo test --release --workspace --no-fail-fast --bins "${targets[@]}" || status=1
   return "$status"
 }
 
+simulation() { test_binary simulation; }
+conformance() { test_binary conformance; }
+durability() { test_binary durability; }
+single() { WARREN_NODES=1 conformance; }
+
+seeds() {
+  SIMULATION_SEEDS=${SIMULATION_SEEDS:-5000} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- seeds_find_nothing \
+    --exact --nocapture
+}
+
 fuzz() {
-  local new=$WORK/corpus log=$WORK/fuzz-run.log
-  command -v cargo-fuzz >/dev/null || cargo install --locked cargo-fuzz --target-dir "$CARGO_TARGET_DIR/tools" || return
+  local new=$WORK/corpus log=$WORK/fuzz-run.log runs
+  cargo fuzz --version || cargo install --locked cargo-fuzz --target-dir "$CARGO_TARGET_DIR/tools"
   mkdir -p "$new"
   # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
   # directory; the seeds in the second are only read.
   RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
     cargo fuzz run --fuzz-dir broker/fuzz frame --sanitizer none "$new" broker/fuzz/corpus/frame \
-    -- -max_total_time="$FUZZ_S" -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 | tee "$log" || return
-  local runs; runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
-  [ "${runs:-0}" -gt 0 ] || return
+    -- -max_total_time="${FUZZ_S:-20}" -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 | tee "$log"
+  runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
+  [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
   echo "1 passed, 0 failed"
   FUZZ_CASES=${FUZZ_CASES:-2000} crate_tests -- clients_can_send_anything
 }
 
-simulation() {
-  local -x SIMULATION_SEEDS=${SIMULATION_SEEDS:-5000} SIMULATION_S=${SIMULATION_S:-240}
-  cargo test --release --workspace --no-fail-fast --test simulation -- --nocapture --test-threads=1
-}
-
-# With --workspace, cargo reuses the earlier build: for a single package it would resolve other features and rebuild.
-# The tests mostly wait, so several run at once.
-conformance() { cargo test --release --workspace --no-fail-fast --test conformance -- --test-threads=4; }
-durability() { cargo test --release --workspace --no-fail-fast --test durability -- --test-threads=3; }
-interop() { python3 tests/interop/run.py; }
-hostile() { python3 -B tests/hostile/hostile.py; }
-console() {
-  local modules=$WORK/console
-  # shellcheck disable=SC2046 # a list of words
-  install $(missing node nodejs; missing npm npm; missing chromium chromium) || return
-  cp -r tests/console "$modules" && (cd "$modules" && npm ci --no-audit --no-fund) || return
-  WARREN_TEST_SHOTS=$WORK/shots node "$modules/run.js"
-}
 chaos() {
-  local status=0
-  # shellcheck disable=SC2046 # a list of words
-  install $(missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace) || return
-  cargo test --release --workspace --no-fail-fast --test machine -- --test-threads=2 || status=1
+  local status=0 runner="${AS_ROOT[*]/%/ env WARREN_BIN=$WARREN_BIN}"
+  test_binary machine --config "target.'cfg(unix)'.runner='${runner:-env}'" -- --test-threads=2 || status=1
   tests/chaos/run.sh || status=1
   return "$status"
 }
 
-conformance-single() { conformance; }
-conformance-apart() { WARREN_TEST_APART=1 conformance; }
+# addresses HOST PORT: the addresses of three nodes, with commas.
+addresses() { seq -s , -f "$1:%.0f" "$2" $(($2 + 2)); }
 
-# cluster_up [NODES]: starts any of the NODES (3) nodes that are not running, and exports their addresses for the
-# suites.
+# cluster_up NAME: starts three nodes with TLS for a suite, and exports their addresses.
 cluster_up() {
-  local nodes=${1:-3}
-  if ! WARREN_NODES=$nodes deploy/cluster.sh up >"$WORK/up.log" 2>&1; then
-    tail -n 30 "$WORK/up.log" >&2
-    return 1
-  fi
-  local b=$WARREN_AMQP_BASE
-  local t=$WARREN_TLS_BASE
-  WARREN_TEST_AMQP=$(seq -s , -f '127.0.0.1:%.0f' "$b" $((b + nodes - 1)))
-  WARREN_TEST_AMQPS=$(seq -s , -f 'localhost:%.0f' "$t" $((t + nodes - 1)))
-  local h=$WARREN_HTTP_BASE
-  WARREN_TEST_HTTP=$(seq -s , -f '127.0.0.1:%.0f' "$h" $((h + nodes - 1)))
-  local m=$WARREN_METRICS_BASE
-  WARREN_TEST_METRICS=$(seq -s , -f '127.0.0.1:%.0f' "$m" $((m + nodes - 1)))
-  local s=$((m + 10))
-  WARREN_TEST_HTTPS=$(seq -s , -f 'localhost:%.0f' "$s" $((s + nodes - 1)))
+  export WARREN_CLUSTER_DIR=$WORK/$1.cluster WARREN_CLUSTER_BASE=27101 WARREN_AMQP_BASE=25872 WARREN_TLS_BASE=25922
+  export WARREN_HTTP_BASE=25942 WARREN_METRICS_BASE=25962 WARREN_HTTPS_BASE=25972
+  WARREN_TEST_AMQP=$(addresses 127.0.0.1 $WARREN_AMQP_BASE)
+  WARREN_TEST_AMQPS=$(addresses localhost $WARREN_TLS_BASE)
+  WARREN_TEST_HTTP=$(addresses 127.0.0.1 $WARREN_HTTP_BASE)
+  WARREN_TEST_HTTPS=$(addresses localhost $WARREN_HTTPS_BASE)
+  WARREN_TEST_METRICS=$(addresses 127.0.0.1 $WARREN_METRICS_BASE)
   export WARREN_TEST_AMQP WARREN_TEST_AMQPS WARREN_TEST_HTTP WARREN_TEST_HTTPS WARREN_TEST_METRICS
-  export WARREN_TEST_NODES=$TOP/deploy/cluster.sh
-  export WARREN_TEST_CERTIFICATES=$WARREN_CLUSTER_DIR/tls
-  export WARREN_TEST_CTL="$CARGO_TARGET_DIR/release/warren ctl --config $WARREN_CLUSTER_DIR/node1/warren.toml"
+  export WARREN_TEST_NODES=$TOP/deploy/cluster.sh WARREN_TEST_CERTIFICATES=$WARREN_CLUSTER_DIR/tls
+  export WARREN_TEST_CTL="$WARREN_BIN/warren ctl --config $WARREN_CLUSTER_DIR/node1/warren.toml"
+  deploy/cluster.sh up >/dev/null
 }
 
-# live NAME [NODES]: a suite against the cluster. A node that died meanwhile is a failure of its own.
+# live COMMAND...: runs COMMAND against the cluster, and stops that. A node that died meanwhile is a failure of its own.
 live() {
-  if ! cluster_up "${2:-3}"; then
-    echo "0 passed, 1 failed" >"$WORK/$1.log"
-    record "$1" 1 "$WORK/$1.log"
-    return
+  local status=0
+  "$@" || status=$?
+  if { deploy/cluster.sh status 2>/dev/null || true; } | sed -n 's/^node .*: down$/FAILED &/p' | grep .; then
+    echo "0 passed, 1 failed"
   fi
-  suite "$1" "$1"
-  local down; down=$(deploy/cluster.sh status 2>/dev/null | grep -E '^node [0-9]: down' || true)
-  if [ -n "$down" ]; then
-    say "$down"
-    echo "0 passed, $(wc -l <<<"$down") failed" >"$WORK/$1-nodes.log"
-    record "nodes" 1 "$WORK/$1-nodes.log"
-  fi
+  deploy/cluster.sh down
+  return "$status"
 }
 
-# new_cluster NAME: stops the cluster. The next one starts without the queues that earlier suites have left.
-new_cluster() {
-  deploy/cluster.sh down >/dev/null 2>&1 || true
-  WARREN_CLUSTER_DIR=$WORK/$1-cluster
+interop() {
+  cluster_up interop
+  live python3 tests/interop/run.py
 }
 
-# alone NAME: runs a suite against a separate single node, on other ports than the cluster's.
-alone() {
-  local -x WARREN_CLUSTER_DIR=$WORK/single WARREN_AMQP_BASE=$((WARREN_AMQP_BASE + 10))
-  local -x WARREN_CLUSTER_BASE=$((WARREN_CLUSTER_BASE + 10)) WARREN_TLS_BASE=$((WARREN_TLS_BASE + 10))
-  local -x WARREN_HTTP_BASE=$((WARREN_HTTP_BASE + 10)) WARREN_METRICS_BASE=$((WARREN_METRICS_BASE + 10))
-  live "$1" 1
-  deploy/cluster.sh down >/dev/null 2>&1 || true
+console() {
+  cp -r tests/console "$WORK/console"
+  (cd "$WORK/console" && npm ci --no-audit --no-fund)
+  cluster_up console
+  WARREN_TEST_SHOTS=$WORK/shots live node "$WORK/console/run.js"
+}
+
+hostile() {
+  # The nodes have a low limit on open files, and the memory limits that are the defaults on a machine with 512 MiB.
+  (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up hostile)
+  cluster_up hostile
+  live python3 -B tests/hostile/hostile.py
+}
+
+# packages SUITE: prints the Debian packages that it needs and that are missing.
+packages() {
+  case $1 in interop | console | hostile) missing openssl openssl ;; esac
+  case $1 in interop | chaos | hostile) missing python3 python3 ;; esac
+  case $1 in interop | console) missing node nodejs; missing npm npm ;; esac
+  case $1 in interop | chaos) missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;; esac
+  case $1 in
+    console) missing chromium chromium ;;
+    chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
+      missing ping iputils-ping ;;
+    interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools
+      pkg-config --exists openssl || echo libssl-dev ;;
+  esac
 }
 
 prepare_build
-packages=$(missing python3 python3 openssl openssl)
-# shellcheck disable=SC2086 # a list of words
-install $packages
-say "Building ..."
-status=0
-cargo build --release --workspace --bins --test '*' 2>&1 | tee "$WORK/build.log" || status=$?
-if [ "$status" -ne 0 ]; then
-  say "The build failed"
-  echo "0 passed, ${#wanted[@]} failed"
-  exit 1
-fi
+# shellcheck disable=SC2046 # a list of words
+install $(for name in "${wanted[@]}"; do packages "$name"; done | tr ' ' '\n' | sort -u)
+build 'Warren and its tests' build_tests
 export WARREN_BIN=$CARGO_TARGET_DIR/release
 
+began=$SECONDS
 for name in "${wanted[@]}"; do
-  case $name in
-    unit | fuzz | simulation | durability | chaos) suite "$name" "$name" ;;
-    interop) live "$name" ;;
-    console) new_cluster "$name"; live "$name" ;;
-    hostile)
-      # This suite gets its own cluster, with a low limit on open files.
-      new_cluster "$name"
-      # The memory limits equal the defaults on a machine with 512 MiB.
-      (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up) || true
-      live "$name"
-      deploy/cluster.sh down >/dev/null 2>&1 || true
-      ;;
-    conformance)
-      for topology in "${CONFORMANCE[@]}"; do
-        case $topology in
-          single) alone conformance-single ;;
-          apart) live conformance-apart ;;
-        esac
-      done ;;
-  esac
+  [ "$name" != chaos ] || need_root "mount disks and make network namespaces for the suite chaos"
+  suite "$name"
 done
-
-echo
-printf '%s\n' "${summary[@]}"
+[ "$failed" -eq 0 ] || printf '%s\n' "${failed_names[@]}" "Logs: $WORK"
+echo "The suites took $((SECONDS - began)) s"
 echo "$passed passed, $failed failed"
-[ "$failed" -eq 0 ]
+[ "$failed" -eq 0 ] || exit 1

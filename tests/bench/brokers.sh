@@ -52,8 +52,6 @@ prepare() {
   out=$(realpath "$out")
   rm -f "$out"/runs/*
   trap cleanup EXIT
-  trap 'exit 130' INT
-  trap 'exit 143' TERM
 }
 
 # Describes the machine and the run for the report. Further facts may be appended.

@@ -445,6 +445,8 @@ def main():
         return 0
     sys.stdout.reconfigure(line_buffering=True)
     print(f"seed {options.seed}")
+    # Remove the namespaces also when the run is ended from outside.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     directory = Path(tempfile.mkdtemp(prefix="warren-chaos."))
     cluster = Cluster(directory)
     passed = failed = 0

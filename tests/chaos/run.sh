@@ -5,7 +5,7 @@
 # LIST: numbers or ranges of the table in chaos.py, such as 1-14 (run.sh --list shows it); default 2,6,12.
 # --partition-s (5): how long each partition lasts, and each pause between two. --seconds (30): how long each
 # configuration runs. --seed: the random seed, which is printed at the start. --keep: saves the nodes' logs in DIR.
-# Ends with a line `N passed, N failed`. Must run as root: it makes namespaces, a bridge and packet filters, and removes them.
+# Ends with a line `N passed, N failed`. Needs root or sudo: it makes namespaces, a bridge and packet filters, and removes them.
 # WARREN_BIN: a directory with the program `warren` to run, instead of building it.
 set -euo pipefail
 
@@ -13,8 +13,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
 . "$TOP/deploy/prepare.sh"
 
-case ${1:-} in -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; exit 0 ;; esac
-[ "$(id -u)" -eq 0 ] || die "It needs root for network namespaces"
+case ${1:-} in -h | --help) usage; exit 0 ;; esac
 # shellcheck disable=SC2046 # a list of words
 install $(missing python3 python3; missing ip iproute2; missing iptables iptables; missing ping iputils-ping)
 if [ -z "${WARREN_BIN:-}" ]; then
@@ -29,4 +28,5 @@ if ! "$clients/bin/python" -c 'import pika' 2>/dev/null; then
     "$clients/bin/pip" install -q pika==1.3.2; } >"$log" 2>&1 || { tail -n 20 "$log" >&2; die "Could not install pika"; }
   rm -f "$log"
 fi
-exec "$clients/bin/python" "$TOP/tests/chaos/chaos.py" "$@"
+need_root "make network namespaces"
+exec "${AS_ROOT[@]}" env "WARREN_BIN=$WARREN_BIN" "$clients/bin/python" -B "$TOP/tests/chaos/chaos.py" "$@"

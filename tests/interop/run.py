@@ -3,8 +3,8 @@
 
     run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only TEXT] [--jobs N] [--dashboards DIRECTORY]
 
-Installs and builds what it needs (Debian packages when run as root, everything else below ~/.cache/warren-interop,
-keyed by content), runs every program with a time limit, and prints a line for each:
+`tests/run.sh interop` installs the Debian packages that it needs. It fetches and builds the clients below
+~/.cache/warren-interop, keyed by content, runs every program with a time limit, and prints a line for each:
 
     ok NAME 1.2s  |  FAIL NAME (and the end of its output)  |  NOT RUN NAME reason
 
@@ -18,6 +18,7 @@ import argparse
 import hashlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -34,6 +35,7 @@ HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "warren-interop"
 BUILD_LIMIT = 900
 ANSIBLE = "ansible==12.3.0"
+GO_TOOLCHAIN = "golang.org/toolchain@v0.0.1-go1.24.4"
 # Crates whose own tests are run: name, version and SHA-256.
 RABBITMQADMIN = ("rabbitmqadmin", "2.35.0", "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a")
 # The version that rabbitmqadmin needs. 0.93.0 has the same tests, and changes only an endpoint of Tanzu RabbitMQ.
@@ -63,22 +65,6 @@ def tail(text, lines=25):
     return "\n".join("    " + line for line in text.rstrip().splitlines()[-lines:])
 
 
-def packages(*wanted):
-    """Debian packages for the commands that are missing; wanted are pairs of command and package."""
-    missing = [package for command, package in wanted if not shutil.which(command)]
-    if not missing:
-        return
-    if not shutil.which("apt-get") or os.geteuid() != 0:
-        raise CannotBuild("not installed and not root on Debian: %s" % ", ".join(missing))
-    quiet = {"DEBIAN_FRONTEND": "noninteractive"}
-    install = ["apt-get", "install", "-yq", "--no-install-recommends", *missing]
-    try:
-        call(*install, env=quiet)
-    except CannotBuild:
-        call("apt-get", "update", "-q")
-        call(*install, env=quiet)
-
-
 def cached(label, sources, build):
     """A directory filled by `build`, cached by the hash of `sources`."""
     digest = hashlib.sha256()
@@ -106,11 +92,7 @@ def files(name):
 
 def python(requirements):
     def build(target):
-        try:
-            call(sys.executable, "-m", "venv", target)
-        except CannotBuild:
-            packages(("/no/such/command", "python3-venv"))
-            call(sys.executable, "-m", "venv", target)
+        call(sys.executable, "-m", "venv", target)
         call(target / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "-r", requirements)
 
     return cached("python-" + requirements.stem, [requirements], build) / "bin" / "python"
@@ -145,29 +127,41 @@ def oslo_python():
 
 
 def node():
-    packages(("node", "nodejs"), ("npm", "npm"))
     return cached("node", files("node"), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied("node", target)))
 
 
 def go():
-    packages(("go", "golang-go"))
     return cached("go", files("go"), lambda target: call("go", "build", "-o", "client", ".", cwd=copied("go", target))) / "client"
+
+
+def go_with_slog():
+    """The command `go` in version 1.21 or later. Debian 12 has 1.19, which fetches a newer one as a module."""
+    version, architecture = call("go", "env", "GOVERSION", "GOARCH").split()
+    if int(re.search(r"go1\.(\d+)", version)[1]) >= 21:
+        return "go"
+
+    def build(target):
+        module = call("go", "mod", "download", "-json", "%s.linux-%s" % (GO_TOOLCHAIN, architecture), cwd=target)
+        call("cp", "-RT", "--no-preserve=mode", json.loads(module[module.index("{"):])["Dir"], target)
+        # A module's archive has no executable files, and no go.mod below its top.
+        call("chmod", "-R", "+x", target / "bin", target / "pkg" / "tool")
+        for manifest in list(target.rglob("_go.mod")):
+            manifest.rename(manifest.with_name("go.mod"))
+
+    return cached("go-toolchain", [], build) / "bin" / "go"
 
 
 def watermill():
     """Builds watermill-amqp's own test suite, and returns the path of the binary."""
-    packages(("go", "golang-go"))
 
     def build(target):
         package = "github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
-        call("go", "test", "-c", "-o", "tests", package, cwd=copied("watermill", target))
+        call(go_with_slog(), "test", "-c", "-o", "tests", package, cwd=copied("watermill", target))
 
     return cached("watermill", files("watermill"), build) / "tests"
 
 
 def nestjs():
-    packages(("node", "nodejs"), ("npm", "npm"))
-
     def build(target):
         call("npm", "ci", "--no-audit", "--no-fund", cwd=copied("nestjs", target))
         call("npx", "tsc", cwd=target)
@@ -176,13 +170,10 @@ def nestjs():
 
 
 def java():
-    packages(("javac", "default-jdk-headless"), ("mvn", "maven"))
     return cached("java", files("java"), lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied("java", target)))
 
 
 def lapin():
-    packages(("cargo", "cargo"))
-
     def build(target):
         environment = {"CARGO_TARGET_DIR": str(target / "target"), "RUSTFLAGS": ""}
         call("cargo", "build", "--locked", cwd=copied("lapin", target), env=environment)
@@ -208,9 +199,6 @@ def rabbitmqadmin():
     """A directory with the test programs of rabbitmqadmin and of its client library: bin/admin and bin/client."""
 
     def build(target):
-        packages(("cargo", "cargo"), ("pkg-config", "pkg-config"))
-        if subprocess.run(["pkg-config", "--exists", "openssl"]).returncode:
-            packages(("/no/such/command", "libssl-dev"))
         unpack_crate(RABBITMQADMIN, target)
         unpack_crate(HTTP_CLIENT, target / "client")
         # Switching to ring is the only change to the upstream code; Cargo.toml says why.
@@ -230,22 +218,15 @@ def rabbitmqadmin():
 
 def isolated(scenario, *arguments):
     """The command line of a scenario that starts a cluster of its own, in a new network namespace."""
-    packages(("unshare", "util-linux"), ("ip", "iproute2"), ("openssl", "openssl"))
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     call(*unshare, "true")
     return [*unshare, new_python(), HERE / "scenarios" / scenario, *arguments]
-
-
-def amqp_tools():
-    packages(("amqp-publish", "amqp-tools"))
-    return new_python()
 
 
 def prometheus():
     """The directory with the unpacked programs of Debian's Prometheus package. Installing it would start a server."""
 
     def build(target):
-        packages(("dpkg-deb", "dpkg"))
         try:
             call("apt-get", "download", "prometheus", cwd=target)
         except CannotBuild:
@@ -299,7 +280,7 @@ def cases(ctl):
     yield Case("nestjs", lambda: ["node", nestjs()])
     yield Case("java direct-reply-to", lambda: java_command("direct-reply-to"))
     yield Case("lapin", lambda: [lapin()])
-    yield Case("amqp-tools", script("amqp-tools/client.py", amqp_tools))
+    yield Case("amqp-tools", script("amqp-tools/client.py"))
     for name in (
         "hello_world", "work_queues", "publish_subscribe", "routing", "topics", "rpc", "publisher_confirms",
         "round_robin", "killed_worker", "fair_dispatch", "redeclare", "late_consumer", "topic_replicas",
@@ -440,6 +421,7 @@ def run(case, environment):
 def main():
     # A shell starts background jobs with SIGINT ignored, and our child processes would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--amqp", default=os.environ.get("WARREN_TEST_AMQP"), help="brokers, HOST:PORT[,HOST:PORT...]")
     parser.add_argument("--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line")

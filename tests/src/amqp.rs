@@ -13,7 +13,6 @@ pub mod wire;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-pub use apart::asked as asked_apart;
 use method::*;
 pub use socket::{BODY, Frame, HEADER, HEARTBEAT, Input, METHOD, Socket, endpoints};
 use wire::{Properties, Reader, Table, Wire};

@@ -1,8 +1,7 @@
 //! A cluster of three real processes with a directory and ports of its own, for tests that kill them.
 //!
 //! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
-//! The binaries come from `WARREN_BIN`, or else from the last release build. `WARREN_TEST_LOG` sets their log filter
-//! (`debug`, `warn,warren_runtime=debug`).
+//! `WARREN_TEST_LOG` sets the nodes' log filter (`debug`, `warn,warren_runtime=debug`).
 //!
 //! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
 //! [`Cluster::prepare_alone`] is for a test that other clusters could disturb.
@@ -12,7 +11,7 @@ use std::fs;
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{PoisonError, RwLock};
@@ -21,6 +20,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::amqp::Login;
+use crate::program::{own, warren};
 
 /// Initial number of nodes.
 pub const NODES: usize = 3;
@@ -46,7 +46,6 @@ static NEXT_PORTS: AtomicU16 = AtomicU16::new(FIRST_PORT);
 /// A test cluster of real broker processes, with its own directory and ports.
 pub struct Cluster {
     directory: PathBuf,
-    binaries: PathBuf,
     ports: u16,
     nodes: [Option<Child>; SLOTS],
     /// The nodes that the test expects to be cluster members.
@@ -97,7 +96,6 @@ impl Cluster {
         fs::create_dir_all(&directory).expect("the directory for temporary files can be written");
         let cluster = Self {
             directory,
-            binaries: binaries(),
             ports,
             nodes: [const { None }; SLOTS],
             members: (0..NODES).collect(),
@@ -226,7 +224,7 @@ impl Cluster {
             .append(true)
             .open(self.path(node).join("log"))
             .expect("the node's directory can be written");
-        let mut command = own(&self.binaries.join("warren"));
+        let mut command = own(warren());
         let output = log.try_clone().expect("an open file can be shared");
         command.arg("--config").arg(self.file(node)).stdout(output).stderr(log);
         if let Ok(filter) = std::env::var("WARREN_TEST_LOG") {
@@ -252,7 +250,7 @@ impl Cluster {
         let mut command = self.command(node, variables);
         let child = command
             .spawn()
-            .unwrap_or_else(|error| panic!("{}: {error}", self.binaries.display()));
+            .unwrap_or_else(|error| panic!("{}: {error}", warren().display()));
         self.nodes[node] = Some(child);
     }
 
@@ -398,7 +396,7 @@ impl Cluster {
     /// Like [`Cluster::ctl`], with another timeout, in seconds.
     pub fn ctl_within(&self, node: usize, within_s: u64, arguments: &[&str]) -> Result<String, String> {
         let timeout = within_s.to_string();
-        let output = own(&self.binaries.join("warren"))
+        let output = own(warren())
             .arg("ctl")
             .arg("--config")
             .arg(self.file(node))
@@ -641,7 +639,8 @@ pub fn pause() {
     std::thread::park_timeout(PAUSE);
 }
 
-fn send(pid: u32, signal: &str) -> bool {
+/// Sends a signal, such as `TERM`, to a process. Returns whether there was one.
+pub fn send(pid: u32, signal: &str) -> bool {
     let status = Command::new("sh")
         .arg("-c")
         .arg(format!("kill -{signal} {pid}"))
@@ -649,38 +648,13 @@ fn send(pid: u32, signal: &str) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// Builds a command for a Warren binary that does not inherit this process's Warren settings.
-fn own(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("WARREN_") || text.starts_with("RABBITMQ_") {
-            command.env_remove(&name);
-        }
-    }
-    command.stdin(Stdio::null()).stdout(Stdio::null());
-    command
-}
-
-fn binaries() -> PathBuf {
-    if let Some(directory) = std::env::var_os("WARREN_BIN") {
-        return directory.into();
-    }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-    let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
-    target
-        .unwrap_or_else(|| home.join(".cache/warren-target"))
-        .join("release")
-}
-
 /// Finds a range of free ports for one cluster, and returns its first port.
-fn free_ports() -> u16 {
+pub(crate) fn free_ports() -> u16 {
     for _ in 0..200 {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
-        let needed = u16::try_from(3 * SLOTS).unwrap_or(PORTS_EACH);
         // Probe by connecting, not by binding: a child process that another thread forks would inherit the listener,
         // and block the port until its exec.
-        if (first..first + needed).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
+        if (first..first + PORTS_EACH).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
             return first;
         }
     }

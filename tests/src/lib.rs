@@ -2,5 +2,8 @@
 //! clusters.
 
 pub mod amqp;
+pub mod brokers;
 pub mod client;
 pub mod cluster;
+pub mod program;
+pub mod script;

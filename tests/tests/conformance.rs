@@ -1,11 +1,7 @@
 //! AMQP 0-9-1 conformance tests over raw sockets, including the exact reply texts.
 //!
-//! `WARREN_TEST_AMQP` names the brokers (`host:port,host:port,host:port`); cases use the first one and, where it
-//! matters, publish through one node and consume through another.
-//! `WARREN_TEST_HTTP` names their HTTP APIs in the same way, and `WARREN_TEST_METRICS` where their metrics are.
-//! `WARREN_TEST_CTL` is the operator's command line (`warrenctl --node ...`), needed by the cases that make users,
-//! policies and limits, or look at what only listings show.
-//! With `WARREN_TEST_APART=1` a case's queues are led by a node other than the one it connects to.
+//! All cases share the same brokers, which the suite starts unless it is given some: see [`warren_tests::brokers`].
+//! Cases use the first node and, where it matters, publish through one node and consume through another.
 //! With `WARREN_TEST_PEER=rabbitmq` the same cases run against a real RabbitMQ 4.3; where we differ on purpose,
 //! `differences.md` says so, and the case expects what it says.
 //! That RabbitMQ must permit `transient_nonexcl_queues` and `global_qos`.

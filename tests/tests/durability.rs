@@ -1,7 +1,6 @@
 //! Confirmed messages must survive while nodes are killed, frozen, left without a quorum or misconfigured under load.
 //!
-//! Each test runs its own cluster (`warren_tests::cluster`) from the binaries in `WARREN_BIN`. Use `--nocapture` to see
-//! its progress.
+//! Each test runs its own cluster (`warren_tests::cluster`). Use `--nocapture` to see its progress.
 
 #![expect(clippy::print_stdout, reason = "each case says what it did")]
 
@@ -19,10 +18,10 @@ mod damage;
 mod dead_letters;
 #[path = "durability/delays.rs"]
 mod delays;
+#[path = "durability/drill.rs"]
+mod drill;
 #[path = "durability/features.rs"]
 mod features;
-#[path = "durability/history.rs"]
-mod history;
 #[path = "durability/kills.rs"]
 mod kills;
 #[path = "durability/load.rs"]

@@ -4,8 +4,6 @@
 
 #![expect(clippy::print_stdout, reason = "each case says what it did")]
 
-#[path = "durability/history.rs"]
-mod history;
 #[path = "durability/load.rs"]
 #[expect(dead_code, reason = "durability uses the rest")]
 mod load;

@@ -61,6 +61,8 @@ const KEPT: &[u64] = &[
 ];
 /// Regression seeds that run with their own choice of `Options::overtakes`. For those in [`KEPT`] it is off.
 const KEPT_AS_DRAWN: &[u64] = &[8850, 10898, 14802];
+/// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
+const SEEDS_BY_DEFAULT: u64 = 200;
 /// Number of seeds within which an injected bug must be caught.
 const CAUGHT_WITHIN: u64 = 2_000;
 
@@ -143,7 +145,8 @@ fn seeds_find_nothing() {
     let first = number("SIMULATION_FIRST").unwrap_or(1);
     let (count, limit) = match (number("SIMULATION_SEEDS"), number("SIMULATION_S")) {
         (Some(count), limit_s) => (count, limit_s.map_or(Duration::MAX, Duration::from_secs)),
-        (None, limit_s) => (u64::MAX / 2, Duration::from_secs(limit_s.unwrap_or(30))),
+        (None, Some(limit_s)) => (u64::MAX / 2, Duration::from_secs(limit_s)),
+        (None, None) => (SEEDS_BY_DEFAULT, Duration::MAX),
     };
     let begun = Instant::now();
     let (done, violations, sum) = seeds(first, count, limit);

@@ -165,6 +165,11 @@ impl Connection {
     /// Accepts the server's tuning parameters, but disables heartbeats so that messages are the only traffic.
     /// A call that is not answered within `call_timeout` fails.
     pub(super) async fn open(uri: &Uri, call_timeout: Duration) -> Result<Self, Error> {
+        Self::open_with_heartbeat(uri, call_timeout, 0).await
+    }
+
+    /// Like [`Connection::open`], with a heartbeat timeout in seconds. The caller sends and awaits the heartbeats.
+    pub(super) async fn open_with_heartbeat(uri: &Uri, call_timeout: Duration, heartbeat: u16) -> Result<Self, Error> {
         let address = uri.address();
         let connect = |source| Error::Connect {
             address: address.clone(),
@@ -184,14 +189,14 @@ impl Connection {
             address,
             call_timeout,
         };
-        connection.handshake(uri).await?;
+        connection.handshake(uri, heartbeat).await?;
         match connection.call(&Method::ChannelOpen {}).await? {
             Method::ChannelOpenOk {} => Ok(connection),
             other => Err(Error::Unexpected(other.name())),
         }
     }
 
-    async fn handshake(&mut self, uri: &Uri) -> Result<(), Error> {
+    async fn handshake(&mut self, uri: &Uri, heartbeat: u16) -> Result<(), Error> {
         self.output.bytes.extend_from_slice(&PROTOCOL_HEADER);
         match self.answer().await? {
             Method::ConnectionStart { server_properties, .. } => self.server = product(&server_properties),
@@ -218,7 +223,6 @@ impl Connection {
         } else {
             frame_max.min(FRAME_MAX_MAX)
         };
-        let heartbeat = 0;
         self.output.put(
             0,
             &Method::ConnectionTuneOk {

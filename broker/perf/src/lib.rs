@@ -10,6 +10,8 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
+//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`].
+//!
 //! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
 
 use std::io;
@@ -17,6 +19,7 @@ use std::io;
 use tokio::runtime::{Builder, Runtime};
 use warren_core::amqp::{frame, method};
 
+pub mod check;
 mod connection;
 mod consumer;
 mod latency;
@@ -66,6 +69,12 @@ pub enum Error {
     Cancelled(String),
     #[error("nothing moved for {seconds} s: {waiting}")]
     Stalled { seconds: u64, waiting: String },
+    #[error("queue {0} has messages or consumers already: choose another --queue-prefix")]
+    QueueInUse(String),
+    #[error("the command `{command}` failed: {reason}")]
+    Command { command: String, reason: String },
+    #[error("the broker broke its guarantees for {0} of the messages")]
+    Violations(usize),
     #[error("a task of the load generator ended early: {0}")]
     Task(String),
 }

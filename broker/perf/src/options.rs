@@ -91,6 +91,16 @@ pub struct Options {
     #[arg(long)]
     pub delete: bool,
 
+    /// Do not measure, but check that no confirmed message is lost, doubled or reordered. Clients fail over to the next
+    /// --uri, and messages are persistent
+    #[arg(long, requires = "rate", conflicts_with_all = [
+        "fanout", "topic_bindings", "no_ack", "messages", "warmup", "publish_only", "drain", "watch", "json",
+    ])]
+    pub check: bool,
+    /// With --check: a fault, with the shell commands that cause and mend it. Given several times, faults take turns
+    #[arg(long, num_args = 3, value_names = ["NAME", "CAUSE", "MEND"], requires = "check")]
+    pub fault: Vec<String>,
+
     /// Threads that publish and consume
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub threads: u32,
@@ -155,6 +165,17 @@ impl Options {
         }
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
+        }
+        if self.check {
+            if self.confirm == 0 || !self.is_stamped() {
+                return usage("--check needs confirms, and a --size of at least 16");
+            }
+            if self.publishers.min(self.consumers) < self.queues {
+                return usage("--check needs a publisher and a consumer for each queue");
+            }
+            if self.queue_type == Some(QueueType::Stream) {
+                return usage("--check is for queues: a stream gives each message to every consumer");
+            }
         }
         // The prefix and the queue's number together must fit in a short string.
         if self.queue_prefix.len() > 200 {

@@ -205,29 +205,13 @@ impl Benchmark<'_> {
             let uri = self.uri(options.publishers + index);
             let mut connection = Connection::open(uri, options.stall()).await?;
             if options.prefetch > 0 {
-                let qos = Method::BasicQos {
-                    prefetch_size: 0,
-                    prefetch_count: options.prefetch,
-                    global: false,
-                };
-                expect(connection.call(&qos).await?, "basic.qos-ok")?;
+                expect(connection.call(&qos(options)).await?, "basic.qos-ok")?;
             }
             let queues = options.queues_of(index, options.consumers);
             for &queue in &queues {
                 // The basic.consume-ok replies are interleaved with the first deliveries, so the consumer task awaits
                 // them.
-                connection.output.put(
-                    CHANNEL,
-                    &Method::BasicConsume {
-                        queue: name(&options.queue_name(queue))?,
-                        consumer_tag: ShortStr::empty(),
-                        no_local: false,
-                        no_ack: options.no_ack,
-                        exclusive: false,
-                        no_wait: false,
-                        arguments: Table::new(),
-                    },
-                );
+                connection.output.put(CHANNEL, &consume(options, queue)?);
             }
             let (stop_tx, stop_rx) = oneshot::channel();
             let (ready_tx, ready_rx) = oneshot::channel();
@@ -474,7 +458,7 @@ fn routing_keys(options: &Options, index: u32) -> Vec<String> {
     }
 }
 
-fn name(text: &str) -> Result<ShortStr, Error> {
+pub(super) fn name(text: &str) -> Result<ShortStr, Error> {
     ShortStr::new(text).map_err(|error| Error::Usage(error.to_string()))
 }
 
@@ -538,34 +522,68 @@ fn bind(options: &Options, queue: u32, routing_key: &str) -> Result<Method, Erro
 
 /// Declares the queues and returns their total number of ready messages.
 async fn declare_queues(control: &mut Connection, options: &Options, passive: bool) -> Result<u64, Error> {
+    let mut waiting = 0;
+    for queue in 0..options.queues {
+        waiting += u64::from(declare_queue(control, options, queue, passive).await?.0);
+    }
+    Ok(waiting)
+}
+
+/// Declares a queue and returns its numbers of ready messages and of consumers.
+pub(super) async fn declare_queue(
+    control: &mut Connection,
+    options: &Options,
+    queue: u32,
+    passive: bool,
+) -> Result<(u32, u32), Error> {
     let mut arguments = Table::new();
     if let Some(kind) = options.queue_type {
         arguments.insert("x-queue-type", Value::LongStr(kind.as_str().into()));
     }
-    let mut waiting = 0;
-    for queue in 0..options.queues {
-        let declare = Method::QueueDeclare {
-            queue: name(&options.queue_name(queue))?,
-            passive,
-            durable: !options.transient,
-            exclusive: false,
-            auto_delete: false,
-            no_wait: false,
-            arguments: arguments.clone(),
-        };
-        match control.call(&declare).await? {
-            Method::QueueDeclareOk { message_count, .. } => waiting += u64::from(message_count),
-            other => return Err(Error::Unexpected(other.name())),
-        }
+    let declare = Method::QueueDeclare {
+        queue: name(&options.queue_name(queue))?,
+        passive,
+        durable: !options.transient,
+        exclusive: false,
+        auto_delete: false,
+        no_wait: false,
+        arguments,
+    };
+    match control.call(&declare).await? {
+        Method::QueueDeclareOk {
+            message_count,
+            consumer_count,
+            ..
+        } => Ok((message_count, consumer_count)),
+        other => Err(Error::Unexpected(other.name())),
     }
-    Ok(waiting)
+}
+
+pub(super) fn qos(options: &Options) -> Method {
+    Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count: options.prefetch,
+        global: false,
+    }
+}
+
+pub(super) fn consume(options: &Options, queue: u32) -> Result<Method, Error> {
+    Ok(Method::BasicConsume {
+        queue: name(&options.queue_name(queue))?,
+        consumer_tag: ShortStr::empty(),
+        no_local: false,
+        no_ack: options.no_ack,
+        exclusive: false,
+        no_wait: false,
+        arguments: Table::new(),
+    })
 }
 
 async fn ready_count(control: &mut Connection, options: &Options) -> Result<u64, Error> {
     declare_queues(control, options, true).await
 }
 
-async fn delete(control: &mut Connection, options: &Options) -> Result<(), Error> {
+pub(super) async fn delete(control: &mut Connection, options: &Options) -> Result<(), Error> {
     for queue in 0..options.queues {
         let delete = Method::QueueDelete {
             queue: name(&options.queue_name(queue))?,

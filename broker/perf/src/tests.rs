@@ -15,7 +15,7 @@ use super::{
     report::{Rate, Span, grouped, ms},
     uri::Uri,
     window::{UnknownTag, Window},
-    wire::{Frame, Hot, Template, body_size, hot, peek, stamp_of},
+    wire::{Frame, Hot, Template, body_size, filler, hot, numbers_of, peek, stamp_of},
 };
 
 fn options(line: &str) -> Options {
@@ -81,6 +81,13 @@ fn modes_and_counts_agree() {
         "--rate nan",
         "--fanout --topic-bindings 3",
         "--durable --transient",
+        "--check",
+        "--check --rate 1 --confirm 0",
+        "--check --rate 1 --size 15",
+        "--check --rate 1 --queues 2",
+        "--check --rate 1 --queue-type stream",
+        "--check --rate 1 --fault name cause",
+        "--fault name cause mend",
     ] {
         assert!(try_options(bad).is_err(), "{bad}");
     }
@@ -258,7 +265,8 @@ fn templates_are_publishes() {
         assert_eq!(body.len(), size);
         if size >= 16 {
             assert_eq!(stamp_of(&body), Some(77));
-            assert_eq!(body[8..16], 3u64.to_be_bytes());
+            assert_eq!(numbers_of(&body, &filler(size)), Some((77, 3)));
+            assert_eq!(numbers_of(&body, &filler(size + 1)), None);
         } else {
             assert_eq!(stamp_of(&body), None);
         }

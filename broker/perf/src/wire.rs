@@ -99,6 +99,20 @@ pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
     u64_of(body).map(|(stamp, _)| stamp)
 }
 
+/// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not that of `filler`.
+pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
+    let (stamp, rest) = u64_of(body)?;
+    let (number, rest) = u64_of(rest)?;
+    (rest == filler.get(STAMP_LEN..)?).then_some((stamp, number))
+}
+
+/// A body without its timestamp and sequence number. The bytes vary, so that compression does not shrink it.
+pub(super) fn filler(size: usize) -> Vec<u8> {
+    (0..size as u64)
+        .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
+        .collect()
+}
+
 fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (first, rest) = bytes.split_first_chunk()?;
     Some((u64::from_be_bytes(*first), rest))
@@ -135,12 +149,8 @@ impl Template {
             ..Properties::default()
         }
         .to_bytes();
-        // Vary the bytes, so that compression along the way does not shrink the body.
-        let body: Vec<u8> = (0..size as u64)
-            .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
-            .collect();
         let body_at = bytes.len() + FRAME_OVERHEAD + 12 + properties.len() + HEAD_LEN;
-        put_content(&mut bytes, CHANNEL, &properties, &body.into(), frame_max);
+        put_content(&mut bytes, CHANNEL, &properties, &filler(size).into(), frame_max);
         Self {
             bytes: bytes.to_vec().into_boxed_slice(),
             stamp_at: (size >= STAMP_LEN).then_some(body_at),

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::*;
 
 mod breaks;
@@ -413,12 +415,8 @@ impl Process {
         true
     }
 
-    fn signal(&self, signal: &str) {
-        let status = Command::new("kill")
-            .args([signal, &self.0.id().to_string()])
-            .status()
-            .expect("kill runs");
-        assert!(status.success());
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).expect("the child lives");
     }
 }
 
@@ -456,14 +454,14 @@ fn a_suspended_process_is_unreachable_until_it_resumes() {
     let process = Process::start(at2, at1);
     r1.wait_for(&Seen::Writable(2));
     r1.wait_for(&Seen::Envelope(2, envelope(7, 10)));
-    process.signal("-STOP");
+    process.signal(Signal::STOP);
     let seen = r1.wait_for(&silent(2, 1));
     let frozen_at = seen.len();
     // Keep-alive pings time out too, so both streams are closed.
     r1.wait("both streams to break", |seen| {
         seen[frozen_at..].iter().filter(|seen| **seen == Seen::Reset(2)).count() == 2
     });
-    process.signal("-CONT");
+    process.signal(Signal::CONT);
     r1.wait("the peer to be up again", |seen| {
         seen[frozen_at..].contains(&up(2, 1)) && seen[frozen_at..].contains(&Seen::Writable(2))
     });

@@ -1,22 +1,19 @@
 //! Keeps clients and queue leaders on different nodes.
 //!
-//! A queue is led by the node where it was first declared. With `WARREN_TEST_APART=1` everything that has a leader
+//! A queue is led by the node where it was first declared. With [`brokers::is_apart`], everything that has a leader
 //! is declared through the next node first. The test's own declaration then finds that it exists already, and all
 //! further traffic crosses the link between the two nodes.
 
 use super::Login;
 use super::method::{Call, ChannelOpen, ExchangeDeclare, Method, QueueDeclare};
 use super::wire::{Reader, Writer};
-
-/// Whether clients and leaders are kept on different nodes.
-pub fn asked() -> bool {
-    std::env::var_os("WARREN_TEST_APART").is_some_and(|value| value == "1")
-}
+use crate::brokers;
 
 /// Sends a declaration to the next node first, if it is for a named, non-exclusive queue or a delayed exchange. The
 /// reply is ignored, because the test's own declaration gets the same reply.
 pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
-    if !asked() {
+    // A client with an address of its own belongs to a test with a cluster of its own.
+    if login.address.is_some() || !brokers::is_apart() {
         return;
     }
     let (queue, exchange) = (read::<C, QueueDeclare>(method), read::<C, ExchangeDeclare>(method));

@@ -8,6 +8,7 @@ use bytes::{Buf as _, BytesMut};
 
 use super::method::Method;
 use super::wire::{Reader, Wire, Writer};
+use crate::brokers;
 
 /// Method frame.
 pub const METHOD: u8 = 1;
@@ -19,19 +20,9 @@ pub const BODY: u8 = 3;
 pub const HEARTBEAT: u8 = 8;
 const FRAME_END: u8 = 0xCE;
 
-/// The brokers' AMQP addresses, from `WARREN_TEST_AMQP` (`host:port,host:port`).
+/// The AMQP addresses of the [`brokers`] under test.
 pub fn endpoints() -> Vec<String> {
-    let list = std::env::var("WARREN_TEST_AMQP").unwrap_or_default();
-    let list: Vec<String> = list
-        .split(',')
-        .map(|one| one.trim().to_owned())
-        .filter(|one| !one.is_empty())
-        .collect();
-    assert!(
-        !list.is_empty(),
-        "WARREN_TEST_AMQP is not set: these tests need running brokers, such as 127.0.0.1:5672,127.0.0.1:5673"
-    );
-    list
+    brokers::addresses("AMQP")
 }
 
 /// An AMQP frame with its payload undecoded.

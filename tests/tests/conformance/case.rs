@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use warren_tests::amqp::method::*;
 pub(crate) use warren_tests::amqp::shorthand::*;
 use warren_tests::amqp::{Client, End, Login, plain};
+use warren_tests::brokers;
 
 use crate::differences;
 
@@ -45,7 +46,7 @@ pub(crate) fn ctl_refused(arguments: &str) -> String {
 /// Runs an operator command and returns its status and output.
 #[track_caller]
 pub(crate) fn attempt_ctl(arguments: &str) -> (i32, String) {
-    let ctl = std::env::var("WARREN_TEST_CTL").expect("WARREN_TEST_CTL names the operator's command line");
+    let ctl = brokers::ctl();
     let output = Command::new("sh")
         .arg("-c")
         .arg(format!("{ctl} {arguments}"))

@@ -5,7 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use warren_tests::amqp::Login;
+use warren_tests::amqp::{Login, endpoints};
+use warren_tests::brokers;
 
 use crate::case::{Case, attempt_ctl, differs, fill, ours_or_stock};
 
@@ -25,15 +26,14 @@ fn command_lines_have_rabbitmqs_exit_statuses() {
     }
     let case = Case::new();
     let tools = std::env::temp_dir().join(case.prefix());
-    let ctl = std::env::var("WARREN_TEST_CTL").expect("WARREN_TEST_CTL names the operator's command line");
+    let ctl = brokers::ctl();
     fs::create_dir_all(&tools).expect("the directory for temporary files can be written");
     for name in TOOLS {
         let file = tools.join(name);
         fs::write(&file, format!("#!/bin/sh\nexec {ctl} \"$@\"\n")).expect("the directory was made");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("the file was written");
     }
-    let brokers = std::env::var("WARREN_TEST_AMQP").expect("WARREN_TEST_AMQP names the brokers");
-    let first = brokers.split(',').next().unwrap_or_default();
+    let first = &endpoints()[0];
     let port = first.rsplit_once(':').map_or("5672", |(_, port)| port);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("command-lines.sh");
     let output = Command::new(script)

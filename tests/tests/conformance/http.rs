@@ -40,8 +40,7 @@ impl Response {
 }
 
 fn addresses() -> Vec<String> {
-    let all = std::env::var("WARREN_TEST_HTTP").expect("WARREN_TEST_HTTP names the HTTP APIs");
-    all.split(',').map(str::to_owned).collect()
+    warren_tests::brokers::addresses("HTTP")
 }
 
 /// Connects to the next node's API, round-robin.

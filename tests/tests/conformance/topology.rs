@@ -1,7 +1,8 @@
 //! Checks that a new queue is led by the node that the test run expects: the node on which it was declared, or the next
-//! one with `WARREN_TEST_APART=1`.
+//! one if clients and leaders are kept apart.
 
-use warren_tests::amqp::{Client, asked_apart, endpoints};
+use warren_tests::amqp::{Client, endpoints};
+use warren_tests::brokers::is_apart;
 
 use crate::case::{Case, ctl, quorum};
 
@@ -22,8 +23,8 @@ fn queues_are_led_where_the_runner_says() {
             leader.split('@').next().unwrap_or_default().to_owned()
         })
         .collect();
-    // A queue's leader is the node it was declared on, or the next node with `WARREN_TEST_APART=1`.
-    let first = usize::from(asked_apart());
+    // A queue's leader is the node it was declared on, or the next node if they are kept apart.
+    let first = usize::from(is_apart());
     let expected: Vec<String> = (0..leaders.len())
         .map(|node| format!("{}", (node + first) % leaders.len() + 1))
         .collect();

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use warren_perf::check::history::{History, Sending};
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::client::{Delivery, Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
-use crate::history::{History, Sending, check};
-use crate::load::{body, open, publish, publisher, receipt};
+use crate::load::{assert_kept, body, open, publish, publisher, receipt};
 
 const QUEUE: &str = "consumed";
 const HELD: usize = 30;
@@ -202,14 +202,14 @@ fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), ba
         sendings: [(0, sendings)].into(),
         receipts: vec![receipts],
     };
-    let summary = check(&history).unwrap_or_else(|violations| panic!("{what}: {violations:?}"));
+    let account = assert_kept(what, &history);
     assert_eq!(
-        (summary.deliveries, summary.redelivered),
+        (account.delivered, account.redelivered),
         (3 * HELD, 0),
         "{what}: delivered again"
     );
     println!(
-        "{what}: {} led; confirms again after {:.2} s, deliveries after {:.2} s; {summary}",
+        "{what}: {} led; confirms again after {:.2} s, deliveries after {:.2} s",
         name(leader),
         confirmed.as_secs_f32(),
         delivered.as_secs_f32()

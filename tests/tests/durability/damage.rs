@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use warren_perf::check::history::{History, Sending};
 use warren_tests::client::{Event, Session};
 use warren_tests::cluster::{Cluster, PATIENCE, name, pause};
 
-use crate::history::{History, Sending, check};
-use crate::load::{body, take_until_empty};
+use crate::load::{assert_kept, body, take_until_empty};
 
 const QUEUE: &str = "damaged";
 const COUNT: u64 = 200;
@@ -49,14 +49,7 @@ fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
         sendings: [(0, sendings)].into(),
         receipts: vec![receipts],
     };
-    match check(&history) {
-        Ok(summary) => println!("{what}: {summary}"),
-        Err(violations) => panic!(
-            "{what}: {} violations: {:?}",
-            violations.len(),
-            &violations[..violations.len().min(5)]
-        ),
-    }
+    assert_kept(what, &history);
 }
 
 /// The store's newest non-empty file with this extension.

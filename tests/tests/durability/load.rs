@@ -10,10 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use warren_perf::check::history::{Account, History, Key, Receipt, Sending, check};
 use warren_tests::client::{Delivery, End, Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
-
-use crate::history::{History, Key, Receipt, Sending, check};
 
 /// The maximum number of unconfirmed messages per publisher.
 const WINDOW: usize = 64;
@@ -214,16 +213,18 @@ impl Load {
     pub(crate) fn conclude(self, what: &str, cluster: &Cluster, queues: &[&str]) {
         let (history, notes) = self.finish(cluster, queues, 2 * PATIENCE);
         println!("{what}: {notes:?}");
-        match check(&history) {
-            Ok(summary) => println!("{what}: {summary}"),
-            Err(violations) => panic!(
-                "{what}: {} violations, such as {:?}",
-                violations.len(),
-                &violations[..violations.len().min(10)]
-            ),
-        }
+        assert_kept(what, &history);
         assert_eq!(notes.cancels, 0, "{what}: consumers were ended by the broker");
     }
+}
+
+/// Prints the account of a history, and fails if a guarantee was violated.
+#[track_caller]
+pub(crate) fn assert_kept(what: &str, history: &History) -> Account {
+    let account = check(history);
+    assert!(account.violations.is_empty(), "{what}:\n{account}");
+    println!("{what}:\n{account}");
+    account
 }
 
 /// Starts a cluster and declares the given (name, type) queues.

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use warren_perf::check::history::{History, Sending};
 use warren_tests::client::{End, Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
-use crate::history::{History, Sending, check};
-use crate::load::{body, publisher, take_until_empty};
+use crate::load::{assert_kept, body, publisher, take_until_empty};
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Extra time for a nack to arrive after the publish timeout.
@@ -173,12 +173,12 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         sendings: [(0, book.sendings), (1, other.sendings)].into(),
         receipts: vec![receipts],
     };
-    let summary = check(&history).unwrap_or_else(|violations| panic!("{what}: {violations:?}"));
+    let account = assert_kept(what, &history);
     println!(
-        "{what}: back again: of {COUNT} waiting {} confirmed and {} nacked; {summary}",
+        "{what}: back again: of {COUNT} waiting {} confirmed and {} nacked",
         waiting.confirmed, waiting.nacked
     );
-    assert_eq!(summary.redelivered, 0, "{what}: nothing was delivered before");
+    assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");
     drop((session, fresh));
     cluster.finish();
 }

@@ -26,6 +26,9 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
 
 fn measure(args: Vec<OsString>) -> Result<(), Error> {
     let options = Options::parse_from(args).checked()?;
+    if options.check {
+        return warren_perf::check::run(options, &mut io::stdout());
+    }
     let report = warren_perf::measure(&options)?;
     let mut json = serde_json::to_vec_pretty(&report).map_err(io::Error::from)?;
     json.push(b'\n');

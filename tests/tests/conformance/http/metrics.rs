@@ -13,8 +13,7 @@ use crate::case::{Account, Case, consume, delete, durable, exclusive};
 const NAMES: &str = include_str!("metrics.txt");
 
 fn nodes() -> Vec<String> {
-    let all = std::env::var("WARREN_TEST_METRICS").expect("WARREN_TEST_METRICS names where metrics are");
-    all.split(',').map(str::to_owned).collect()
+    warren_tests::brokers::addresses("METRICS")
 }
 
 /// Fetches `path` without keep-alive and returns the status and body.

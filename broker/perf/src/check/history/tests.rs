@@ -34,36 +34,50 @@ fn received(text: &str) -> Vec<Vec<Receipt>> {
 }
 
 #[track_caller]
-fn good(sendings: &str, receipts: &str) -> Summary {
-    check(&History {
-        sendings: sent(sendings),
-        receipts: received(receipts),
-    })
-    .unwrap_or_else(|violations| panic!("{sendings} / {receipts}: {violations:?}"))
+fn good(sendings: &str, receipts: &str) -> Account {
+    bad(sendings, receipts, &[])
 }
 
 #[track_caller]
-fn bad(sendings: &str, receipts: &str, expected: &[Violation]) {
-    let found = check(&History {
+fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
+    let account = check(&History {
         sendings: sent(sendings),
         receipts: received(receipts),
     });
-    assert_eq!(found, Err(expected.to_vec()), "{sendings} / {receipts}");
+    assert_eq!(account.violations, expected, "{sendings} / {receipts}");
+    account
 }
 
 #[test]
 fn an_undisturbed_run_is_good() {
-    let summary = good("1 2 3", "0 1 2");
-    let expected = Summary {
-        messages: 3,
-        sendings: 3,
+    let expected = Account {
         confirmed: 3,
-        deliveries: 3,
-        consumers: 1,
-        ..Summary::default()
+        delivered: 3,
+        ..Account::default()
     };
-    assert_eq!(summary, expected);
+    assert_eq!(good("1 2 3", "0 1 2"), expected);
     good("", "");
+}
+
+#[test]
+fn the_account_counts_each_kind_of_violation() {
+    let account = check(&History {
+        sendings: sent("1 2 3 4 5?"),
+        receipts: received("2 1 4 | 2 3r 9"),
+    });
+    let expected = "\
+confirmed                                 4
+delivered                                 4  (1 without a confirm; 1 redeliveries with the flag)
+lost                                      1
+delivered twice without the flag          1
+out of order                              1
+damaged or never published                1
+  message 1 of publisher 0 was delivered after its message 2
+  message 2 of publisher 0 was delivered twice without the flag
+  a delivery is damaged, or nobody published it
+  message 0 of publisher 0 was confirmed and never delivered
+";
+    assert_eq!(account.to_string(), expected);
 }
 
 #[test]
@@ -84,8 +98,8 @@ fn a_duplicate_without_the_flag_is_seen() {
     bad("1 2", "0 1 | 1", &[Duplicate((0, 1))]);
     // An unconfirmed message must not be duplicated either.
     bad("1?", "0 | 0", &[Duplicate((0, 0))]);
-    let summary = good("1 2", "0 1 | 0r 1r 1r");
-    assert_eq!((summary.deliveries, summary.redelivered, summary.consumers), (5, 3, 2));
+    let account = good("1 2", "0 1 | 0r 1r 1r");
+    assert_eq!((account.delivered, account.redelivered), (2, 3));
     // Delivering both attempts of a retried message is not a duplicate.
     assert_eq!(good("1? /1", "0 1").unconfirmed_delivered, 1);
 }
@@ -120,7 +134,7 @@ fn what_was_never_sent_is_seen() {
     };
     let history = History {
         sendings: BTreeMap::new(),
-        receipts: vec![vec![stranger, stranger]],
+        receipts: vec![vec![stranger]],
     };
-    assert_eq!(check(&history), Err(vec![Unknown((7, 0))]));
+    assert_eq!(check(&history).violations, [Unknown((7, 0))]);
 }

@@ -19,7 +19,10 @@ trap 'interrupted 129' HUP
 trap 'interrupted 130' INT
 trap 'interrupted 143' TERM
 interrupted() {
+  local group=$JOB until=$((SECONDS + 10))
   end_job
+  # Let the job's processes clean up before this script does.
+  while [ -n "$group" ] && [ $SECONDS -lt $until ] && kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
   # After a hangup, the terminal is gone.
   say "Interrupted. What was installed and built so far is kept for the next time." || true
   exit "$1"
@@ -34,6 +37,8 @@ start_job() {
   : >"$log"
   set -m
   (
+    # A prompt on the terminal fails instead of suspending the job.
+    trap '' TTIN TTOU
     { tail --pid=$$ -s 0.2 -f /dev/null && kill -TERM 0; } &
     "$@"
   ) >>"$log" 2>&1 </dev/null &

@@ -28,7 +28,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$TOP/deploy/prepare.sh"
 
 QUICK=(unit simulation conformance durability)
-# `chaos` comes first, so that sudo asks for its password while somebody still looks.
+# `chaos` comes first, while sudo may still remember the password.
 LONG=(chaos single seeds fuzz interop console hostile)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
@@ -241,6 +241,9 @@ packages() {
   esac
 }
 
+root_for_chaos() { need_root "mount disks and make network namespaces for the suite chaos"; }
+
+! wants chaos || root_for_chaos
 prepare_build
 # shellcheck disable=SC2046 # a list of words
 install $(for name in "${wanted[@]}"; do packages "$name"; done | tr ' ' '\n' | sort -u)
@@ -249,7 +252,8 @@ export WARREN_BIN=$CARGO_TARGET_DIR/release
 
 began=$SECONDS
 for name in "${wanted[@]}"; do
-  [ "$name" != chaos ] || need_root "mount disks and make network namespaces for the suite chaos"
+  # If sudo refuses now, only that suite fails.
+  [ "$name" != chaos ] || (root_for_chaos) || true
   suite "$name"
 done
 [ "$failed" -eq 0 ] || printf '%s\n' "${failed_names[@]}" "Logs: $WORK"

@@ -393,6 +393,26 @@ def prepared(all_cases):
     return reasons
 
 
+# The programs of the cases that run now.
+running = set()
+
+
+def kill(process):
+    """Kills a program and any child processes that it left behind."""
+    try:
+        os.killpg(process.pid, signal.SIGKILL)
+    except ProcessLookupError:
+        pass
+
+
+def interrupted(number, _frame):
+    for process in list(running):
+        kill(process)
+    print("Interrupted", flush=True)
+    # Other threads would start the next cases.
+    os._exit(128 + number)
+
+
 def run(case, environment):
     """Runs one program in a process group of its own; returns whether it passed, its output and its seconds."""
     started = time.monotonic()
@@ -401,17 +421,15 @@ def run(case, environment):
             case.line, cwd=scratch, env=dict(environment, **case.extra), stdin=subprocess.DEVNULL, stdout=output,
             stderr=subprocess.STDOUT, start_new_session=True,
         )
+        running.add(process)
         try:
             status = process.wait(timeout=case.limit)
             ending = "exit status %s" % status
         except subprocess.TimeoutExpired:
             status, ending = None, "not finished after %d s" % case.limit
         finally:
-            # Kill the program and any child processes that it left behind.
-            try:
-                os.killpg(process.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
+            running.discard(process)
+            kill(process)
             process.wait()
         output.seek(0)
         text = output.read().decode(errors="replace")
@@ -419,9 +437,9 @@ def run(case, environment):
 
 
 def main():
-    # A shell starts background jobs with SIGINT ignored, and our child processes would inherit that.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # With a handler, our child processes also do not inherit an ignored SIGINT, which a shell's background jobs have.
+    signal.signal(signal.SIGINT, interrupted)
+    signal.signal(signal.SIGTERM, interrupted)
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--amqp", default=os.environ.get("WARREN_TEST_AMQP"), help="brokers, HOST:PORT[,HOST:PORT...]")
     parser.add_argument("--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line")

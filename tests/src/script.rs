@@ -14,7 +14,13 @@ const NODES_MAX: u16 = 5;
 const SERVICES: [&str; 4] = ["AMQP", "CLUSTER", "HTTP", "METRICS"];
 
 /// Waits for the end of its input, stops the cluster, and deletes its directory unless the input had a line.
-const JANITOR: &str = r#"keep=$(cat); "$0" down 2>/dev/null; [ -n "$keep" ] || rm -rf "$WARREN_CLUSTER_DIR""#;
+/// Without their configuration, nodes cannot be started again meanwhile.
+const JANITOR: &str = r#"
+keep=$(cat)
+rm -f "$WARREN_CLUSTER_DIR"/node*/warren.toml
+"$0" down
+[ -n "$keep" ] || rm -rf "$WARREN_CLUSTER_DIR"
+"#;
 
 /// The cluster is stopped when this is dropped, or when the process ends in any way.
 pub struct Scripted {

@@ -24,12 +24,12 @@ use tokio::{
 
 use self::{
     client::{Client, Watch},
-    history::{Account, History, check},
+    history::{History, check},
 };
 use super::{
     Error, Options,
     connection::Connection,
-    run::{declare_queue, delete},
+    run::{declare_queue, delete, ready_count},
 };
 
 mod client;
@@ -59,6 +59,8 @@ struct State {
     mended: u32,
     /// Publishers send no new messages, because the time is over or a signal has arrived.
     is_ending: bool,
+    /// The number of signals so far.
+    signals: u32,
 }
 
 impl Shared {
@@ -101,7 +103,8 @@ impl Shared {
 }
 
 /// Runs the check, and writes a line for each fault and then the account to `out`. `options` must have passed
-/// [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good order.
+/// [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good order; a second
+/// signal also ends the wait for missing messages.
 ///
 /// Fails with [`Error::Violations`] if the broker broke a guarantee, and with [`Error::Stalled`] if clients do not go
 /// on within `--stall` seconds after a fault was mended.
@@ -116,8 +119,10 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let (mut signal, shared) = (signal(kind)?, shared.clone());
         tokio::spawn(async move {
-            signal.recv().await;
-            shared.state().is_ending = true;
+            while signal.recv().await.is_some() {
+                let mut state = shared.state();
+                (state.is_ending, state.signals) = (true, state.signals + 1);
+            }
         });
     }
     declare(options).await?;
@@ -126,20 +131,17 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
         clients.spawn(Client::new(shared.clone(), index).run());
     }
     let worked = work(shared, out).await;
-    let (account, finished) = finish(shared).await;
+    let accounted = tokio::select! {
+        accounted = finish(shared, out) => accounted,
+        _ = shared.until(Duration::MAX, |state| state.signals > 1) => Err(Error::Interrupted),
+    };
     clients.shutdown().await;
-    let shown = write!(out, "{account}");
     let deleted = if options.delete {
         clean_up(options).await
     } else {
         Ok(())
     };
-    let errors = [worked, finished, shown.map_err(Error::from), deleted];
-    let first_error: Result<(), Error> = errors.into_iter().collect();
-    match account.violations.len() {
-        0 => first_error,
-        violations => first_error.and(Err(Error::Violations(violations))),
-    }
+    worked.and(accounted).and(deleted)
 }
 
 /// Declares each queue through another node, because brokers place a queue's leader where it is declared.
@@ -197,18 +199,15 @@ fn pauses(watches: &[Watch]) -> String {
     format!("pause {}", parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
 }
 
-/// Stops the publishers and waits for the consumers. A confirmed message counts as lost if it has not arrived when
-/// nothing has been delivered for `--stall` seconds.
-async fn finish(shared: &Shared) -> (Account, Result<(), Error>) {
-    let stall = shared.options.stall();
+/// Stops the publishers, waits for the consumers, and prints the account. A confirmed message counts as lost if it has
+/// not arrived when nothing has been delivered for `--stall` seconds.
+async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
+    let (options, stall) = (&shared.options, shared.options.stall());
     shared.state().is_ending = true;
-    let mut result = Ok(());
     let is_confirmed = |state: &State| state.watches.iter().all(|watch| !watch.awaits_confirms);
-    if !shared.until(stall, is_confirmed).await {
-        result = Err(shared.stalled(stall, |watch| watch.awaits_confirms));
-    }
+    let is_confirmed = shared.until(stall, is_confirmed).await;
     let began = Instant::now();
-    loop {
+    let account = loop {
         sleep(IN_FLIGHT).await;
         let state = shared.state();
         let progressed = state.watches.iter().map(|watch| watch.progressed);
@@ -216,25 +215,40 @@ async fn finish(shared: &Shared) -> (Account, Result<(), Error>) {
         if quiet >= IN_FLIGHT {
             let account = check(&state.history);
             if account.lost() == 0 || quiet >= stall {
-                return (account, result);
+                break account;
             }
         }
+    };
+    write!(out, "{account}")?;
+    if account.lost() > 0 {
+        match async { ready_count(&mut connect(options).await?, options).await }.await {
+            Ok(0) => {}
+            Ok(ready) => return Err(Error::Undelivered(format!("{ready} wait in the queues"))),
+            Err(error) => return Err(Error::Undelivered(error.to_string())),
+        }
+    }
+    match account.violations.len() {
+        0 if is_confirmed => Ok(()),
+        0 => Err(shared.stalled(stall, |watch| watch.awaits_confirms)),
+        violations => Err(Error::Violations(violations)),
     }
 }
 
-/// Deletes the queues through the first node that accepts a connection.
 async fn clean_up(options: &Options) -> Result<(), Error> {
-    let mut result = Ok(());
-    for uri in &options.uri {
-        match Connection::open(uri, options.stall()).await {
-            Ok(mut control) => {
-                delete(&mut control, options).await?;
-                return control.close().await;
-            }
-            Err(error) => result = Err(error),
+    let mut control = connect(options).await?;
+    delete(&mut control, options).await?;
+    control.close().await
+}
+
+/// Connects to the first node that accepts a connection.
+async fn connect(options: &Options) -> Result<Connection, Error> {
+    let mut opened = Connection::open(&options.uri[0], options.stall()).await;
+    for uri in &options.uri[1..] {
+        if opened.is_err() {
+            opened = Connection::open(uri, options.stall()).await;
         }
     }
-    result
+    opened
 }
 
 /// Runs a shell command in a process group of its own, so that Ctrl-C does not interrupt it half-way.

@@ -73,6 +73,10 @@ pub enum Error {
     QueueInUse(String),
     #[error("the command `{command}` failed: {reason}")]
     Command { command: String, reason: String },
+    #[error("interrupted again, before the messages were accounted for")]
+    Interrupted,
+    #[error("the missing messages may not be lost: {0}")]
+    Undelivered(String),
     #[error("the broker broke its guarantees for {0} of the messages")]
     Violations(usize),
     #[error("a task of the load generator ended early: {0}")]

@@ -579,7 +579,7 @@ pub(super) fn consume(options: &Options, queue: u32) -> Result<Method, Error> {
     })
 }
 
-async fn ready_count(control: &mut Connection, options: &Options) -> Result<u64, Error> {
+pub(super) async fn ready_count(control: &mut Connection, options: &Options) -> Result<u64, Error> {
     declare_queues(control, options, true).await
 }
 

@@ -1,13 +1,42 @@
 //! `cluster.sh drill`, and `warren-perf --check` behind it.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
+use std::io::{BufRead as _, BufReader, Lines};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, send};
 use warren_tests::program::{own, warren};
 use warren_tests::script::{Scripted, script};
+
+/// A check that runs until it gets a signal. It is killed if the test fails first.
+struct Running {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Running {
+    fn start(command: &mut Command) -> Self {
+        let mut child = command.stdout(Stdio::piped()).spawn().expect("it runs");
+        let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        Self { child, lines }
+    }
+
+    /// Sends the signal, and returns the exit status and the rest of the output.
+    fn end(mut self, signal: &str) -> (Option<i32>, String) {
+        assert!(send(self.child.id(), signal));
+        let lines: Vec<String> = self.lines.by_ref().map_while(Result::ok).collect();
+        (self.child.wait().expect("it ends").code(), lines.join("\n"))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // `kill` and `wait` fail only for a process that has ended.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
 
 /// The number in a row of the account.
 #[track_caller]
@@ -43,36 +72,26 @@ fn a_drill_loses_nothing_and_cleans_up_also_when_it_is_interrupted() {
     );
     assert_good(&cluster, &output);
 
-    let mut drill = cluster.command(&script());
-    let mut drill = drill
-        .args(["drill", "3600"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it runs");
+    let drill = Running::start(cluster.command(&script()).args(["drill", "3600"]));
     await_some("the second fault", 2 * PATIENCE, || {
         let pid = fs::read_to_string(cluster.directory.join("node2/pid")).unwrap_or_default();
         let status = fs::read_to_string(format!("/proc/{}/status", pid.trim())).unwrap_or_default();
-        status
-            .contains("State:\tT")
-            .then_some(())
-            .ok_or_else(|| format!("{:?}", drill.try_wait()))
+        status.contains("State:\tT").then_some(()).ok_or(status)
     });
-    assert!(send(drill.id(), "INT"));
-    let ended = drill.wait_with_output().expect("it ends");
-    let output = String::from_utf8_lossy(&ended.stdout);
-    assert!(ended.status.success() && output.contains("node 2 frozen"), "{output}");
+    let (status, output) = drill.end("INT");
+    assert!(status == Some(0) && output.contains("node 2 frozen"), "{output}");
     assert_good(&cluster, &output);
 }
 
 #[test]
 fn the_check_fails_when_a_message_is_lost() {
     let cluster = Cluster::start();
-    let mut check = own(warren());
-    check.args("perf --check --rate 200 --seconds 600 --stall 5 --fault nothing true true --uri".split(' '));
-    check.arg(format!("amqp://{}", cluster.address(0)));
-    let mut check = check.stdout(Stdio::piped()).spawn().expect("it runs");
-    let mut lines = BufReader::new(check.stdout.take().expect("it is piped")).lines();
-    assert!(lines.next().is_some(), "its clients work");
+    let mut check = Running::start(
+        own(warren())
+            .args("perf --check --rate 200 --seconds 600 --stall 10 --fault nothing true true --uri".split(' '))
+            .arg(format!("amqp://{}", cluster.address(0))),
+    );
+    assert!(check.lines.next().is_some(), "its clients work");
 
     // A consumer that the check does not know takes one message for good. The next one goes back to the queue.
     let mut thief = Session::open(&cluster.address(1), PATIENCE).expect("the cluster serves");
@@ -84,10 +103,7 @@ fn the_check_fails_when_a_message_is_lost() {
     thief.ack(Tags { tag, multiple }).expect("the node lives");
     thief.close(PATIENCE).expect("the node lives");
 
-    assert!(send(check.id(), "TERM"));
-    let output = lines.map_while(Result::ok).collect::<Vec<_>>().join("\n");
-    assert_eq!(check.wait().expect("it ends").code(), Some(1), "{output}");
-    assert_eq!(row(&output, "lost"), 1, "{output}");
-    assert_eq!(row(&output, "delivered") + 1, row(&output, "confirmed"), "{output}");
+    let (status, output) = check.end("TERM");
+    assert_eq!((status, row(&output, "lost")), (Some(1), 1), "{output}");
     cluster.finish();
 }

@@ -55,7 +55,7 @@ pub struct History {
 pub enum Violation {
     /// Confirmed, and never delivered.
     Lost(Key),
-    /// Delivered more than once without the redelivered flag.
+    /// Delivered again without the redelivered flag.
     Duplicate(Key),
     /// The consumer got the first delivery of `late` after `after`, although `late` was published first.
     Order { consumer: usize, late: Key, after: Key },
@@ -131,9 +131,10 @@ struct Fate {
     sending: Sending,
     /// Whether there was no other attempt for the same message.
     is_only_attempt: bool,
-    is_delivered: bool,
-    /// The number of its deliveries without the redelivered flag.
-    unflagged: u32,
+    /// The last consumer that got it.
+    consumer: Option<usize>,
+    /// Whether it was delivered without the redelivered flag.
+    is_delivered_unflagged: bool,
 }
 
 /// Checks every rule.
@@ -151,13 +152,13 @@ pub fn check(history: &History) -> Account {
                 account.violations.push(Violation::Unknown(key));
                 continue;
             };
-            fate.is_delivered = true;
+            let had_it = fate.consumer.replace(consumer) == Some(consumer);
             if redelivered {
                 account.redelivered += 1;
                 continue;
             }
-            fate.unflagged += 1;
-            if fate.unflagged > 1 {
+            // A history does not say which of two consumers got a message first, so one of them may lack the flag.
+            if std::mem::replace(&mut fate.is_delivered_unflagged, true) || had_it {
                 account.violations.push(Violation::Duplicate(key));
                 continue;
             }
@@ -176,8 +177,8 @@ pub fn check(history: &History) -> Account {
     for (publisher, fates) in fates {
         for (number, fate) in (0..).zip(fates) {
             account.confirmed += usize::from(fate.sending.confirmed);
-            account.delivered += usize::from(fate.is_delivered);
-            match (fate.sending.confirmed, fate.is_delivered) {
+            account.delivered += usize::from(fate.consumer.is_some());
+            match (fate.sending.confirmed, fate.consumer.is_some()) {
                 (true, false) => account.violations.push(Violation::Lost((publisher, number))),
                 (false, true) => account.unconfirmed_delivered += 1,
                 _ => {}
@@ -196,8 +197,8 @@ fn fates_of(sendings: &[Sending]) -> Vec<Fate> {
     let fate = |sending: &Sending| Fate {
         sending: *sending,
         is_only_attempt: attempts[&sending.message] == 1,
-        is_delivered: false,
-        unflagged: 0,
+        consumer: None,
+        is_delivered_unflagged: false,
     };
     sendings.iter().map(fate).collect()
 }

@@ -96,6 +96,8 @@ fn a_loss_is_seen() {
 fn a_duplicate_without_the_flag_is_seen() {
     bad("1 2", "0 0 1", &[Duplicate((0, 0))]);
     bad("1 2", "0 1 | 1", &[Duplicate((0, 1))]);
+    bad("1", "0r 0", &[Duplicate((0, 0))]);
+    good("1", "0r | 0");
     // An unconfirmed message must not be duplicated either.
     bad("1?", "0 | 0", &[Duplicate((0, 0))]);
     let account = good("1 2", "0 1 | 0r 1r 1r");

@@ -22,8 +22,6 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
-
 out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijk spread=0 nodes=3 waiting=200000 sync_ms=0
 while [ $# -gt 0 ]; do
   case $1 in

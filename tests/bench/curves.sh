@@ -14,8 +14,6 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=brokers.sh
 . "$TOP/tests/bench/brokers.sh"
 
-usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
-
 ALL=size,window,queues,connections,bindings,nodes,sync
 out='' seconds=3 warmup=1 only='' curves=$ALL spread=0 nodes=3
 while [ $# -gt 0 ]; do

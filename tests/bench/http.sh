@@ -12,8 +12,6 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=brokers.sh
 . "$TOP/tests/bench/brokers.sh"
 
-usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
-
 out='' queues=10000 rounds=2 seconds=10 nodes=3 spread=0
 while [ $# -gt 0 ]; do
   case $1 in
@@ -80,7 +78,7 @@ profile() {
 report() { python3 "$TOP/tests/bench/http_report.py" "$out/runs" >"$out/http.md"; }
 
 prepare warren
-trap '[ -z "$pollers" ] || kill "$pollers"; exit 130' INT TERM
+trap '[ -z "$pollers" ] || kill "$pollers"; interrupted 130' INT TERM
 facts >"$out/runs/facts"
 start warren
 broker=warren http=127.0.0.1:$WARREN_HTTP_BASE metrics=127.0.0.1:$WARREN_METRICS_BASE

@@ -10,15 +10,15 @@
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-k]+$ ]] || [ "$2" -lt 2 ]; then
-  sed -n '2,/^set /s/^# \{0,1\}//p' "$0" >&2
-  exit 64
-fi
 # shellcheck source-path=SCRIPTDIR source=brokers.sh
 . "$TOP/tests/bench/brokers.sh"
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
+if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-k]+$ ]] || [ "$2" -lt 2 ]; then
+  usage >&2
+  exit 64
+fi
 results=$1 pairs=$2 letters=${5:-abcde} seconds=${6:-1}
 broker=warren warmup=0 spread=0 nodes=3 waiting=200000
 declare -A programs=([before]=$3 [after]=$4) port_offsets=([before]=0 [after]=200)

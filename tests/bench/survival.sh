@@ -16,8 +16,6 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=brokers.sh
 . "$TOP/tests/bench/brokers.sh"
 
-usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
-
 out='' only='' rounds=10 measures=kill,freeze,declare,idle,deep,disk queues=10000 waiting=1000000 passing=10000000
 # shellcheck disable=SC2034 # brokers.sh reads it
 spread=0 nodes=3

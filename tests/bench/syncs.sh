@@ -10,7 +10,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$TOP/tests/bench/brokers.sh"
 
 out=${1:-} nodes=${2:-1} spread=0 broker=warren
-[[ $out == [^-]* && $nodes =~ ^[1-9]$ ]] || { sed -n '2,/^set /s/^# \{0,1\}//p' "$0" >&2; exit 64; }
+[[ $out == [^-]* && $nodes =~ ^[1-9]$ ]] || { usage >&2; exit 64; }
 
 # row NAME TITLE OPTION...: one run of the load generator, while the syncs of the thread $writer are traced.
 row() {

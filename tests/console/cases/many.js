@@ -114,7 +114,7 @@ async function measureInteractions(page) {
     }
   }
   for (const [at, [name]] of INTERACTIONS.entries()) {
-    const median = times[at].toSorted((one, other) => one - other)[ROUNDS >> 1];
+    const median = [...times[at]].sort((one, other) => one - other)[ROUNDS >> 1];
     timingLimit(`${name} (median of ${times[at].map(Math.round).join(", ")})`, median, 100, "ms");
   }
 }

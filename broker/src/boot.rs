@@ -24,6 +24,7 @@ use crate::renewal;
 
 mod data;
 mod node;
+mod rebuild;
 mod serving;
 mod stopped;
 

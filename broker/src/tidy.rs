@@ -38,7 +38,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ),
     ("exchange", "model name"),
     ("contain", ""),
-    ("fatal", "contain files reset stage"),
+    ("fatal", "contain data_dir files reset stage"),
     ("joining", "admin config data_dir metadata name reset"),
     ("message", "model"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),

@@ -39,6 +39,7 @@ pub mod forced_recovery;
 mod log_loss;
 mod members;
 mod ready;
+pub mod salvage;
 pub mod shell;
 pub mod staging;
 mod storage;
@@ -50,6 +51,9 @@ mod validation;
 
 /// Bytes before the payload of a normal entry: version and time.
 const ENTRY_HEADER_LEN: usize = 10;
+
+/// What the store needs for an entry besides its data, approximately.
+const ENTRY_OVERHEAD: u64 = 32;
 
 /// Returns the version, time and payload of a normal entry, or `None` for an empty entry.
 fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
@@ -129,7 +133,10 @@ pub struct GroupCore<M: Machine> {
     messages_after_write: VecDeque<(u64, Vec<Message>)>,
     /// The `Ready`s whose writes are in flight: the number and the last entry index of each.
     writes_in_flight: VecDeque<(u64, Option<u64>)>,
+    /// The size of the applied entries after the stored snapshot.
     log_bytes_since_snapshot: u64,
+    /// Set if the next poll must reclaim space, with whether it compacts the log: see [`GroupCore::reclaim`].
+    reclaim: Option<bool>,
     /// The size of the payloads that were proposed in this term and are not applied yet.
     uncommitted_bytes: u64,
     snapshot_bytes: u64,
@@ -289,6 +296,7 @@ impl<M: Machine> GroupCore<M> {
             messages_after_write: VecDeque::new(),
             writes_in_flight: VecDeque::new(),
             log_bytes_since_snapshot: 0,
+            reclaim: None,
             uncommitted_bytes: 0,
             snapshot_bytes,
             unreachable: Vec::new(),

@@ -18,6 +18,7 @@ use crate::GroupId;
 mod keys;
 pub mod memory;
 pub mod rocks;
+pub mod scrub;
 pub mod writer;
 
 /// One entry of a group's log.
@@ -316,6 +317,16 @@ pub enum Error {
     /// Reading or writing failed.
     #[error("the store failed: {0}")]
     Io(String),
+}
+
+impl Error {
+    /// Whether stored data is corrupt or missing, so that opening the store again would not help.
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing { .. } | Self::Damaged { .. } | Self::Corrupt { .. } | Self::CorruptRecord { .. }
+        )
+    }
 }
 
 #[cfg(test)]

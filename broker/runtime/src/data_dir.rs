@@ -23,11 +23,18 @@ pub const RESERVE: &str = "reserve";
 /// The file with the latest forced recovery that was ordered on this node.
 pub const RECOVERED: &str = "recovered";
 
+/// The file that says what damage the node has found in its log. The next start replaces the log.
+pub const DAMAGE: &str = "damage";
+/// The file with which an operator orders the same.
+pub const REBUILD: &str = "rebuild";
+/// The directory with the logs that were replaced.
+pub const SET_ASIDE: &str = "set-aside";
+
 /// Returns an incarnation greater than all earlier ones, after syncing it to disk.
 ///
 /// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost its disk.
 pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
-    let next = (stored_number(path)? + 1).max(clock::wall_ms());
+    let next = stored_number(path)?.saturating_add(1).max(clock::wall_ms());
     store_number(path, next)?;
     Ok(next)
 }
@@ -76,16 +83,32 @@ pub fn store_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
 }
 
 /// Replaces the file atomically and durably.
-fn store_text(path: &Path, text: &str) -> anyhow::Result<()> {
+pub fn store_text(path: &Path, text: &str) -> anyhow::Result<()> {
     let new: PathBuf = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        std::fs::write(&new, text)?;
-        std::fs::File::open(&new)?.sync_all()?;
-        std::fs::rename(&new, path)?;
-        if let Some(parent) = path.parent() {
-            std::fs::File::open(parent)?.sync_all()?;
-        }
-        Ok(())
+    let written = std::fs::write(&new, text).and_then(|()| std::fs::File::open(&new)?.sync_all());
+    written.with_context(|| format!("{} cannot be written", path.display()))?;
+    rename(&new, path)
+}
+
+/// Moves a file or a directory, durably.
+pub fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let moved = std::fs::rename(from, to).and_then(|()| sync_parent(to));
+    moved.with_context(|| format!("{} cannot be written", to.display()))
+}
+
+/// Removes a file or a directory durably, if it exists.
+pub fn remove(path: &Path) -> anyhow::Result<()> {
+    let removed = match path.is_dir() {
+        true => std::fs::remove_dir_all(path),
+        false => std::fs::remove_file(path),
     };
-    write().with_context(|| format!("{} cannot be written", path.display()))
+    match removed.and_then(|()| sync_parent(path)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("{} cannot be removed", path.display())),
+    }
+}
+
+fn sync_parent(path: &Path) -> std::io::Result<()> {
+    path.parent()
+        .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
 }

@@ -5,11 +5,12 @@
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 
 use warren_cluster::{group, log};
 
 use crate::contain;
+use crate::data_dir::{DAMAGE, store_text};
 use crate::files::free_bytes;
 use crate::reset;
 use crate::stage::Stage;
@@ -46,13 +47,30 @@ pub fn watch(data_dir: &Path) {
 /// Ends the process after a store error: the disk may not hold what was written.
 ///
 /// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the process restarts itself
-/// and waits for space.
+/// and waits for space. If the log is damaged, it restarts itself with a new one.
 pub fn stop(reason: &log::Error) -> ! {
+    if reason.is_damage() {
+        stop_for_damage(reason);
+    }
     if let log::Error::NoSpace { .. } = reason {
         tracing::error!(%reason, "the node starts again: its disk is full");
         let free = DATA_DIR.get().and_then(|data_dir| free_bytes(data_dir));
-        let error = Stage::start_again(free.unwrap_or(0));
+        let error = Stage::start_again(Some(free.unwrap_or(0)));
         tracing::error!(%error, "the node cannot start again by itself");
+    }
+    stop_for_store(reason)
+}
+
+/// Records the damage, so that no later start votes with this store, and restarts the process.
+fn stop_for_damage(reason: &dyn Display) -> ! {
+    // Several threads may find the damage. The others wait here for the end of the process.
+    static FIRST: Mutex<()> = Mutex::new(());
+    let _first = FIRST.lock();
+    if let Some(data_dir) = DATA_DIR.get() {
+        let recorded = store_text(&data_dir.join(DAMAGE), &reason.to_string());
+        tracing::error!(%reason, "the node starts again: its store is damaged or outdated");
+        let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
+        tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
     }
     stop_for_store(reason)
 }
@@ -85,6 +103,18 @@ pub fn membership_conflict(reason: &dyn Display) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
+/// Ends the process after a panic of the metadata's replica, which had come to the log entry with the index `entry`.
+pub fn broken_metadata(entry: u64, panic: &contain::Panic) -> ! {
+    tracing::error!(
+        %panic,
+        entry,
+        data_dir = %data_dir_text(),
+        "the node stops: the metadata have crashed. If all nodes stop at this entry, start all of them with \
+         cluster.skip_metadata_entries = [{entry}]"
+    );
+    exit(EXIT_BROKEN)
+}
+
 /// Ends the process after a fatal error in a Raft group.
 pub fn stop_group(reason: &group::Error) -> ! {
     match reason {
@@ -93,6 +123,7 @@ pub fn stop_group(reason: &group::Error) -> ! {
             exit(EXIT_VERSION)
         }
         group::Error::Log(error) => stop(error),
+        _ if reason.is_damage() => stop_for_damage(reason),
         _ => stop_for_store(reason),
     }
 }

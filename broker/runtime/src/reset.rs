@@ -9,13 +9,12 @@
 //!
 //! If the process ends in between, the next start finds DATA_DIR/reset and deletes the rest.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
 
-use crate::data_dir::{DIRECTORY, JOINED, LOG, RECOVERED, store_number};
+use crate::data_dir::{DAMAGE, DIRECTORY, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove, store_number};
 use crate::stage::Stage;
 
 /// The name of the marker file for a pending reset.
@@ -48,19 +47,8 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     store_number(&data_dir.join(BLANK), 1)?;
-    for name in [LOG, JOINED, RECOVERED, DIRECTORY, MARK] {
-        let path = data_dir.join(name);
-        let removed = if path.is_dir() {
-            std::fs::remove_dir_all(&path)
-        } else {
-            std::fs::remove_file(&path)
-        };
-        match removed {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("{} cannot be removed", path.display()));
-            }
-            Ok(()) | Err(_) => {}
-        }
+    for name in [LOG, JOINED, RECOVERED, DIRECTORY, DAMAGE, REBUILD, SET_ASIDE, MARK] {
+        remove(&data_dir.join(name))?;
     }
     Ok(())
 }

@@ -70,16 +70,16 @@ impl Stage {
         }
     }
 
-    /// Restarts this process in its current stage after the disk has filled up. `free` is the free space at the time of
-    /// the failure, in bytes. Returns only if the restart fails.
-    pub(crate) fn start_again(free: u64) -> io::Error {
+    /// Restarts this process in its current stage after its store has failed. If the disk was full, `free` is the free
+    /// space at the time of the failure, in bytes. Returns only if the restart fails.
+    pub(crate) fn start_again(free: Option<u64>) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {
             // Without the stage's environment variable, the new process knows that no operator's command waits for its
             // result.
             process.env_remove(VARIABLE);
         }
-        process.env(DISK_FREE, free.to_string()).exec()
+        process.envs(free.map(|free| (DISK_FREE, free.to_string()))).exec()
     }
 }
 

@@ -8,11 +8,11 @@ use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::alarms::memory_bytes;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, first_incarnation, next_incarnation};
+use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
 use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 
-use super::Certificates;
+use super::{Certificates, rebuild};
 use crate::config::Config;
 use crate::joining::{self, Joined};
 use crate::recovery;
@@ -27,6 +27,8 @@ pub(super) struct Data {
     pub(super) data_dir_id: u64,
     /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's founders.
     pub(super) joined: Option<Joined>,
+    /// See [`rebuild::was_member`].
+    pub(super) was_member: bool,
     /// The forced recovery that an operator ordered here, if there was one.
     pub(super) recovery: Option<Recovery>,
 }
@@ -47,6 +49,12 @@ impl Data {
         let reserve = Reserve::of(data_dir);
         reserve.await_space(stage::failed_with()).await;
         let identity = identity(config);
+        rebuild::replace_if_marked(config, &identity)?;
+        let was_member = rebuild::was_member(data_dir);
+        if data_dir.join(SET_ASIDE).exists() {
+            // A node with a log does not ask to join, which it could not with the files that it keeps.
+            std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
+        }
         let joined = joining::at_start(config, certificates.cluster.as_ref()).await?;
         let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
@@ -56,12 +64,14 @@ impl Data {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");
                     reserve.await_space(files::free_bytes(data_dir)).await;
                 }
+                Err(error) if error.is_damage() => fatal::stop(&error),
                 Err(error) => return Err(error.into()),
             }
         };
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
-        let is_empty = store.groups()?.is_empty() && !has_just_joined;
+        let groups = store.groups().unwrap_or_else(|error| fatal::stop(&error));
+        let is_empty = groups.is_empty() && !has_just_joined;
         let data_dir_id = first_incarnation(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
         if let Some(joined) = &joined {
             let begun = Joined {
@@ -79,6 +89,7 @@ impl Data {
             incarnation,
             data_dir_id,
             joined,
+            was_member,
             recovery: kept.map(|kept| kept.decision(incarnation)),
         })
     }

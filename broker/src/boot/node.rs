@@ -30,6 +30,7 @@ use warren_runtime::stage::Stage;
 use warren_runtime::statistics;
 
 use super::data::Data;
+use super::rebuild::Keeper;
 use super::serving::Member;
 use super::{Certificates, ShutdownSignal};
 use crate::admin::definitions::DefaultAccount;
@@ -210,14 +211,17 @@ impl Node {
             },
             members: others.founders.clone(),
             peers: others.peers,
+            seeds: config.cluster.seeds.iter().map(|seed| node_id(&seed.name)).collect(),
             placement_epoch: others.placement_epoch,
             recovery_epoch: others.recovery_epoch,
             founds_alone_after,
+            was_member: data.was_member,
             membership,
             recovery: data.recovery,
             arbiters: handles.clone(),
             bootstrap: bootstrap(config, &first),
             announce: (node_incarnation, name.clone(), own),
+            skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
             paging_files: PagingFiles::new(config.node.data_dir.clone()),
             ready: ready_tx,
@@ -230,7 +234,12 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
         };
         let alarms = Arc::new(Alarms::new(node, bounds));
-        statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view, SAMPLE_INTERVAL);
+        statistics::start_sampling(
+            directory.statistics().clone(),
+            alarms.clone(),
+            view.clone(),
+            SAMPLE_INTERVAL,
+        );
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
@@ -243,6 +252,14 @@ impl Node {
             actions_tx,
         };
         let admin = Admin::new(config, parts);
+        let keeper = Keeper {
+            data_dir: config.node.data_dir.clone(),
+            node,
+            store: data.store.clone(),
+            view,
+            admin: admin.clone(),
+        };
+        actix::spawn(keeper.run(ready.clone()));
         let inbox = NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
@@ -380,8 +397,8 @@ fn link_queue_bytes(config: &Config) -> usize {
     tenth.clamp(default / 2, default)
 }
 
-/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues crash
-/// on log entries that contain its value.
+/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues and the
+/// metadata crash on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
     // A lagging follower holds the appends in flight in memory. Each queue's appends, and the caches of all queues

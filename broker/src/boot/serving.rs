@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use warren_cluster::admission::Admission;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
-use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch, memory_bytes};
+use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_runtime::connection::Limits;
 use warren_runtime::connection::registry::{Registry, Total};
 use warren_runtime::directory::Directory;
@@ -120,10 +120,7 @@ impl Member {
             let bytes = config.amqp.message_size_max.saturating_mul(count);
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
-        let client_max = config.limits.client_memory_max.bytes(memory_bytes);
-        let client_max = client_max
-            .and_then(|max| usize::try_from(max).ok())
-            .unwrap_or(usize::MAX);
+        let client_max = config.limits.client_bytes_max();
         let limits = Limits {
             channel_max: config.amqp.channel_max,
             frame_max: config.amqp.frame_max,
@@ -168,6 +165,7 @@ impl Member {
             );
         }
         Service {
+            expects_proxy: config.amqp.proxy_protocol,
             connections_max,
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),

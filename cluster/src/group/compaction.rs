@@ -1,10 +1,10 @@
 //! Snapshots and log compaction. A group keeps its latest snapshot, the entries since the previous snapshot, and older
-//! entries that still hold a live message.
+//! entries that still hold a live message. [`GroupCore::reclaim`] leaves only the latter.
 
 use std::ops::Range;
 
-use raft::StateRole;
 use raft::eraftpb::Snapshot;
+use raft::{Progress, StateRole};
 
 use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version};
 use crate::log::{LogStore, ReplicaState, Write};
@@ -23,6 +23,14 @@ const HOLD_SHARE: u64 = 4;
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
 /// entries, and the writer shares its time among groups only between requests.
 const REMOVED_RANGES_MAX: usize = 1_024;
+
+/// Which of the entries that a new snapshot covers stay in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Keep {
+    /// Live entries, and all since the previous snapshot, so that a replica that was away briefly needs only the log.
+    Recent,
+    Live,
+}
 
 impl<M: Machine> GroupCore<M> {
     /// Whether a reachable peer still needs data that the next snapshot would remove: the stored snapshot, which it is
@@ -62,7 +70,47 @@ impl<M: Machine> GroupCore<M> {
         }
         self.machine.take_freed(&mut self.freed);
         if due {
-            self.store_snapshot(&mut writes);
+            self.store_snapshot(Keep::Recent, &mut writes);
+        }
+        if !writes.is_empty() {
+            out.push(Effect::Write {
+                writes,
+                sync: false,
+                number: None,
+            });
+        }
+    }
+
+    /// The size of the applied entries that are stored whether or not they are live, in bytes.
+    pub fn uncompacted_bytes(&self) -> u64 {
+        self.raw.store().state.retained_bytes + self.log_bytes_since_snapshot
+    }
+
+    /// Whether compacted entries that are no longer live wait for the next applied entry to be removed.
+    pub fn has_freed_entries(&self) -> bool {
+        let compacted = self.raw.store().state.compacted_index;
+        self.freed.iter().any(|index| *index <= compacted)
+    }
+
+    /// Removes the freed entries without waiting for further entries. With `compacts`, also takes a snapshot and removes
+    /// every applied entry that is not live, unless a reachable peer still lacks one. [`GroupCore::poll`] must follow.
+    pub fn reclaim(&mut self, compacts: bool) {
+        let raft = &self.raw.raft;
+        let is_served = |(peer, progress): (&NodeId, &Progress)| {
+            progress.matched >= self.applied || self.unreachable.contains(peer)
+        };
+        let is_replicated = raft.state != StateRole::Leader || raft.prs().iter().all(is_served);
+        // raft-rs must not find entries compacted that it does not know to be persisted and applied.
+        let is_settled = self.writes_in_flight.is_empty() && raft.raft_log.applied == self.applied;
+        self.reclaim = Some(compacts && is_replicated && is_settled && self.uncompacted_bytes() > 0);
+    }
+
+    pub(super) fn poll_reclaim(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        let Some(compacts) = self.reclaim.take() else { return };
+        let mut writes = Vec::new();
+        self.remove_freed(&mut writes, out);
+        if compacts {
+            self.store_snapshot(Keep::Live, &mut writes);
         }
         if !writes.is_empty() {
             out.push(Effect::Write {
@@ -110,7 +158,7 @@ impl<M: Machine> GroupCore<M> {
         let view = self.raw.mut_store();
         if view.snapshot_wanted.take() && self.applied > view.state.snapshot_index {
             let mut writes = Vec::new();
-            self.store_snapshot(&mut writes);
+            self.store_snapshot(Keep::Recent, &mut writes);
             out.push(Effect::Write {
                 writes,
                 sync: false,
@@ -121,8 +169,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Takes a snapshot, and compacts the log up to the previous snapshot.
-    fn store_snapshot(&mut self, writes: &mut Vec<Write>) {
+    /// Takes a snapshot, and compacts the log.
+    fn store_snapshot(&mut self, keep: Keep, writes: &mut Vec<Write>) {
         let group = self.group;
         let generation = self.raw.store().state.generation;
         let chunks = self.machine.snapshot();
@@ -137,13 +185,26 @@ impl<M: Machine> GroupCore<M> {
         state.voters.clone_from(&self.members);
         state.learners.clone_from(&self.learners);
         state.commit = state.commit.max(self.applied);
-        // Entries since the previous snapshot stay, so that a replica that was away briefly needs only the log.
-        state.compacted_index = old.snapshot_index;
-        state.compacted_term = old.snapshot_term;
+        (state.compacted_index, state.compacted_term, state.retained_bytes) = match keep {
+            Keep::Recent => (old.snapshot_index, old.snapshot_term, self.log_bytes_since_snapshot),
+            Keep::Live => (self.applied, term, 0),
+        };
+        assert!(
+            state.compacted_index >= old.compacted_index,
+            "compaction is never undone"
+        );
         // Persist the list of freed entries, because the process may restart before a later poll removes them.
         state.freed.clone_from(&self.freed);
         state.freed.retain(|index| *index <= old.snapshot_index);
         let state = state.clone();
+        // The old snapshot goes first, because the new one may have the same index.
+        if old.snapshot_index > 0 {
+            writes.push(Write::RemoveSnapshot {
+                group,
+                generation,
+                snapshot_index: old.snapshot_index,
+            });
+        }
         for (number, data) in chunks.into_iter().enumerate() {
             let number = number as u32;
             writes.push(Write::SnapshotChunk {
@@ -152,13 +213,6 @@ impl<M: Machine> GroupCore<M> {
                 snapshot_index: self.applied,
                 number,
                 data,
-            });
-        }
-        if old.snapshot_index > 0 {
-            writes.push(Write::RemoveSnapshot {
-                group,
-                generation,
-                snapshot_index: old.snapshot_index,
             });
         }
         let mut live = self.machine.live();
@@ -195,6 +249,7 @@ impl<M: Machine> GroupCore<M> {
             learners: metadata.get_conf_state().learners.clone(),
             generation,
             snapshot_chunks: chunks,
+            retained_bytes: 0,
             freed: Vec::new(),
             ..old
         };

@@ -399,6 +399,16 @@ impl<M: Machine> GroupCore<M> {
         true
     }
 
+    /// Called when an authoritative source reports that this node has the group's only replica. If that is a copy from
+    /// a replaced store (see [`super::salvage`]), nobody could restore it, so it goes on with what it has.
+    ///
+    /// [`GroupCore::poll`] must follow.
+    pub fn resume_alone(&mut self) {
+        if self.may_have_lost_log() && self.members == [self.node] && self.raw.raft.raft_log.last_index() > 0 {
+            self.clear_log_loss();
+        }
+    }
+
     /// Discards all log reports, because a forced recovery has replaced the members.
     pub(super) fn forget_reports(&mut self) {
         self.log_loss.intact_partner = None;

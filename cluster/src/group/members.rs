@@ -411,6 +411,15 @@ fn decode(entry_type: i32, data: &[u8]) -> Option<(ConfChange, ConfState)> {
     (change.node_id != 0).then_some((change, before))
 }
 
+/// The voters once `entry` is applied. `None` if it is no membership change, or one that the forced recovery with
+/// `recovery_epoch` has voided.
+pub(super) fn voters_after(entry: &LogEntry, recovery_epoch: u64) -> Option<Vec<NodeId>> {
+    let (change, ConfState { mut voters, .. }) = decode(entry.kind.into(), &entry.data)?;
+    voters.retain(|voter| *voter != change.node_id);
+    voters.extend((change.get_change_type() == ConfChangeType::AddNode).then_some(change.node_id));
+    (change.id >= recovery_epoch).then_some(voters)
+}
+
 /// Decodes the member list in an entry. `None` if it is invalid.
 pub(super) fn decode_members(bytes: &[u8]) -> Option<ConfState> {
     let members = ConfState::decode(bytes).ok()?;

@@ -5,7 +5,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::codec::{self, EntryId};
 use super::storage::Retention;
-use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
+use super::{ENTRY_HEADER_LEN, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
@@ -19,6 +19,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().check()?;
         self.poll_forced_recovery(out);
         self.poll_log_loss(out);
+        self.poll_reclaim(out);
         self.may_remove_freed = true;
         while self.raw.has_ready() {
             self.ready(out)?;
@@ -53,6 +54,7 @@ impl<M: Machine> GroupCore<M> {
         }
         if let Some(hard_state) = ready.hs() {
             let state = &mut self.raw.mut_store().state;
+            assert!(hard_state.term >= state.term, "a replica's term never decreases");
             let vote_changed = state.term != hard_state.term || state.vote != hard_state.vote;
             state.term = hard_state.term;
             state.vote = hard_state.vote;
@@ -69,7 +71,6 @@ impl<M: Machine> GroupCore<M> {
         let entries = self.raw.mut_store().attach_payloads(ready.take_entries());
         if let Some(last) = entries.last() {
             last_entry = Some(last.index);
-            self.log_bytes_since_snapshot += entries.iter().map(|entry| entry.data.len() as u64 + 32).sum::<u64>();
             self.persist_commit_index(&entries, &mut writes);
             let view = self.raw.mut_store();
             let stored_last = view.append(&entries);
@@ -182,7 +183,7 @@ impl<M: Machine> GroupCore<M> {
             out.push(Effect::SendSnapshot {
                 to,
                 message,
-                state,
+                state: Box::new(state),
                 live,
             });
         } else {
@@ -197,7 +198,9 @@ impl<M: Machine> GroupCore<M> {
             self.election_succeeded();
         }
         for entry in committed {
+            assert_eq!(entry.index, self.applied + 1, "entries are applied in order");
             self.applied = entry.index;
+            self.log_bytes_since_snapshot += codec::placeholder_len(&entry).unwrap_or(0) as u64 + ENTRY_OVERHEAD;
             if entry.entry_type != EntryType::EntryNormal as i32 {
                 self.apply_change(&entry, out);
                 continue;

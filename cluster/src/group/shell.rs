@@ -290,7 +290,7 @@ impl<M: Machine> GroupShell<M> {
                 } => {
                     let events = self.io.events.clone();
                     let group = self.group;
-                    let chunks = Box::new(parts(self.io.store.clone(), group, state, live));
+                    let chunks = Box::new(parts(self.io.store.clone(), group, *state, live));
                     let failed = self.failed.clone();
                     let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
                         if let Err(error) = &result {

@@ -111,6 +111,11 @@ impl LogView {
     ) -> Result<Self, crate::log::Error> {
         let stored = store.last_index(group, state.generation)?.unwrap_or(0);
         let last_index = stored.max(state.snapshot_index);
+        if last_index < state.commit {
+            // raft-rs would panic. A commit index is only stored with or after the entries that it covers.
+            let index = last_index + 1;
+            return Err(crate::log::Error::Missing { group, index });
+        }
         Ok(Self {
             store,
             group,

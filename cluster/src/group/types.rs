@@ -25,6 +25,9 @@ pub struct Options {
     pub caches_size: Arc<CachesSize>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
+    /// How long entries that are no longer needed may stay in a log that does not grow. The replica's owner keeps the
+    /// time: see [`super::GroupCore::reclaim`].
+    pub reclaim_after_ms: u64,
     /// Whether followers are told of each commit at once, rather than with the next append or heartbeat.
     pub eager_commit: bool,
     /// Whether every replica performs the machine's effects, not only the leader.
@@ -60,6 +63,7 @@ impl Default for Options {
             cache_bytes_max: 4 << 20,
             caches_size: Arc::default(),
             snapshot_log_bytes: 4 << 20,
+            reclaim_after_ms: 20_000,
             eager_commit: false,
             effects_everywhere: false,
             incarnation: 0,
@@ -183,7 +187,7 @@ pub enum Effect<E> {
         /// The Raft message that announces the snapshot.
         message: Bytes,
         /// The stored replica state, which says where the snapshot is in the store.
-        state: ReplicaState,
+        state: Box<ReplicaState>,
         /// The live entries to send with the snapshot, as ascending ranges of their indexes.
         live: Vec<std::ops::Range<u64>>,
     },
@@ -200,7 +204,7 @@ pub enum ProposeError {
     Full,
 }
 
-/// A fatal error of a replica. The node must stop.
+/// A fatal error of a replica. The node must stop, and replace its store after [`Error::is_damage`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store has failed or is corrupt.
@@ -260,6 +264,18 @@ pub enum Error {
         /// Why the machine rejected the snapshot.
         source: crate::machine::RestoreError,
     },
+}
+
+impl Error {
+    /// Whether the store is corrupt, or lacks something that it had acknowledged. It must not be used for votes again.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Log(error) => error.is_damage(),
+            Self::SnapshotMissing { .. } | Self::Lost { .. } => true,
+            // A snapshot with the right checksum that the machine rejects would be rejected from any other node too.
+            Self::Raft { .. } | Self::Version { .. } | Self::Restore { .. } => false,
+        }
+    }
 }
 
 /// Checks that this node supports the version of the entry or snapshot at `index`.

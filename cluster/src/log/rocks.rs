@@ -21,11 +21,13 @@ use rocksdb::{
 };
 use rustix::fs::OFlags;
 
+use self::synced::Synced;
 use self::upkeep::Upkeep;
 use self::wal_cache::WalCache;
 use super::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write, keys};
 use crate::GroupId;
 
+mod synced;
 mod upkeep;
 mod wal_cache;
 
@@ -72,7 +74,10 @@ pub struct RocksStore {
     memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
+    /// Locked for the whole of a write, so that `synced` never records another thread's unsynced write.
     wal_cache: Mutex<WalCache>,
+    /// `None` in a store that is only read.
+    synced: Option<Synced>,
     /// The thread that reclaims disk space. It holds a reference to the database, so it stops before the database is
     /// closed.
     upkeep: Upkeep,
@@ -107,26 +112,44 @@ impl RocksStore {
         if exists {
             refuse_other_families(&path)?;
         }
-        let cache = Cache::new_lru_cache(BLOCK_CACHE);
-        let families = [
-            ColumnFamilyDescriptor::new(keys::REPLICAS, replicas_options(&cache)),
-            ColumnFamilyDescriptor::new(keys::ENTRIES, entries_options(&cache, memtable_bytes)),
-        ];
         let options = database_options(supports_direct_io(&path));
-        let db = DB::open_cf_descriptors(&options, &path, families).map_err(|error| open_error(&path, &error))?;
+        let db = DB::open_cf_descriptors(&options, &path, families(memtable_bytes));
+        let db = db.map_err(|error| open_error(&path, &error))?;
+        let synced = Synced::open(&path).map_err(|error| unusable(&path, &error))?;
+        let (recovered, acknowledged) = (db.latest_sequence_number(), synced.sequence());
+        if recovered < acknowledged {
+            let reason =
+                format!("its write-ahead log ends with write {recovered}, but write {acknowledged} was synced");
+            return Err(Error::Damaged { path, reason });
+        }
+        let mut store = Self::new(path, db, memtable_bytes, Some(synced));
+        store.check_identity(identity)?;
+        store.upkeep.start()?;
+        Ok(store)
+    }
+
+    /// Opens a damaged store, to read what is left: the writes before the first damage in its write-ahead log. Reads
+    /// from damaged or missing files fail, as do all writes. No file is changed.
+    pub fn open_damaged(path: &Path) -> Result<Self, Error> {
+        let mut options = database_options(false);
+        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        options.set_paranoid_checks(false);
+        let db = DB::open_cf_descriptors_read_only(&options, path, families(ENTRIES_BUFFER), false);
+        let db = db.map_err(|error| open_error(path, &error))?;
+        Ok(Self::new(path.to_path_buf(), db, ENTRIES_BUFFER, None))
+    }
+
+    fn new(path: PathBuf, db: DB, memtable_bytes: usize, synced: Option<Synced>) -> Self {
         let db = Arc::new(db);
-        let upkeep = Upkeep::new(db.clone());
-        let mut store = Self {
+        Self {
             path,
+            upkeep: Upkeep::new(db.clone()),
             db,
             memtable_bytes,
             failed: OnceLock::new(),
             wal_cache: Mutex::default(),
-            upkeep,
-        };
-        store.check_identity(identity)?;
-        store.upkeep.start()?;
-        Ok(store)
+            synced,
+        }
     }
 
     /// Checks the stored identity, or records it if the store is empty.
@@ -214,9 +237,9 @@ impl RocksStore {
     }
 
     fn read_error(&self, error: &rocksdb::Error) -> Error {
-        match error.kind() {
-            ErrorKind::Corruption => self.damaged(error),
-            _ => Error::Io(error.to_string()),
+        match shows_damage(error) {
+            true => self.damaged(error),
+            false => Error::Io(error.to_string()),
         }
     }
 
@@ -459,6 +482,7 @@ impl LogStore for RocksStore {
         if let Some(error) = self.failed.get() {
             return Err(error.clone());
         }
+        let mut wal_cache = self.wal_cache.lock().unwrap_or_else(PoisonError::into_inner);
         let result = if writes.is_empty() {
             if sync { self.db.flush_wal(true) } else { Ok(()) }
         } else {
@@ -474,11 +498,23 @@ impl LogStore for RocksStore {
             written
         };
         result.map_err(|error| {
-            let error = no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string()));
+            let error = match error.kind() {
+                // After a compaction has met a wrong checksum, RocksDB refuses all writes with that error.
+                ErrorKind::Corruption => self.damaged(&error),
+                _ => no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string())),
+            };
             self.failed.get_or_init(|| error).clone()
         })?;
-        let mut wal_cache = self.wal_cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = wal_cache.wrote(&self.path, writes.iter().map(Write::len).sum(), sync) {
+        if sync
+            && let Some(synced) = &self.synced
+            && let Err(error) = synced.record(self.db.latest_sequence_number())
+        {
+            // Not fatal: the write has succeeded.
+            tracing::debug!(%error, "the last synced write is not recorded");
+        }
+        let bytes = writes.iter().map(Write::len).sum();
+        self.upkeep.wrote(bytes);
+        if let Err(error) = wal_cache.wrote(&self.path, bytes, sync) {
             // Not fatal: the write has succeeded.
             tracing::debug!(%error, "the write-ahead log stays in the page cache");
         }
@@ -559,10 +595,7 @@ fn decode_identity(mut rest: &[u8]) -> Option<Identity> {
 
 /// Creates the directory if necessary and checks its contents. Returns whether it holds a database.
 fn prepare_directory(path: &Path) -> Result<bool, Error> {
-    let unusable = |error: std::io::Error| Error::Unusable {
-        path: path.into(),
-        reason: error.to_string(),
-    };
+    let unusable = |error| unusable(path, &error);
     std::fs::create_dir_all(path).map_err(unusable)?;
     let mut names = Vec::new();
     for file in std::fs::read_dir(path).map_err(unusable)? {
@@ -578,7 +611,10 @@ fn prepare_directory(path: &Path) -> Result<bool, Error> {
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
             || name.ends_with(".dbtmp");
-        if [".sst", ".log", ".blob"].iter().any(|suffix| name.ends_with(suffix)) {
+        if [".sst", ".log", ".blob", synced::FILE]
+            .iter()
+            .any(|suffix| name.ends_with(suffix))
+        {
             let reason = format!("it holds {name} but no file CURRENT");
             return Err(Error::Damaged {
                 path: path.into(),
@@ -609,6 +645,19 @@ fn refuse_other_families(path: &Path) -> Result<(), Error> {
     }
 }
 
+fn unusable(path: &Path, error: &std::io::Error) -> Error {
+    Error::Unusable {
+        path: path.into(),
+        reason: error.to_string(),
+    }
+}
+
+/// Whether a failed read shows that a file is corrupt, unreadable or gone, rather than that a resource is short.
+fn shows_damage(error: &rocksdb::Error) -> bool {
+    let says = |text| error.as_ref().contains(text);
+    error.kind() == ErrorKind::Corruption || says("No such file") || says("Input/output error")
+}
+
 fn no_space(path: &Path, error: &rocksdb::Error) -> Option<Error> {
     let reason = error.to_string();
     reason.contains("No space left").then(|| Error::NoSpace {
@@ -628,6 +677,8 @@ fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
         Error::Locked { path }
     } else if says(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
         Error::Unusable { path, reason }
+    } else if error.kind() == ErrorKind::IOError && !says(&["No such file", "While pread", "While reading"]) {
+        Error::Io(reason)
     } else {
         Error::Damaged { path, reason }
     }
@@ -662,6 +713,8 @@ fn database_options(is_direct: bool) -> Options {
     // Tolerate a torn tail, which a power cut can leave. Corruption before the tail is an error, because the records
     // after it were acknowledged. This rules out recycling WAL files, which have old records after the tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    // Finds a cut or missing file before the last one. `synced` does that for the last.
+    options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_max_background_jobs(2);
@@ -680,6 +733,14 @@ fn database_options(is_direct: bool) -> Options {
     options.set_max_log_file_size(4 * MIB);
     options.set_keep_log_file_num(4);
     options
+}
+
+fn families(memtable_bytes: usize) -> [ColumnFamilyDescriptor; 2] {
+    let cache = Cache::new_lru_cache(BLOCK_CACHE);
+    [
+        ColumnFamilyDescriptor::new(keys::REPLICAS, replicas_options(&cache)),
+        ColumnFamilyDescriptor::new(keys::ENTRIES, entries_options(&cache, memtable_bytes)),
+    ]
 }
 
 fn table_options(cache: &Cache) -> BlockBasedOptions {

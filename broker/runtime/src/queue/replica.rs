@@ -18,6 +18,8 @@ use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
 use self::lost_entries::LostEntries;
+pub use self::reclaim::IDLE_LOG_BYTES_MAX;
+use self::reclaim::Reclaim;
 use super::Deadline;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
@@ -37,6 +39,7 @@ use crate::statistics::Reporter;
 mod describe;
 mod lost_entries;
 mod members;
+mod reclaim;
 mod sessions;
 
 /// While fewer entries than this are uncommitted, the leader proposes the next one at once.
@@ -91,6 +94,7 @@ pub struct QueueReplica {
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
     lost_entries: LostEntries,
+    reclaim: Reclaim,
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
@@ -115,6 +119,7 @@ impl QueueReplica {
         let machine = QueueMachine::new(super::declared(&queue));
         let catalog = metadata.view().catalog();
         let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
+        let reclaim = Reclaim::new(&options);
         let options = Options {
             placement_epoch: queue.placement_epoch(),
             recovery_epoch: queue.recovery_epoch(),
@@ -167,6 +172,7 @@ impl QueueReplica {
             session_checks_ms: Vec::new(),
             unreachable_nodes: UnreachableNodes::default(),
             lost_entries: LostEntries::default(),
+            reclaim,
             utilisation: Utilisation::default(),
             reporter,
             head_timestamp: None,
@@ -293,6 +299,9 @@ impl QueueReplica {
 
     /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
+        if self.shell.core().may_have_lost_log() && self.is_only_replica() {
+            self.shell.core_mut().resume_alone();
+        }
         self.shell.handle(Event::Tick);
         self.drive(now_ms)
     }
@@ -303,10 +312,10 @@ impl QueueReplica {
     }
 
     /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the next time that other
-    /// work is due. `None` if this replica does not lead.
+    /// work is due. `None` if nothing is due.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         if self.role != Role::Leader {
-            return None;
+            return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
         }
         let publishes = self.next_proposal_ms.map(|at_ms| at_ms.max(now_ms));
         let dead_letters = self.dead_letters.next_tick_ms(now_ms);
@@ -324,6 +333,7 @@ impl QueueReplica {
                 }))
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
+                .chain(self.reclaim.due_ms())
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
@@ -346,6 +356,7 @@ impl QueueReplica {
             self.check_sessions(None);
         }
         self.dead_letters.tick(now_ms);
+        self.reclaim.wake(self.shell.core_mut(), now_ms);
         self.drive(now_ms)
     }
 
@@ -395,6 +406,7 @@ impl QueueReplica {
         if self.remove_lost_messages()? {
             self.propose_and_perform(now_ms)?;
         }
+        self.reclaim.schedule(self.shell.core(), now_ms);
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
@@ -448,7 +460,7 @@ impl QueueReplica {
         }
         let mut log = Log::of(&mut self.shell);
         self.outbox.send_deferred(|at| log.read(at));
-        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
@@ -464,6 +476,7 @@ impl QueueReplica {
         self.readers.work(&mut log, now_ms, is_stalled, |effect, payload| {
             outbox.add_stream_delivery(effect, term, payload);
         });
+        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
@@ -542,7 +555,7 @@ impl QueueReplica {
     fn effect(&mut self, effect: Effect) -> Result<(), Error> {
         let mut log = Log::of(&mut self.shell);
         self.outbox.add(effect, self.term, |at| log.read(at));
-        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
@@ -686,7 +699,7 @@ impl QueueReplica {
         for effect in effects {
             self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
         }
-        self.lost_entries.is_suspected |= log.lacks_live_entry;
+        self.lost_entries.suspect(log.missing);
         log.end()
     }
 }
@@ -695,8 +708,8 @@ impl QueueReplica {
 struct Log<'a> {
     core: &'a mut GroupCore<QueueMachine>,
     failed: Option<Error>,
-    /// Whether the entry of a message that is still in the queue was not found.
-    lacks_live_entry: bool,
+    /// The index of an entry that was not found, although it holds a message that is still in the queue.
+    missing: Option<u64>,
 }
 
 impl<'a> Log<'a> {
@@ -704,7 +717,7 @@ impl<'a> Log<'a> {
         Self {
             core: shell.core_mut(),
             failed: None,
-            lacks_live_entry: false,
+            missing: None,
         }
     }
 
@@ -719,20 +732,10 @@ impl MessageSource for Log<'_> {
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        match self.core.payload(at.index) {
-            Ok(payload) => {
-                self.lacks_live_entry |= payload.is_none() && self.core.machine().is_live(at.index);
-                let start = at.offset as usize;
-                let end = start + at.len as usize;
-                payload
-                    .filter(|payload| payload.len() >= end)
-                    .map(|payload| payload.slice(start..end))
-            }
-            Err(error) => {
-                self.failed.get_or_insert(error);
-                None
-            }
-        }
+        let (_, payload) = self.entry(at.index)?;
+        let start = at.offset as usize;
+        let end = start + at.len as usize;
+        (end <= payload.len()).then(|| payload.slice(start..end))
     }
 }
 
@@ -743,6 +746,10 @@ impl StreamLog for Log<'_> {
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         match self.core.payload_with_time(index) {
+            Ok(None) if self.core.machine().is_live(index) => {
+                self.missing = Some(index);
+                None
+            }
             Ok(entry) => entry,
             Err(error) => {
                 self.failed.get_or_insert(error);

@@ -12,7 +12,7 @@
 //! the queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the
 //! queue.
 //!
-//! Storage errors are not contained: they stop the node.
+//! Storage errors are not contained: they stop or restart the node.
 
 use std::sync::Arc;
 
@@ -167,7 +167,7 @@ impl SupervisedReplica {
     }
 
     /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that other work is due.
-    /// `None` unless the replica is running and leads.
+    /// `None` if the replica is stopped, or nothing is due.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         self.run(now_ms, |replica| replica.next_wake(now_ms)).flatten()
     }

@@ -146,12 +146,18 @@ fn a_killed_process_leaves_every_write() {
 }
 
 #[test]
-fn a_torn_tail_costs_only_the_last_write() {
+fn a_torn_tail_costs_only_the_last_write_and_is_damage_if_that_was_synced() {
+    assert_eq!(last_index_after_cutting_the_tail(false), Ok(Some(19)));
+    let error = last_index_after_cutting_the_tail(true).expect_err("a synced write is lost");
+    assert!(error.is_damage(), "{error}");
+}
+
+fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Error> {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=20 {
         store
-            .write(&[append(1, index..index + 1, 1, index - 1)], true)
+            .write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced)
             .expect("a write");
     }
     let copy = killed(&directory);
@@ -168,9 +174,45 @@ fn a_torn_tail_costs_only_the_last_write() {
     let path = log(&copy);
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
-    let reopened = copy.open().expect("a store with a torn tail");
-    assert_eq!(reopened.last_index(1, 1), Ok(Some(19)));
-    assert_eq!(reopened.entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
+    assert_eq!(
+        RocksStore::open_damaged(&copy.0)?.entry(1, 1, 19),
+        Ok(Some(entry(19, 1, 20)))
+    );
+    copy.open()?.last_index(1, 1)
+}
+
+#[test]
+fn a_missing_or_cut_write_ahead_log_is_damage() {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    for index in 1..=3 {
+        let state = Write::State {
+            group: 1,
+            state: state(index),
+        };
+        // A flush of one family starts a new file. The old one stays, for the entries.
+        store.db.flush_cf(store.replicas()).expect("a flush");
+        store
+            .write(&[append(1, index..index + 1, 1, index - 1), state], true)
+            .expect("a write");
+    }
+    let files = std::fs::read_dir(&directory.0).expect("a readable directory");
+    let mut logs: Vec<_> = files
+        .map(|file| file.expect("a readable directory").file_name())
+        .collect();
+    logs.retain(|name| name.to_string_lossy().ends_with(".log"));
+    assert!(logs.len() >= 3, "{logs:?}");
+    for (name, is_cut) in logs.iter().flat_map(|name| [(name, true), (name, false)]) {
+        let copy = killed(&directory);
+        let path = copy.0.join(name);
+        let bytes = std::fs::read(&path).expect("a readable file");
+        std::fs::remove_file(&path).expect("a writable directory");
+        if is_cut {
+            std::fs::write(&path, &bytes[..bytes.len() / 2]).expect("a writable directory");
+        }
+        assert!(refusal(&copy).is_damage(), "{name:?}, cut: {is_cut}");
+        assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Reclaims disk space that RocksDB would not free by itself.
 //!
 //! RocksDB's compactions are driven by write volume. Draining a queue writes very little: only small tombstones, which
-//! stay in the memtable. So every [`PERIOD_MS`], a background thread:
+//! stay in the memtable. So every [`PERIOD`], a background thread:
 //!
 //! - flushes tombstones, if there is enough data on disk for them to matter;
 //! - compacts the ranges that range tombstones cover;
@@ -10,6 +10,8 @@
 //!
 //! The cost of each step is proportional to the data written or removed since it last ran. The store stays within about
 //! twice the size of its live data, plus a constant. A slow round is followed by a longer pause.
+//!
+//! While little is written, as during a disk alarm, rounds come every [`QUIET_PERIOD`] and the constant is small.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,12 +23,15 @@ use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB};
 
 use super::{Error, entries, number, replicas};
 
-const PERIOD_MS: u64 = 10_000;
+const PERIOD: Duration = Duration::from_secs(10);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// After a round of upkeep, the thread pauses for at least this many times the round's duration.
 const PAUSE_FACTOR: u32 = 10;
 const MIB: u64 = 1 << 20;
-/// Fewer bytes than this are not worth reclaiming.
+/// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do that.
 const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
+/// The same for a quiet store, which is one that took fewer bytes than this in the last [`QUIET_PERIOD`].
+const QUIET_BYTES: u64 = 4 * MIB;
 const REPLICAS_SLACK: u64 = 32 * MIB;
 /// If more ranges than this await compaction, they are replaced with one range that covers all entries.
 const RANGES_MAX: usize = 64;
@@ -41,6 +46,8 @@ struct Shared {
     db: Arc<DB>,
     /// Entries were removed one by one since the last flush.
     removed: AtomicBool,
+    /// The bytes written since the thread last woke up.
+    written: AtomicU64,
     /// Size of the replicas' family after its last compaction.
     replicas_size: AtomicU64,
     tasks: Mutex<Tasks>,
@@ -58,6 +65,7 @@ impl Upkeep {
         let replicas_size = AtomicU64::new(number(&db, replicas(&db), "rocksdb.total-sst-files-size"));
         let shared = Shared {
             removed: AtomicBool::new(true),
+            written: AtomicU64::new(0),
             replicas_size,
             tasks: Mutex::default(),
             wake: Condvar::new(),
@@ -84,6 +92,11 @@ impl Upkeep {
         Ok(())
     }
 
+    /// Records a write of `bytes`.
+    pub(super) fn wrote(&self, bytes: usize) {
+        self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
     /// Records that entries were removed with single deletes.
     pub(super) fn removed(&self) {
         // A plain load first: this is called for every removal, and the flag is almost always set.
@@ -104,7 +117,7 @@ impl Upkeep {
     /// Runs one round immediately.
     #[cfg(test)]
     pub(super) fn round(&self) -> Result<(), rocksdb::Error> {
-        self.shared.round()
+        self.shared.round(QUIET_BYTES)
     }
 }
 
@@ -123,22 +136,24 @@ impl Drop for Upkeep {
 }
 
 fn run(shared: &Shared) {
-    let mut tasks = shared.lock();
-    let mut period = Duration::from_millis(PERIOD_MS);
+    let (mut last_round, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
-        let waited = shared.wake.wait_timeout_while(tasks, period, |tasks| !tasks.stop);
-        tasks = waited.unwrap_or_else(PoisonError::into_inner).0;
-        if tasks.stop {
+        let waited = shared
+            .wake
+            .wait_timeout_while(shared.lock(), QUIET_PERIOD, |tasks| !tasks.stop);
+        if waited.unwrap_or_else(PoisonError::into_inner).0.stop {
             return;
         }
-        drop(tasks);
+        let is_quiet = shared.written.swap(0, Ordering::Relaxed) < QUIET_BYTES;
+        if !is_quiet && last_round.elapsed() < pause.max(PERIOD) {
+            continue;
+        }
         let start = Instant::now();
-        if let Err(error) = shared.round() {
+        if let Err(error) = shared.round(if is_quiet { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
             // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write, which is fatal.
             tracing::warn!(%error, "the log's upkeep failed");
         }
-        period = (start.elapsed() * PAUSE_FACTOR).max(Duration::from_millis(PERIOD_MS));
-        tasks = shared.lock();
+        (last_round, pause) = (Instant::now(), start.elapsed() * PAUSE_FACTOR);
     }
 }
 
@@ -147,22 +162,33 @@ impl Shared {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn round(&self) -> Result<(), rocksdb::Error> {
-        self.flush_removals()?;
+    /// Reclaims space, where at least `bytes_min` bytes may come back.
+    fn round(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
+        self.flush_removals(bytes_min)?;
         self.compact_ranges()?;
-        self.collect_blob_garbage()?;
+        self.collect_blob_garbage(bytes_min)?;
         self.compact_replicas();
         Ok(())
     }
 
-    fn flush_removals(&self) -> Result<(), rocksdb::Error> {
+    fn flush_removals(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
         let family = entries(&self.db);
-        let stored =
+        let mut stored =
             self.number(family, "rocksdb.total-sst-files-size") + self.number(family, "rocksdb.total-blob-file-size");
-        if stored >= RECLAIM_BYTES_MIN && self.removed.swap(false, Ordering::Relaxed) {
-            self.db.flush_cf(family)?;
+        if bytes_min == QUIET_BYTES {
+            // Unflushed entries are on the disk too, in the write-ahead log.
+            stored += self.number(family, "rocksdb.cur-size-all-mem-tables");
+        }
+        if stored >= bytes_min && self.removed.swap(false, Ordering::Relaxed) {
+            self.flush()?;
         }
         Ok(())
+    }
+
+    /// Flushes both families, because a file of the write-ahead log is only deleted when neither needs it.
+    fn flush(&self) -> Result<(), rocksdb::Error> {
+        self.db.flush_cf(entries(&self.db))?;
+        self.db.flush_cf(replicas(&self.db))
     }
 
     fn compact_ranges(&self) -> Result<(), rocksdb::Error> {
@@ -171,7 +197,7 @@ impl Shared {
             return Ok(());
         }
         let family = entries(&self.db);
-        self.db.flush_cf(family)?;
+        self.flush()?;
         for range in ranges {
             self.db
                 .compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
@@ -179,11 +205,11 @@ impl Shared {
         Ok(())
     }
 
-    fn collect_blob_garbage(&self) -> Result<(), rocksdb::Error> {
+    fn collect_blob_garbage(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
         let family = entries(&self.db);
         let garbage = self.number(family, "rocksdb.live-blob-file-garbage-size");
         let size = self.number(family, "rocksdb.live-blob-file-size");
-        if garbage < RECLAIM_BYTES_MIN.max(size / 2) {
+        if garbage < bytes_min.max(size / 2) {
             return Ok(());
         }
         self.db

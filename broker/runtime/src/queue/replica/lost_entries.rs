@@ -1,4 +1,8 @@
-//! Removes messages whose log entries were lost in a forced recovery: see
+//! Handles a message whose log entry the leader lacks.
+//!
+//! Usually the other replicas have the entry, so this replica crashes and another one takes over. The store is not
+//! replaced for this: it has passed its checksums, so the cause may be a defect that all nodes share.
+//! After a forced recovery, or if there is no other replica, the message is removed: see
 //! [`GroupCore::missing_live_entries`](warren_cluster::group::GroupCore::missing_live_entries).
 //!
 //! The search reads all live entries. So the leader only searches after a delivery has failed, and once in its term.
@@ -18,8 +22,8 @@ const SEARCH_BYTES_MAX: usize = 4 << 20;
 /// What the leader has found out about lost entries in its term.
 #[derive(Default)]
 pub(super) struct LostEntries {
-    /// A message could not be delivered, because its entry is not in the log.
-    pub(super) is_suspected: bool,
+    /// The index of an entry that is not in the log, so that its message could not be delivered.
+    suspected: Option<u64>,
     has_search_begun: bool,
     /// The indexes of the entries that were live when the search began and that it has not read yet, ascending.
     unsearched: VecDeque<Range<u64>>,
@@ -28,6 +32,11 @@ pub(super) struct LostEntries {
 }
 
 impl LostEntries {
+    /// Records the index of a live entry that was not found, if there is one.
+    pub(super) fn suspect(&mut self, missing: Option<u64>) {
+        self.suspected = self.suspected.or(missing);
+    }
+
     /// Whether the search needs another turn.
     pub(super) fn is_searching(&self) -> bool {
         !self.unsearched.is_empty()
@@ -39,9 +48,15 @@ impl QueueReplica {
     /// and added a command that removes their messages; the caller must propose that command.
     pub(super) fn remove_lost_messages(&mut self) -> Result<bool, Error> {
         let (lost, core) = (&mut self.lost_entries, self.shell.core_mut());
-        // Without a forced recovery, only this replica's log can lack the entry, so the other replicas must keep the
-        // message.
-        if !lost.is_suspected || self.role != Role::Leader || core.recovery_epoch() == 0 {
+        let Some(index) = lost.suspected.filter(|_| self.role == Role::Leader) else {
+            return Ok(false);
+        };
+        assert!(
+            core.recovery_epoch() > 0 || core.members().len() == 1,
+            "the log lacks entry {index}, which holds a message"
+        );
+        // A stream cannot remove single messages. Its readers skip them.
+        if core.machine().stream().is_some() {
             return Ok(false);
         }
         if !std::mem::replace(&mut lost.has_search_begun, true) {
@@ -56,7 +71,7 @@ impl QueueReplica {
         tracing::warn!(
             queue = %self.queue.resource(),
             entries = missing.len(),
-            "removing messages that had left the queue before its forced recovery"
+            "removing messages whose log entries no replica has"
         );
         let mut ranges = Vec::new();
         for index in missing {

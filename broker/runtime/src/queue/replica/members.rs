@@ -26,6 +26,12 @@ impl QueueReplica {
         catalog.node(node).is_some_and(|known| known.draining)
     }
 
+    /// Whether the latest metadata give the queue no replica on another node.
+    pub(super) fn is_only_replica(&self) -> bool {
+        let latest = || self.metadata.view().queue_by_group(self.group());
+        self.directory.is_up_to_date() && latest().is_some_and(|queue| queue.replicas() == [self.io.node])
+    }
+
     /// Changes the group's membership step by step, until it matches the queue's placement.
     pub(super) fn reconfigure(&mut self, now_ms: u64) {
         if self.role != Role::Leader || !self.placement.needs_reconfiguration() || !self.directory.is_up_to_date() {

@@ -84,6 +84,7 @@ const FLAG_PERSISTENT: u8 = 2;
 const FLAG_PRIORITY: u8 = 4;
 const FLAG_ORIGIN: u8 = 8;
 const FLAG_BCC: u8 = 16;
+const FLAG_MOVED: u8 = 32;
 
 const KIND_PUBLISH: u8 = 1;
 const KIND_SETTLE: u8 = 2;
@@ -179,6 +180,9 @@ pub struct Publish<'a> {
     pub ttl_ms: Option<u64>,
     /// For a dead letter: the queue that it comes from, and its number there.
     pub origin: Option<Origin>,
+    /// The message is moved here from another queue, which keeps it unless this queue confirms it. So a refusal does
+    /// not dead-letter it, and `origin` only says that it was dead-lettered once.
+    pub is_moved: bool,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never see them.
     pub bcc: &'a [u8],
     /// The exchange that the message was published to; at most 255 bytes.
@@ -213,6 +217,9 @@ pub struct Stored<'a> {
     pub ttl_ms: Option<u64>,
     /// For a dead letter: the queue that it comes from, and its number there.
     pub origin: Option<Origin>,
+    /// The message is moved here from another queue, which keeps it unless this queue confirms it. So a refusal does
+    /// not dead-letter it, and `origin` only says that it was dead-lettered once.
+    pub is_moved: bool,
     /// The routing keys of the BCC header, which consumers never see. [`short_strings`] reads them.
     pub bcc: &'a [u8],
     /// The exchange that the message was published to.
@@ -261,6 +268,7 @@ impl<'a> Stored<'a> {
             priority: (flags & FLAG_PRIORITY != 0 || priority != 0).then_some(priority),
             ttl_ms,
             origin,
+            is_moved: flags & FLAG_MOVED != 0,
             bcc,
             exchange,
             routing_key,
@@ -433,6 +441,9 @@ impl BatchWriter {
         }
         if message.persistent {
             flags |= FLAG_PERSISTENT;
+        }
+        if message.is_moved {
+            flags |= FLAG_MOVED;
         }
         self.bytes.put_u8(flags);
         self.bytes.put_u8(message.priority.unwrap_or(0));

@@ -17,6 +17,6 @@ pub mod properties;
 pub mod short_str;
 pub mod table;
 
-pub use properties::{Properties, PropertySummary, peek_properties, with_headers, with_reply_to};
+pub use properties::{Properties, PropertySummary, peek_properties, with_expiration, with_headers, with_reply_to};
 pub use short_str::ShortStr;
 pub use table::{Table, Value};

@@ -21,6 +21,7 @@ pub mod transient;
 mod unreachable;
 mod utilisation;
 
+pub use dead_letters::Revived;
 pub use schedule::{Deadline, WakeSchedule};
 
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use warren_core::message::Invalid;
 use warren_core::model::{Properties, ShortStr, Table};
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::Outcome as Settlement;
+use warren_proto::record::{Outcome as Settlement, Publish};
 use warren_runtime::alarms::Alarms;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::consume::Consume;
@@ -54,6 +54,8 @@ pub(super) struct Received {
     pub(super) message_count: u64,
     pub(super) properties: Properties,
     pub(super) body: Bytes,
+    /// The message as its queue stores it: a publish payload.
+    pub(super) stored: Bytes,
 }
 
 impl Client {
@@ -116,10 +118,24 @@ impl Client {
         body: &Bytes,
     ) -> Result<bool, Refusal> {
         let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
-        self.update(|state| state.announce(body.len()))?;
-        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(()))
-            .await?;
+        self.update(|state| state.session.check_body_size(body.len() as u64))?;
+        self.wait_for_room(body.len()).await?;
         self.update(|state| state.publish(&exchange, &routing_key, &properties.to_bytes(), body))
+    }
+
+    /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
+    pub(super) async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+        self.wait_for_room(message.payload_len()).await?;
+        self.update(|state| state.put(queue, message))
+    }
+
+    async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
+        self.update(|state| {
+            state.announce(size);
+            Ok(())
+        })?;
+        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(()))
+            .await
     }
 
     /// Waits for the next confirm.
@@ -132,13 +148,14 @@ impl Client {
         self.handle.with(State::take_confirm)
     }
 
-    /// Starts a consumer whose messages have to be settled. It has no prefetch limit: the queue sends more as
-    /// [`Client::delivery`] is called.
+    /// Starts a mover: a consumer that the queue does not count. Its messages have to be settled. It has no prefetch
+    /// limit: the queue sends more as [`Client::delivery`] is called.
     pub(super) async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
         let consume = Consume {
             no_ack: false,
             exclusive: false,
             prefetch: 0,
+            is_mover: true,
             arguments: Table::new(),
         };
         let attach = self.ask(|session, channel| {

@@ -298,6 +298,7 @@ mod tests {
         let mut headers = Table::new();
         headers.insert("a", header.to_owned());
         Received {
+            stored: bytes::Bytes::new(),
             delivery_tag: 1,
             redelivered: false,
             exchange: String::new(),

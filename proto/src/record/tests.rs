@@ -17,6 +17,7 @@ fn message(body: &[Bytes]) -> Publish<'_> {
             id: 2,
             floor: 1,
         }),
+        is_moved: true,
         bcc: b"\x01k",
         ttl_ms: Some(60_000),
         exchange: b"logs",

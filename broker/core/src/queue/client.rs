@@ -627,7 +627,10 @@ impl QueueClient {
             }
             self.unapplied.pop_front();
         }
-        debug_assert!(self.unapplied.front().is_none_or(|batch| batch.first <= batch.last));
+        assert!(
+            self.unapplied.front().is_none_or(|batch| batch.first <= batch.last),
+            "a batch that is not applied has a command"
+        );
     }
 }
 

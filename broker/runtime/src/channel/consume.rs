@@ -31,6 +31,7 @@ impl Channel {
             no_ack: consume.no_ack,
             exclusive: consume.exclusive,
             prefetch: self.prefetch,
+            is_mover: false,
             arguments: consume.arguments,
         };
         let consumer = client.session.check_consumer(self.id, &queue, wanted)?;

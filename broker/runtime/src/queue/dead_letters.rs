@@ -29,6 +29,7 @@ use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
 use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_string, system};
 
 use self::outgoing::OutgoingMessage;
+pub use self::outgoing::Revived;
 use crate::directory::{Directory, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::session::deferred::OwnedPublish;

@@ -94,7 +94,7 @@ pub(crate) fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueRepo
             reads: replica.disk_reads,
             writes: if is_transient { 0 } else { publish },
         },
-        utilisation: replica.utilisation,
+        utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },
         head_timestamp: replica.head_timestamp,
         raft: replica.raft,
     }

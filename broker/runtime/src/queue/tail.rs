@@ -109,6 +109,7 @@ mod tests {
             priority: None,
             ttl_ms: None,
             origin: None,
+            is_moved: false,
             bcc: &[],
             exchange: b"",
             routing_key: b"q",

@@ -21,6 +21,8 @@ pub struct Consume {
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
+    /// See [`queue::Attach::is_mover`].
+    pub is_mover: bool,
     pub arguments: Table,
 }
 
@@ -116,6 +118,7 @@ impl Session {
             filter: stream.filter,
             match_unfiltered: stream.match_unfiltered,
             allowance,
+            is_mover: consume.is_mover,
             ..queue::Attach::default()
         };
         // The tag and arguments count twice per replica: in its state machine and in its log.
@@ -224,7 +227,8 @@ impl Session {
                 )),
             };
         }
-        if consume.no_ack {
+        // A mover holds messages for as long as the operator's pace requires.
+        if consume.no_ack || consume.is_mover {
             return Ok(0);
         }
         let Some(own) = own else {

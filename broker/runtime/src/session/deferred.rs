@@ -88,6 +88,7 @@ impl OwnedPublish {
             priority: self.priority,
             ttl_ms: self.ttl_ms,
             origin: None,
+            is_moved: false,
             bcc: &self.bcc,
             exchange: &self.exchange,
             routing_key: &self.routing_key,

@@ -258,6 +258,7 @@ impl Session {
             priority: stored.priority,
             ttl_ms,
             origin: None,
+            is_moved: false,
             bcc: stored.bcc,
             exchange: stored.exchange,
             routing_key: stored.routing_key,

@@ -5,9 +5,9 @@
 //! session in, so that the message path needs no lookup to find it.
 
 use bytes::Bytes;
-use warren_core::metadata::Kind;
+use warren_core::metadata::{Access, Kind};
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::{Delivery, NumberRange, Outcome as Settlement};
+use warren_proto::record::{Delivery, NumberRange, Outcome as Settlement, Publish};
 
 use super::confirm::{Confirm, Confirms};
 use super::content::Content;
@@ -134,6 +134,31 @@ impl Ledger {
             number,
         );
         sent
+    }
+
+    /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it, and none of its
+    /// properties is interpreted. Needs the permission that publishing to the queue by its name needs. The caller must
+    /// keep the original until the confirm has arrived.
+    pub fn put(&mut self, session: &mut Session, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+        session.allow(Access::Write, "exchange", "")?;
+        let group = session.catalog().expect_queue(&session.vhost, queue)?.group;
+        let number = self.confirms.as_mut().map(|confirms| confirms.publish(1));
+        let size = message.body.iter().map(Bytes::len).sum();
+        let message = Publish {
+            is_moved: true,
+            ..message
+        };
+        let (confirm, now_ms) = (number.map(|number| (self.channel, number)), session.now_ms);
+        session.queues.client(group).publish(&message, confirm, now_ms);
+        self.tally.publish(
+            &mut session.tally,
+            "",
+            &[group].into(),
+            size,
+            RoutingOutcome::Routed(1),
+            number,
+        );
+        Ok(())
     }
 
     /// Records one queue's outcome for the publishes with these sequence numbers.

@@ -211,6 +211,7 @@ impl Session {
             priority: attributes.priority,
             ttl_ms: attributes.ttl_ms,
             origin: None,
+            is_moved: false,
             bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),

@@ -273,7 +273,7 @@ impl Session {
             limit
         };
         let memory = self.catalog().topology_memory(&self.vhost);
-        if memory.total < max || memory.vhost < max / memory.vhosts.max(1) {
+        if memory.has_room(max) {
             return Ok(());
         }
         let text = format!(

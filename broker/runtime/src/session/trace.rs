@@ -166,6 +166,7 @@ impl Session {
             priority: None,
             ttl_ms: None,
             origin: None,
+            is_moved: false,
             bcc: &[],
             exchange: EXCHANGE.as_bytes(),
             routing_key: routing_key.as_bytes(),

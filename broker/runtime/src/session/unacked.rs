@@ -54,7 +54,10 @@ impl Unacked {
 
     /// Adds a delivery. `tag` must be higher than all earlier ones.
     pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
-        debug_assert!(self.entries.back().is_none_or(|(last, _)| *last < tag));
+        assert!(
+            self.entries.back().is_none_or(|(last, _)| *last < tag),
+            "delivery tags ascend"
+        );
         self.entries.push_back((tag, Some(message)));
     }
 

@@ -9,7 +9,7 @@ use warren_core::message::{Invalid, MessageAttributes};
 use warren_core::metadata::Outcome;
 use warren_core::model::{Properties, peek_properties};
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice};
-use warren_proto::record::{Delivery, Events, Outcome as Settlement};
+use warren_proto::record::{Delivery, Events, Outcome as Settlement, Publish};
 use warren_runtime::directory::SessionEvent;
 use warren_runtime::session::back_pressure::BackPressure;
 use warren_runtime::session::content::Content;
@@ -119,16 +119,14 @@ impl State {
         self.reply.take()
     }
 
-    /// Records the body size of the next message to publish. Fails only if it exceeds the maximum message size. A large
-    /// message may then have to wait for memory: see [`State::has_room`].
-    pub(super) fn announce(&mut self, size: usize) -> Result<(), Refusal> {
-        self.session.check_body_size(size as u64)?;
+    /// Records the size of the next message to publish. A large message may then have to wait for memory: see
+    /// [`State::has_room`].
+    pub(super) fn announce(&mut self, size: usize) {
         self.announced = Some(size);
         if size as u64 > LARGE_MESSAGE_BYTES {
             self.back_pressure.on_large_message(size, self.session.now_ms);
             self.count_memory();
         }
-        Ok(())
     }
 
     /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
@@ -165,6 +163,13 @@ impl State {
         self.unflushed_bytes += properties.len() + body.len();
         let sent = self.ledger.publish(&mut self.session, &message, &targets, true, None);
         Ok(sent.is_routed)
+    }
+
+    /// Writes the message whose size was given to [`State::announce`] straight into a queue.
+    pub(super) fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+        self.announced = None;
+        self.unflushed_bytes += message.payload_len();
+        self.ledger.put(&mut self.session, queue, message)
     }
 
     pub(super) fn take_confirm(&mut self) -> Option<Confirm> {
@@ -302,15 +307,11 @@ impl State {
         if !session.tally.pace.is_due(session.now_ms) && self.phase != Phase::Over {
             return None;
         }
-        let gauges = ChannelGauges {
-            consumers: session.consumers.iter().count() as u64,
-            ..ChannelGauges::default()
-        };
         let who = (&session.user, &session.vhost);
         let report = session
             .tally
             .take_report(who, Traffic::default(), 0, |quota| match self.phase {
-                Phase::Open => vec![self.ledger.report(quota, gauges)],
+                Phase::Open => vec![self.ledger.report(quota, ChannelGauges::default())],
                 Phase::Draining { .. } | Phase::Over => Vec::new(),
             });
         Some(report)
@@ -452,6 +453,7 @@ fn received(
         message_count,
         properties: properties.map_err(|error| unavailable(error.to_string()))?,
         body: content.body.clone(),
+        stored: delivery.payload.clone(),
     })
 }
 
@@ -527,7 +529,8 @@ mod tests {
             ..Limits::default()
         };
         let (mut first, mut second) = (open(&limits), open(&limits));
-        assert_eq!((first.announce(9 << 20), second.announce(9 << 20)), (Ok(()), Ok(())));
+        first.announce(9 << 20);
+        second.announce(9 << 20);
         assert!(first.has_room() && !second.has_room());
         drop(first);
         let due_ms = second.next_tick_ms().expect("it checks again");

@@ -9,6 +9,8 @@ use serde_json::json;
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
 use warren_core::name::QueueName;
+use warren_proto::record::SessionId;
+use warren_runtime::session::Refusal;
 
 use crate::admin::browse::check_search;
 use crate::admin::protocol::{InspectCall, Origin, Request, Scan};
@@ -28,12 +30,13 @@ fn number(call: &Call, key: &str) -> Result<Option<u64>, Answer> {
     number.map_err(|_| Answer::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
 }
 
-/// The queue in the path, if the user may read it.
+/// The queue in the path, if the user may read it and no connection has it for itself.
 fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Answer> {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, call)?;
     let permission = catalog.permission(&user_of(call)?.name, &queue.vhost);
     if permission.is_some_and(|permission| permission.allows(Access::Read, &queue.name)) {
+        queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?;
         return Ok(queue);
     }
     Err(Answer::not_authorised("Access refused."))

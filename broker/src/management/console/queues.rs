@@ -116,7 +116,7 @@ impl Line {
         };
         let settings = &queue.settings;
         let (ready, is_stream) = (line.figures.messages_ready, queue.kind == Kind::Stream);
-        let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now * 5 > max * 4);
+        let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now > max - max.div_ceil(5));
         for (holds, attention) in [
             (line.leader.is_empty(), Attention::Unavailable),
             (
@@ -263,10 +263,10 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
         .into_iter()
         .filter(|(_, name)| !running.contains(name));
     let down: Vec<u64> = down.map(|(node, _)| node).collect();
-    let mut lines = Vec::new();
+    let (mut lines, mut slice) = (Vec::new(), list::Slice::new());
     for vhost in catalog.vhosts() {
         for queue in catalog.queues(&vhost.name) {
-            list::pause(lines.len()).await;
+            slice.pause().await;
             let (leader, row) = leaders.get(&queue.group).map_or_else(
                 || (Rc::clone(&nobody), &unknown),
                 |(leader, row)| (leader.clone(), *row),

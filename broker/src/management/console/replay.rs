@@ -1,7 +1,7 @@
 //! Moves messages from a dead-letter queue back to their original queue or to another queue, or discards them.
 //!
 //! ```text
-//!   queue ── delivery ──▶ chosen? ── publish ──▶ target
+//!   queue ── delivery ──▶ chosen? ──── put ────▶ target
 //!     ▲                      │no                   │
 //!     │                      ▼                     ▼
 //!     └── requeued ◀──── held until the end     confirm ── acknowledge ──▶ gone from the queue
@@ -10,6 +10,8 @@
 //! A message is acked only after a majority has its copy. If this node crashes in between, the message is in both
 //! queues: nothing is lost, and at worst a few messages are duplicated. The replay runs with the permissions of the
 //! requesting user.
+//!
+//! The copy is the message as it was first published, with its deaths: see [`Revived`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -17,11 +19,11 @@ use std::rc::Rc;
 use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_core::metadata::Access;
-use warren_core::model::{Properties, Table};
 use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::contain::contain_future;
+use warren_runtime::queue::Revived;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::admin::browse::{Contents, check_search, words};
@@ -172,20 +174,6 @@ impl Plan {
     }
 }
 
-/// The properties of the copy: without `CC` and `BCC`, so that it goes to one queue only, and without delivery counts.
-/// `user_id` is kept only if it names the replaying user, who publishes the copy.
-fn copied(properties: &Properties, user: &str) -> Properties {
-    let mut properties = properties.clone();
-    properties.headers = properties.headers.map(|mut headers: Table| {
-        for name in ["CC", "BCC", "x-delivery-count", "x-acquired-count"] {
-            headers.remove(name);
-        }
-        headers
-    });
-    properties.user_id = properties.user_id.filter(|name| **name == *user);
-    properties
-}
-
 /// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two sessions, so all
 /// replays together take about half of them.
 pub(in crate::management) fn permits(sessions: usize) -> Permits<UserName> {
@@ -252,7 +240,6 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     actix_rt::spawn(async move {
         let mut replay = Replay {
             api: api.clone(),
-            user: call.login.map(|login| login.user.name.to_string()).unwrap_or_default(),
             plan,
             row,
             noted: Instant::now(),
@@ -279,7 +266,6 @@ pub(in crate::management) async fn begin(api: Rc<Api>, call: Call) -> Answered {
 
 struct Replay {
     api: Rc<Api>,
-    user: String,
     plan: Plan,
     row: ReplayRow,
     noted: Instant,
@@ -295,6 +281,18 @@ struct Replay {
 
 impl Replay {
     async fn run(&mut self) -> Result<(), Refusal> {
+        let mut outcome = self.move_messages().await;
+        // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
+        while !self.unconfirmed.is_empty() {
+            let confirm = self.target.confirm().await;
+            let confirm = confirm.map_err(|refusal| outcome.clone().err().unwrap_or(refusal))?;
+            let settled = self.settle(confirm);
+            outcome = outcome.and(settled);
+        }
+        outcome
+    }
+
+    async fn move_messages(&mut self) -> Result<(), Refusal> {
         let mut next = Instant::now();
         while self.row.looked_at < self.row.total && !self.plan.is_done() {
             if self.kept == KEPT_MAX {
@@ -320,7 +318,7 @@ impl Replay {
             } else {
                 self.kept += 1;
             }
-            self.settle_until(UNCONFIRMED_MAX - 1).await?;
+            self.settle_confirmed().await?;
             if self.noted.elapsed() > PROGRESS {
                 self.noted = Instant::now();
                 if !self.api.admin.note_replay(&self.row) {
@@ -329,7 +327,7 @@ impl Replay {
                 }
             }
         }
-        self.settle_until(0).await
+        Ok(())
     }
 
     async fn pass_on(&mut self, got: Received) -> Result<(), Refusal> {
@@ -348,25 +346,20 @@ impl Replay {
             self.kept += 1;
             return Ok(());
         }
-        let properties = copied(&got.properties, &self.user);
-        // An unroutable copy is confirmed too. Fail here, or that confirm would ack the original and lose the message.
-        if !self.target.publish("", &queue, &properties, &got.body).await? {
-            return Err(Refusal::new(
-                Reason::PreconditionFailed,
-                "The target was deleted meanwhile",
-            ));
-        }
+        let copy = Revived::new(&got.stored, &queue);
+        let copy = copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
+        self.target.put(&queue, copy.as_publish()).await?;
         self.published += 1;
         self.unconfirmed.insert(self.published, got.delivery_tag);
         Ok(())
     }
 
-    /// Handles the confirms that have arrived, and waits for more until at most `unconfirmed_max` copies lack theirs.
-    async fn settle_until(&mut self, unconfirmed_max: usize) -> Result<(), Refusal> {
+    /// Handles the confirms that have arrived, and waits for more until another copy may be sent.
+    async fn settle_confirmed(&mut self) -> Result<(), Refusal> {
         while let Some(confirm) = self.target.try_confirm()? {
             self.settle(confirm)?;
         }
-        while self.unconfirmed.len() > unconfirmed_max {
+        while self.unconfirmed.len() >= UNCONFIRMED_MAX {
             let confirm = self.target.confirm().await?;
             self.settle(confirm)?;
         }
@@ -381,7 +374,8 @@ impl Replay {
                 std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
             }
             Confirm::Ack { tag, .. } => self.unconfirmed.remove(&tag).into_iter().collect(),
-            Confirm::Nack { .. } => {
+            Confirm::Nack { tag } => {
+                self.unconfirmed.remove(&tag);
                 let text = "The target refuses messages: it may be full";
                 return Err(Refusal::new(Reason::PreconditionFailed, text));
             }
@@ -442,6 +436,7 @@ pub(in crate::management) async fn stop(api: Rc<Api>, call: Call) -> Answered {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use warren_core::model::{Properties, Table};
 
     use super::*;
 
@@ -470,6 +465,7 @@ mod tests {
                 ..Properties::default()
             },
             body: body.into(),
+            stored: bytes::Bytes::new(),
         }
     }
 

@@ -21,6 +21,7 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
         priority: None,
         ttl_ms: None,
         origin: None,
+        is_moved: false,
         bcc: &[],
         exchange: b"",
         routing_key: b"q",

@@ -102,7 +102,9 @@ impl QueueMachine {
         if !self.consumers.admits(attach.exclusive) {
             return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
         }
-        self.record_use();
+        if !attach.is_mover {
+            self.record_use();
+        }
         attach.more_waits_sent = false;
         (attach.read_ahead, attach.taken_back, attach.taken_back_through) = (0, 0, 0);
         (attach.overtaken_through, attach.was_last, attach.sent_through) = (0, false, None);
@@ -125,7 +127,7 @@ impl QueueMachine {
         let known = self.sessions[slot].consumers.get(&consumer);
         self.config.auto_delete
             && self.consumers.len() == 1
-            && known.is_some_and(|at| !self.consumers.get(*at).cancelled)
+            && known.is_some_and(|at| self.consumers.get(*at).is_counted())
     }
 
     pub(super) fn cancel(&mut self, slot: u32, cancel: &queue::Cancel, out: &mut Vec<Effect>) {

@@ -67,6 +67,11 @@ impl Consumer {
         }
     }
 
+    /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a mover.
+    pub(super) fn is_counted(&self) -> bool {
+        !self.cancelled && !self.attach.is_mover
+    }
+
     /// Whether the consumer may get another message now.
     pub(super) fn has_credit(&self) -> bool {
         if self.cancelled || self.is_standby || self.is_allowance_used_up() {
@@ -132,7 +137,7 @@ pub(super) struct Consumers {
     rotations: Vec<Rotation>,
     /// The number of consumers in all rotations.
     in_rotation: usize,
-    /// The number of consumers that are not cancelled.
+    /// The number of consumers that count: see [`Consumer::is_counted`].
     attached: usize,
     /// Whether the only consumer has exclusive access.
     exclusive: bool,
@@ -163,7 +168,7 @@ impl Consumers {
         }
     }
 
-    /// The number of consumers that are not cancelled.
+    /// The number of consumers that count: see [`Consumer::is_counted`].
     pub(super) fn len(&self) -> usize {
         self.attached
     }
@@ -177,7 +182,7 @@ impl Consumers {
     pub(super) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
         self.end_read_ahead();
         let slot = self.restore(Consumer::new(session, attach));
-        if self.active_consumers == ActiveConsumers::All {
+        if self.active_consumers == ActiveConsumers::All || !self.all[slot].is_counted() {
             self.join_rotation(slot);
         } else {
             self.all[slot].is_standby = true;
@@ -219,7 +224,7 @@ impl Consumers {
     }
 
     fn is_gone(&self, slot: u32) -> bool {
-        self.all.get(slot).is_none_or(|consumer| consumer.cancelled)
+        self.all.get(slot).is_none_or(|consumer| !consumer.is_counted())
     }
 
     /// The consumer that should be the single active one: highest priority first, then the order of attachment.
@@ -227,7 +232,7 @@ impl Consumers {
         if self.active_consumers == ActiveConsumers::All {
             return None;
         }
-        let candidates = self.all.iter().filter(|(_, consumer)| !consumer.cancelled);
+        let candidates = self.all.iter().filter(|(_, consumer)| consumer.is_counted());
         let rank = |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.attach.priority), consumer.order);
         candidates.min_by_key(rank).map(|(slot, _)| slot)
     }
@@ -270,7 +275,7 @@ impl Consumers {
         }
         self.active = active;
         let priority = active.map(|active| self.all[active].attach.priority);
-        let attached = || self.all.iter().filter(|(_, consumer)| !consumer.cancelled);
+        let attached = || self.all.iter().filter(|(_, consumer)| consumer.is_counted());
         let is_preempted = preempts && attached().any(|(_, other)| Some(other.attach.priority) > priority);
         let slots: Vec<u32> = attached().map(|(slot, _)| slot).collect();
         for slot in slots {
@@ -283,7 +288,7 @@ impl Consumers {
     pub(super) fn restore(&mut self, mut consumer: Consumer) -> u32 {
         consumer.order = self.next_order;
         self.next_order += 1;
-        if !consumer.cancelled {
+        if consumer.is_counted() {
             self.attached += 1;
             self.exclusive |= consumer.attach.exclusive;
         }
@@ -407,12 +412,13 @@ impl Consumers {
         let in_rotation = self.in_rotation;
         for &slot in slots {
             let consumer = &mut self.all[slot];
-            if !std::mem::replace(&mut consumer.cancelled, true) {
-                consumer.attach.arguments = Bytes::new();
+            if consumer.is_counted() {
                 self.attached -= 1;
                 self.exclusive = false;
-                self.in_rotation -= usize::from(std::mem::take(&mut consumer.in_rotation));
             }
+            consumer.cancelled = true;
+            consumer.attach.arguments = Bytes::new();
+            self.in_rotation -= usize::from(std::mem::take(&mut consumer.in_rotation));
         }
         if self.in_rotation < in_rotation {
             for rotation in &mut self.rotations {
@@ -499,6 +505,10 @@ impl Consumers {
             self.all[slot].attach.was_last = true;
         }
         let consumer = &mut self.all[slot];
+        assert!(
+            consumer.in_rotation && !consumer.cancelled,
+            "only a consumer in its rotation gets messages"
+        );
         consumer.last_id += 1;
         consumer.unsettled += 1;
         consumer.attach.largest = consumer.attach.largest.max(len);

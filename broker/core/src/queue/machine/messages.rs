@@ -52,13 +52,14 @@ impl QueueMachine {
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
     pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>) -> bool {
-        if let Some(origin) = &message.origin
+        let origin = message.origin.filter(|_| !message.is_moved);
+        if let Some(origin) = &origin
             && self.received_dead_letters.contains(origin)
         {
             return true;
         }
         if let Some(stream) = &mut self.stream {
-            if let Some(origin) = &message.origin {
+            if let Some(origin) = &origin {
                 self.received_dead_letters.record(origin, log_ref.index);
             }
             stream.append(log_ref);
@@ -71,21 +72,21 @@ impl QueueMachine {
             0
         };
         if key > 0 && self.attribute_index.has_key(key) {
-            if let Some(origin) = &message.origin {
+            if let Some(origin) = &origin {
                 self.received_dead_letters.record(origin, log_ref.index);
             }
             return true;
         }
         let size = self.size(message);
-        if self.exceeds_limit(size, message.origin.is_some()) {
+        if self.exceeds_limit(size, origin.is_some()) {
             self.totals.refused += 1;
-            if self.config.settings.overflow == Overflow::RejectPublishDlx {
+            if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
                 self.live_entries.add();
                 self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen);
             }
             return false;
         }
-        if let Some(origin) = &message.origin {
+        if let Some(origin) = &origin {
             self.received_dead_letters.record(origin, log_ref.index);
         }
         let seq = self.ready.push(log_ref, self.config.level(message.priority));
@@ -614,6 +615,8 @@ impl QueueMachine {
     pub(super) fn add_unacked(&mut self, seq: u64, unacked: Unacked) {
         self.unacked_bytes += u64::from(unacked.log_ref.len);
         self.sessions[unacked.session].unacked += 1;
+        let before = self.unacked.len();
         self.unacked.insert(seq, unacked);
+        assert!(self.unacked.len() > before, "a message has one holder at a time");
     }
 }

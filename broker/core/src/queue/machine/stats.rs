@@ -141,7 +141,7 @@ impl QueueMachine {
         self.consumers
             .in_order()
             .into_iter()
-            .filter(|(_, consumer)| !consumer.cancelled)
+            .filter(|(_, consumer)| consumer.is_counted())
             .map(|(_, consumer)| ConsumerRow {
                 session: self.sessions[consumer.session].id,
                 attach: &consumer.attach,

@@ -1,4 +1,5 @@
 //! Builds the message that is sent for a dead letter: its new routing keys, and the `x-death` headers.
+//! Also undoes that, for a replay.
 //!
 //! As in RabbitMQ 4, `x-death` has one table for each queue and reason, the latest first. If a message is dead-lettered
 //! again for the same reason in the same queue, the table moves to the front and its count increases. An `x-death`
@@ -7,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use warren_core::exchange::DELAY;
+use warren_core::exchange::{DELAY, delay_of};
 use warren_core::message::expiration_ms;
 use warren_core::metadata::Queue;
-use warren_core::model::{Properties, ShortStr, Table, Value, with_headers};
+use warren_core::model::{Properties, ShortStr, Table, Value, with_expiration, with_headers};
 use warren_core::queue::machine::{DeadLetter, Reason};
-use warren_proto::record::{Stored, short_strings};
+use warren_proto::record::{Publish, Stored, put_short_string, short_strings};
 
 const DEATHS: &str = "x-death";
 /// This many bytes of a message's properties and routing keys count as one step of work.
@@ -79,7 +80,7 @@ impl<'a> OutgoingMessage<'a> {
         let properties = Properties::decode(&old).ok()?;
         let mut headers = properties.headers.unwrap_or_default();
         let routing_keys = Keys::of(&stored, &headers).all;
-        let delay = headers.get(DELAY).and_then(Value::as_i64).unwrap_or_default();
+        let delay = delay_of(&headers).unwrap_or_default();
         headers.insert(DELAY, Value::I64(delay.checked_neg().unwrap_or_default().min(0)));
         let new = with_headers(&old, Some(&headers), true).ok()?;
         let ttl_ms = properties.expiration.and_then(|text| expiration_ms(&text).ok());
@@ -116,6 +117,75 @@ impl<'a> OutgoingMessage<'a> {
             }
         }
         false
+    }
+}
+
+/// A stored message as it was first published, except that it keeps its `x-death` headers.
+pub struct Revived<'a> {
+    stored: Stored<'a>,
+    /// The exchange and the first routing key before the message's first death, if it had one.
+    route: Option<(ShortStr, ShortStr)>,
+    /// The other routing keys, as in [`Stored::bcc`].
+    bcc: Vec<u8>,
+    properties: Bytes,
+    body: [Bytes; 1],
+}
+
+impl<'a> Revived<'a> {
+    /// Prepares the message in a publish payload for the queue `target`. It gets its expiration back only for the queue
+    /// in which it first died: another queue might drop it for good. Returns `None` if the payload is not a message.
+    pub fn new(payload: &'a Bytes, target: &str) -> Option<Self> {
+        let stored = Stored::decode(payload).ok()?;
+        let mut revived = Self {
+            route: None,
+            bcc: stored.bcc.to_vec(),
+            properties: payload.slice_ref(stored.properties),
+            body: [payload.slice_ref(stored.body)],
+            stored,
+        };
+        let headers = Properties::decode(&revived.properties).ok()?.headers;
+        let headers = headers.filter(|_| revived.stored.origin.is_some()).unwrap_or_default();
+        let deaths = headers.get(DEATHS).and_then(Value::as_array).unwrap_or_default();
+        let first = deaths.iter().filter_map(Value::as_table).find(|death| {
+            field(death, "queue") == field(&headers, "x-first-death-queue")
+                && field(death, "reason") == field(&headers, "x-first-death-reason")
+        });
+        let Some(first) = first else { return Some(revived) };
+        let keys = first.get("routing-keys").and_then(Value::as_array).unwrap_or_default();
+        let mut keys = keys.iter().filter_map(Value::as_str);
+        let key = ShortStr::cut(keys.next().unwrap_or_default());
+        revived.route = Some((ShortStr::cut(field(first, "exchange")), key));
+        let known: BTreeSet<&[u8]> = short_strings(revived.stored.bcc).collect();
+        for key in keys.filter(|key| !known.contains(key.as_bytes())) {
+            put_short_string(&mut revived.bcc, key.as_bytes());
+        }
+        let expiration = ShortStr::cut(field(first, "original-expiration"));
+        if field(first, "queue") == target
+            && let Ok(ttl_ms) = expiration_ms(&expiration)
+        {
+            revived.stored.ttl_ms = Some(ttl_ms);
+            revived.properties = with_expiration(&revived.properties, &expiration).ok()?;
+        }
+        Some(revived)
+    }
+
+    pub fn as_publish(&self) -> Publish<'_> {
+        let (exchange, routing_key) = match &self.route {
+            Some((exchange, key)) => (exchange.as_bytes(), key.as_bytes()),
+            None => (self.stored.exchange, self.stored.routing_key),
+        };
+        Publish {
+            persistent: self.stored.persistent,
+            priority: self.stored.priority,
+            ttl_ms: self.stored.ttl_ms,
+            origin: self.stored.origin,
+            is_moved: true,
+            bcc: &self.bcc,
+            exchange,
+            routing_key,
+            properties: &self.properties,
+            body: &self.body,
+        }
     }
 }
 

@@ -22,6 +22,7 @@ fn publish(id: u64, first_seq: u64) -> Bytes {
         priority: None,
         ttl_ms: None,
         origin: None,
+        is_moved: false,
         bcc: &[],
         exchange: b"",
         routing_key: b"q",

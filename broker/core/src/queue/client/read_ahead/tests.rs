@@ -82,6 +82,7 @@ impl World {
             priority: None,
             ttl_ms: None,
             origin: None,
+            is_moved: false,
             bcc: &[],
             exchange: b"",
             routing_key: b"q",

@@ -435,6 +435,7 @@ const MESSAGE: Publish<'static> = Publish {
     priority: None,
     ttl_ms: None,
     origin: None,
+    is_moved: false,
     bcc: &[],
     exchange: b"",
     routing_key: b"q",

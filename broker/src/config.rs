@@ -86,6 +86,8 @@ pub struct Cluster {
     /// The highest entry version that this node agrees to; 0: the latest it supports. Pinning an older version keeps a
     /// downgrade to the older build possible.
     pub version_max: u16,
+    /// Indexes of entries of the metadata's log that are not applied. Must be the same on all nodes.
+    pub skip_metadata_entries: Vec<u64>,
     /// Maximum number of queues in the cluster; 0: no limit. Like `exchanges_max` and `vhosts_max`, it is enforced for
     /// declarations through this node.
     pub queues_max: u64,
@@ -113,6 +115,8 @@ pub struct Amqp {
     pub consumer_timeout_ms: u64,
     /// A publish that could not be committed for this long is nacked.
     pub publish_timeout_ms: u64,
+    /// Whether connections, also those with TLS, must begin with a header of the PROXY protocol.
+    pub proxy_protocol: bool,
 }
 
 /// Clients' connections over TLS.
@@ -139,6 +143,8 @@ pub struct Management {
     pub tls_listen: Vec<Address>,
     /// The prefix of all paths: empty, or `/prefix` without a trailing slash.
     pub path_prefix: String,
+    /// Whether connections must begin with a header of the PROXY protocol.
+    pub proxy_protocol: bool,
 }
 
 /// Metrics for Prometheus, with RabbitMQ's metric names.
@@ -225,6 +231,7 @@ impl Default for Cluster {
             group_size: 3,
             queue_leader_locator: LeaderLocator::ClientLocal,
             version_max: 0,
+            skip_metadata_entries: Vec::new(),
             queues_max: 0,
             exchanges_max: 0,
             vhosts_max: 0,
@@ -247,7 +254,16 @@ impl Default for Amqp {
             handshake_timeout_ms: 10_000,
             consumer_timeout_ms: 1_800_000,
             publish_timeout_ms: 30_000,
+            proxy_protocol: false,
         }
+    }
+}
+
+impl Limits {
+    /// `client_memory_max` in bytes.
+    pub fn client_bytes_max(&self) -> usize {
+        let max = self.client_memory_max.bytes(warren_runtime::alarms::memory_bytes);
+        max.and_then(|max| usize::try_from(max).ok()).unwrap_or(usize::MAX)
     }
 }
 
@@ -257,6 +273,7 @@ impl Default for Management {
             listen: vec![Address::loopback(15672)],
             tls_listen: Vec::new(),
             path_prefix: String::new(),
+            proxy_protocol: false,
         }
     }
 }

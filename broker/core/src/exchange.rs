@@ -174,12 +174,29 @@ pub struct RoutingInput<'a> {
     pub node: NodeId,
 }
 
+/// The `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number, or a text with one.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+pub fn delay_of(headers: &Table) -> Option<i64> {
+    let value = headers.get(DELAY)?;
+    let fraction = if let Value::F32(number) = *value {
+        number.into()
+    } else if let Value::F64(number) = *value {
+        number
+    } else if let Value::Decimal { scale, value } = *value {
+        f64::from(value) / 10_f64.powi(scale.into())
+    } else if let Some(text) = value.as_str() {
+        text.trim().parse().ok()?
+    } else {
+        return value.as_i64();
+    };
+    Some(fraction as i64)
+}
+
 impl<'a> RoutingInput<'a> {
     /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
     /// that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
-        let delay = self.headers?.get(DELAY)?.as_i64()?;
-        u64::try_from(delay)
+        u64::try_from(delay_of(self.headers?)?)
             .ok()
             .filter(|delay| *delay > 0)
             .map(|delay| delay.min(DELAY_MS_MAX))

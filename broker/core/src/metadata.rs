@@ -49,6 +49,7 @@ use crate::name::{UserName, VhostName};
 
 mod apply;
 pub mod arguments;
+mod bounds;
 mod change;
 mod checks;
 mod codec;

@@ -44,7 +44,7 @@ static OTHERS: Mutex<BTreeMap<NodeId, i64>> = Mutex::new(BTreeMap::new());
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 
 /// The time, in milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     own_ms().saturating_add_signed(CORRECTION_MS.load(Ordering::Relaxed))
 }
 

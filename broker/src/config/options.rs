@@ -186,6 +186,17 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
     option(
         "cluster",
+        "skip_metadata_entries",
+        "INDEX,...",
+        "Entries of the metadata's log at which all nodes crash; the same on every node",
+        |c, v| {
+            let index = |item: &str| item.parse().map_err(|_| "must be a list of numbers".to_owned());
+            let indexes = v.list()?.iter().map(|item| index(item)).collect();
+            put(&mut c.cluster.skip_metadata_entries, indexes)
+        },
+    ),
+    option(
+        "cluster",
         "queues_max",
         "N",
         "Maximum queues in the cluster, enforced for clients of this node; 0: no limit",
@@ -281,6 +292,13 @@ pub(super) static OPTIONS: &[Opt] = &[
         |c, v| put(&mut c.amqp.publish_timeout_ms, number(v, 1_000..=3_600_000)),
     ),
     option(
+        "amqp",
+        "proxy_protocol",
+        "true|false",
+        "Clients come through a proxy that announces their addresses with the PROXY protocol",
+        |c, v| put(&mut c.amqp.proxy_protocol, v.boolean()),
+    ),
+    option(
         "tls",
         "listen",
         "HOST:PORT,...",
@@ -365,6 +383,13 @@ pub(super) static OPTIONS: &[Opt] = &[
         "PATH",
         "A prefix for every path of the HTTP API, such as /rabbitmq",
         |c, v| put(&mut c.management.path_prefix, prefix(v)),
+    ),
+    option(
+        "management",
+        "proxy_protocol",
+        "true|false",
+        "Requests come through a proxy that announces their addresses with the PROXY protocol",
+        |c, v| put(&mut c.management.proxy_protocol, v.boolean()),
     ),
     option(
         "prometheus",

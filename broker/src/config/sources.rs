@@ -184,6 +184,7 @@ fn value(given: &DeValue<'_>) -> Value {
                 .iter()
                 .map(|item| match item.get_ref() {
                     DeValue::String(text) => Some(text.to_string()),
+                    DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
                     DeValue::Integer(_)
                     | DeValue::Float(_)
                     | DeValue::Boolean(_)

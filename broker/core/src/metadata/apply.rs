@@ -74,7 +74,8 @@ impl Catalog {
                 out: &mut told,
                 id: first + at as u64 * VHOST_IDS,
             };
-            perform(edit, change.clone()).map_err(|refusal| Box::new((at, refusal)))?;
+            let performed = change.check_size().and_then(|()| perform(edit, change.clone()));
+            performed.map_err(|refusal| Box::new((at, refusal)))?;
             told.clear();
         }
         Ok(catalog)
@@ -268,9 +269,10 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         } => nodes::force_queue_recovery(&mut edit, group, &survivors, known_epoch)?,
         Change::SessionEnded { session } => edit.remove_exclusive(session),
         Change::SetPolicy(set) => {
-            edit.catalog.space(&set.vhost)?;
             let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
-            edit.put_policy(&vhost, operator, &name, Some(Policy::new(set)));
+            let policy = Policy::new(set);
+            edit.catalog.space(&vhost)?.check_policy(&policy)?;
+            edit.put_policy(&vhost, operator, &name, Some(policy));
         }
         Change::ClearPolicy { vhost, name, operator } => {
             let space = edit.catalog.space(&vhost)?;
@@ -298,6 +300,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             edit.remove_topic_permission(user, vhost, exchange);
         }
         Change::SetParameter(parameter) => {
+            edit.catalog.check_parameter(&parameter)?;
             let Parameter {
                 vhost,
                 component,

@@ -233,7 +233,9 @@ fn one_of(value: &Value, table: &Table, known: &[&str], term: &str) -> Result<()
 
 fn dead_letter_routing_key(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
+    // Bytes that are not UTF-8 are replaced with longer characters, when the key is used and when it is exported.
     if let Value::LongStr(key) = value
+        && let key = String::from_utf8_lossy(key)
         && key.len() > LEN_MAX
     {
         return Err(format!("\"expected at most {LEN_MAX} bytes, got {}\"", key.len()));

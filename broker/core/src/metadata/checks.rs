@@ -130,7 +130,7 @@ impl Catalog {
         let space = self.space(&declare.vhost)?;
         check_len(&declare.name)?;
         let Some(existing) = space.queues.get(&*declare.name) else {
-            return Ok(None);
+            return space.check_new_name(&declare.name).map(|()| None);
         };
         check_queue_declare(existing, declare)?;
         Ok(Some(existing.clone()))
@@ -186,7 +186,7 @@ impl Catalog {
         }
         arguments::validate_exchange(&declare.name, &declare.vhost, &declare.arguments)?;
         exchange::validate_arguments(kind, &declare.arguments).map_err(|error| Refusal::InvalidExchange(error.0))?;
-        Ok(None)
+        space.check_new_name(&declare.name).map(|()| None)
     }
 
     /// The exchange that would be deleted; `None` if there is none of that name.

@@ -1,9 +1,11 @@
-//! Estimates of the memory that queues, exchanges and bindings take on every node, in bytes, without messages.
+//! Estimates of the memory that queues, exchanges, bindings and policies take on every node, in bytes, without
+//! messages.
 //!
 //! Sessions compare the sums with a limit before they propose a declaration. The state machine never refuses anything
 //! because of them, so builds with different estimates can be in one cluster.
 
 use super::edit::predeclared;
+use super::view::VhostContents;
 use super::{Catalog, Exchange, Queue};
 use crate::exchange::Kind;
 use crate::model::Table;
@@ -14,6 +16,8 @@ const QUEUE_BYTES: usize = 16 << 10;
 const EXCHANGE_BYTES: usize = 3 << 10;
 /// The memory of one binding, including its entries in two indexes and in a matcher.
 const BINDING_BYTES: usize = 1 << 10;
+/// The memory of one policy: its text at the limits of `bounds.rs`, and its pattern, compiled several times.
+const POLICY_BYTES: usize = 64 << 10;
 /// How many times the size of arguments is counted. Copies of them are in index keys, in matchers, in the log's cache
 /// and in snapshots that are being written.
 const COPIES: usize = 8;
@@ -46,7 +50,11 @@ pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table
     BINDING_BYTES + words * WORD_BYTES + COPIES * encoded + VALUE_BYTES * arguments.count_values()
 }
 
-/// The estimated memory use of queues, exchanges and bindings, in bytes.
+fn of_vhost(space: &VhostContents) -> usize {
+    space.memory + space.policies.len() * POLICY_BYTES
+}
+
+/// The estimated memory use of queues, exchanges, bindings and policies, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopologyMemory {
     /// The memory use of the requested virtual host.
@@ -57,13 +65,19 @@ pub struct TopologyMemory {
     pub vhosts: usize,
 }
 
+impl TopologyMemory {
+    /// Whether the virtual host may add to its objects. One that uses less than an equal share of `max` always may.
+    pub fn has_room(&self, max: usize) -> bool {
+        self.total < max || self.vhost < max / self.vhosts.max(1)
+    }
+}
+
 impl Catalog {
-    /// The estimated memory use of the declared queues, exchanges and bindings, in `vhost` and in total. Predeclared
-    /// exchanges do not count.
+    /// The estimated memory use in `vhost` and in total. Predeclared exchanges do not count.
     pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
         TopologyMemory {
-            vhost: self.vhosts.get(vhost).map_or(0, |space| space.memory),
-            total: self.vhosts.values().map(|space| space.memory).sum(),
+            vhost: self.vhosts.get(vhost).map_or(0, of_vhost),
+            total: self.vhosts.values().map(of_vhost).sum(),
             vhosts: self.vhosts.len(),
         }
     }

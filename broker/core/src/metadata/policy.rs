@@ -137,6 +137,12 @@ impl Policy {
         self.compiled.as_ref().is_some_and(|pattern| pattern.matches(name))
     }
 
+    /// The steps that matching `name` takes, rounded up; `None` if they are more than `max`.
+    pub(super) fn steps(&self, name: &str, max: usize) -> Option<usize> {
+        let Some(pattern) = &self.compiled else { return Some(1) };
+        pattern.try_match(name, max).map(|(_, steps)| steps)
+    }
+
     pub fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         let is_supported = |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
         self.set.apply_to.takes_queue(kind) && self.set.definition.keys().all(is_supported) && self.matches(name)

@@ -127,6 +127,15 @@ pub enum Refusal {
     VhostLimit { vhost: VhostName, max: u64 },
     #[error("a name of {0} bytes is longer than 255 bytes")]
     NameTooLong(usize),
+    #[error("{what} has {len} bytes, and may have {max}")]
+    TooLarge { what: &'static str, len: usize, max: usize },
+    #[error("there may be at most {max} {what}")]
+    TooMany { what: &'static str, max: usize },
+    #[error(
+        "matching the vhost's policies against the name '{name}' takes more than {max} steps; simplify the pattern of \
+         policy '{policy}', or use fewer policies"
+    )]
+    TooMuchMatching { name: String, policy: String, max: usize },
     /// The change needs a newer entry version than the cluster has agreed on.
     #[error(
         "this change requires entry version {since}, but the cluster uses version {agreed}: upgrade all nodes first"
@@ -219,6 +228,9 @@ impl Refusal {
             | Self::ExchangeLimit { .. }
             | Self::VhostLimit { .. }
             | Self::NameTooLong(_)
+            | Self::TooLarge { .. }
+            | Self::TooMany { .. }
+            | Self::TooMuchMatching { .. }
             | Self::NotYet { .. }
             | Self::TooOld { .. }
             | Self::NodeRuns(_)

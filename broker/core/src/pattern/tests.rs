@@ -76,6 +76,37 @@ fn the_bounds_are_wide_enough_for_the_longest_names() {
 }
 
 #[test]
+fn steps_cover_the_whole_name_and_cannot_be_raised() {
+    let steps = |pattern: &str, name: &str| {
+        let outcome = Pattern::new(pattern).expect(pattern).try_match(name, 4_096);
+        outcome.map(|(_, steps)| steps)
+    };
+    let long = "a".repeat(250) + "1b";
+    assert_eq!(steps(r"^orders\.", &long), Some(4));
+    assert_eq!(expanded_len("(x|y)-[0-9a-f]{12}"), 18);
+    assert_eq!(steps(r".*\.dead$", "orders.europe.dead"), Some(16));
+    for costly in [
+        "(?:a|a){1,8}[b-z]",
+        "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]",
+        r"(?:\B){6000}\d",
+        r"(?x)(?:\B) {6000}\d",
+    ] {
+        assert_eq!(steps(costly, &long), None, "{costly}");
+    }
+}
+
+#[test]
+fn rewriting_keeps_the_meaning() {
+    check("^a|b", &["ax", "xb"], &["xa"]);
+    check(".*a|^b", &["x\na", "b"], &["xb"]);
+    check(r"a\Q)", &["xa)"], &["a"]);
+    check("(?x) a # comment", &["xa"], &["b"]);
+    check("(*UTF)(*LIMIT_MATCH=1)^.$", &["ö"], &["ab"]);
+    check(r"(?<=a)(b)\1", &["abb"], &["xbb"]);
+    assert!(Pattern::new("a)(b").is_err());
+}
+
+#[test]
 fn escaped_texts_match_themselves() {
     let name = r"a.b*c+(d)[e]{f}|^$\-#&~ ö";
     check(&format!("^{}$", escape(name)), &[name], &["axb*c+(d)[e]{f}|^$\\-#&~ ö"]);

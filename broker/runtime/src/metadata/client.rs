@@ -11,6 +11,9 @@ use warren_core::metadata::{Change, NodeIncarnation, Outcome, Request, View};
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
+/// The metadata count as stalled after this long without progress: several elections, or a very large entry.
+const STALLED_MS: u64 = 5_000;
+
 /// The change may or may not take effect: no majority answered in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the metadata group did not answer in time")]
@@ -35,6 +38,8 @@ pub struct MetadataClient {
     node_incarnation: NodeIncarnation,
     actor: MailboxRef<Submit>,
     next: Arc<AtomicU64>,
+    /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::now_ms`].
+    advanced_ms: Arc<AtomicU64>,
 }
 
 impl MetadataClient {
@@ -45,12 +50,23 @@ impl MetadataClient {
             node_incarnation,
             actor: Arc::new(actor),
             next: Arc::new(AtomicU64::new(1)),
+            advanced_ms: Arc::default(),
         }
     }
 
     /// This node's view of the metadata.
     pub fn view(&self) -> &View {
         &self.view
+    }
+
+    /// Records that the replica advances.
+    pub(crate) fn note_advance(&self, now_ms: u64) {
+        self.advanced_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    /// Whether changes cannot be made through this node. Does not need the replica's thread, which may be stuck.
+    pub fn is_stalled(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.advanced_ms.load(Ordering::Relaxed)) > STALLED_MS
     }
 
     fn request(&self) -> Request {
@@ -71,6 +87,11 @@ impl MetadataClient {
     /// where `submit` would fail.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
+        if let Err(refusal) = change.check_size() {
+            // The receiver is still here, so this cannot fail.
+            let _ = answer.send(Outcome::Refused(refusal));
+            return outcome;
+        }
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.

@@ -18,6 +18,7 @@ use super::exchange::ExchangeActor;
 use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Round, Setup, Updates};
 use super::owner::{Owner, OwnerEvent, Start};
 use crate::clock::now_ms;
+use crate::contain::contain;
 use crate::directory::{Directory, Inbound};
 use crate::fatal;
 use crate::mailbox::MailboxRef;
@@ -46,12 +47,16 @@ pub struct Environment {
     pub members: Vec<NodeId>,
     /// Other nodes that this node knows from its configuration or from joining, not from the metadata.
     pub peers: Vec<Peer>,
+    /// Those of `peers` that come from the configuration.
+    pub seeds: Vec<NodeId>,
     /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founding node.
     pub placement_epoch: u64,
     /// The recovery epoch to store if the metadata replica is new.
     pub recovery_epoch: u64,
     /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
     pub founds_alone_after: Duration,
+    /// Whether the node knows that its cluster exists, even if it has no data.
+    pub was_member: bool,
     /// The cluster membership that this node announces to its peers when a link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if any.
@@ -62,6 +67,8 @@ pub struct Environment {
     pub bootstrap: Bootstrap,
     /// This incarnation, and the node's name and address.
     pub announce: (NodeIncarnation, String, String),
+    /// The entries of the metadata's log that an operator has ordered to skip.
+    pub skipped_entries: Vec<u64>,
     /// Options of the queues' groups.
     pub queue_options: Options,
     /// Where transient queues keep what does not fit into memory.
@@ -139,15 +146,21 @@ impl ReplicasActor {
                 io: env.io.clone(),
                 members: env.members,
                 peers: env.peers,
+                seeds: env.seeds,
                 placement_epoch: env.placement_epoch,
                 recovery_epoch: env.recovery_epoch,
                 founds_alone_after_ticks: env.founds_alone_after.as_millis().div_ceil(TICK.as_millis()) as u64,
+                was_member: env.was_member,
                 membership: env.membership,
                 recovery: env.recovery,
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
                 down_after_ticks: SILENT_TICKS,
-                options: Options::default(),
+                options: Options {
+                    skipped_entries: env.skipped_entries,
+                    panics_on: env.queue_options.panics_on.clone(),
+                    ..Options::default()
+                },
             };
             let metadata = match MetadataReplica::open(setup) {
                 Ok(replica) => replica,
@@ -191,15 +204,19 @@ impl ReplicasActor {
     }
 
     fn drive(&mut self, ctx: &mut Context<Self>) {
-        let round = match self.metadata.drive(now_ms()) {
-            Ok(round) => round,
-            Err(error) => fatal::stop_group(&error),
+        let round = match contain(|| self.metadata.drive(now_ms())) {
+            Ok(Ok(round)) => round,
+            Ok(Err(error)) => fatal::stop_group(&error),
+            Err(panic) => fatal::broken_metadata(self.metadata.core().status().applied, &panic),
         };
-        if self.metadata.has_joined() {
-            self.ready.send_replace(true);
-        }
-        if let Some(round) = round {
-            self.carry_out(round, ctx);
+        match round {
+            Some(round) => self.carry_out(round, ctx),
+            // Only now is the catalog published that includes the joining.
+            None if self.metadata.has_joined() && !*self.ready.borrow() => {
+                self.client.note_advance(now_ms());
+                self.ready.send_replace(true);
+            }
+            None => {}
         }
     }
 
@@ -267,6 +284,9 @@ impl Actor for ReplicasActor {
         self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
         ctx.run_interval(TICK, |actor, ctx| {
             actor.metadata.tick();
+            if actor.metadata.advances() {
+                actor.client.note_advance(now_ms());
+            }
             actor.check();
             actor.drive(ctx);
         });

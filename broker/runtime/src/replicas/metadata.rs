@@ -38,7 +38,7 @@ pub use membership::Conflict;
 
 /// Ticks after which an unanswered request is sent again.
 const REPEAT_TICKS: u32 = 5;
-/// Ticks after which a request without an answer fails.
+/// A request fails if neither it nor any other request of this node was answered for this many ticks.
 const WAIT_TICKS: u32 = 100;
 /// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
 const BARRIER_TICKS: u32 = 50;
@@ -55,6 +55,9 @@ const RAISE_PERIODS: u32 = 3;
 const FOUNDS_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
 const WAITING_MAX: usize = 65_536;
+/// How many of them are sent to the leader at a time. The others wait their turn, because repeating all requests of a
+/// burst would keep the leader from finishing any.
+const SENT_MAX: usize = 256;
 
 /// The node's services and settings that the replica needs.
 pub struct Setup {
@@ -68,6 +71,8 @@ pub struct Setup {
     pub members: Vec<NodeId>,
     /// Other nodes that this one knows from its configuration or from joining, not from the metadata.
     pub peers: Vec<Peer>,
+    /// Those of `peers` that come from the configuration.
+    pub seeds: Vec<NodeId>,
     /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first nodes.
     pub placement_epoch: u64,
     /// The recovery epoch to store if the replica is new.
@@ -75,6 +80,8 @@ pub struct Setup {
     /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the pause between two
     /// attempts of other nodes to reach this one, so that an existing cluster finds it first.
     pub founds_alone_after_ticks: u64,
+    /// Whether the node knows that its cluster exists, even if it has no data. It then never bootstraps one.
+    pub was_member: bool,
     /// The cluster membership that this node announces to its peers when a link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if there was one.
@@ -181,6 +188,16 @@ struct Waiter {
     command: Bytes,
     answer: Option<oneshot::Sender<Outcome>>,
     age: u32,
+    /// The request's age when it was last sent to the leader.
+    sent_at: Option<u32>,
+}
+
+impl Waiter {
+    /// Notes that the request is sent now, and returns its command.
+    fn send(&mut self) -> Bytes {
+        self.sent_at = Some(self.age);
+        self.command.clone()
+    }
 }
 
 /// Answers to metadata changes, held back until `nodes` have applied the changes too.
@@ -198,6 +215,8 @@ pub struct MetadataReplica {
     pending: Vec<Bytes>,
     role: Role,
     requests: BTreeMap<u64, Waiter>,
+    /// For how many ticks requests have waited without an answer to any.
+    unanswered_ticks: u32,
     barriers: BTreeMap<u64, Waiting>,
     next_barrier: u64,
     /// Other nodes' requests to be told when this replica has applied an entry that it has not reached yet.
@@ -254,7 +273,10 @@ impl MetadataReplica {
             recovery_epoch: setup.recovery_epoch,
             ..setup.options.clone()
         };
-        let shell = GroupShell::open(setup.io.clone(), GROUP, &setup.members, machine, options)?;
+        let mut shell = GroupShell::open(setup.io.clone(), GROUP, &setup.members, machine, options)?;
+        if setup.was_member {
+            shell.core_mut().await_existing_group(setup.recovery_epoch);
+        }
         check_agreed(&setup, shell.core())?;
         Ok(Self {
             setup,
@@ -263,6 +285,7 @@ impl MetadataReplica {
             pending: Vec::new(),
             role: Role::Follower,
             requests: BTreeMap::new(),
+            unanswered_ticks: 0,
             barriers: BTreeMap::new(),
             next_barrier: 1,
             foreign_barriers: Vec::new(),
@@ -308,9 +331,15 @@ impl MetadataReplica {
         self.joined
     }
 
+    /// Whether the replica has a leader, and has not had to repeat requests without getting any answer.
+    pub fn advances(&self) -> bool {
+        self.shell.core().leader().is_some() && self.unanswered_ticks < REPEAT_TICKS
+    }
+
     /// Proposes pending changes and applies committed entries. The caller must carry out the returned round before it
     /// passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Round>, Error> {
+        self.send_requests();
         if self.role == Role::Leader && !self.pending.is_empty() {
             match self.shell.propose(&self.pending, now_ms) {
                 Ok(()) => self.pending.clear(),
@@ -426,6 +455,7 @@ impl MetadataReplica {
         if (request.node, request.incarnation) != (directory.node(), directory.incarnation()) {
             return None;
         }
+        self.unanswered_ticks = 0;
         self.requests.remove(&request.id)
     }
 
@@ -678,6 +708,15 @@ impl MetadataReplica {
         });
     }
 
+    /// Sends the requests whose turn has come.
+    fn send_requests(&mut self) {
+        let first = self.requests.values_mut().take(SENT_MAX);
+        let due = first.filter(|waiter| waiter.sent_at.is_none()).map(Waiter::send);
+        for command in due.collect::<Vec<_>>() {
+            self.forward(command);
+        }
+    }
+
     fn forward(&mut self, command: Bytes) {
         match self.shell.core().leader() {
             Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
@@ -702,12 +741,16 @@ impl MetadataReplica {
             }
         }
         let mut again = Vec::new();
+        self.unanswered_ticks = match self.requests.is_empty() {
+            true => 0,
+            false => self.unanswered_ticks + 1,
+        };
         self.requests.retain(|_, waiter| {
             waiter.age += 1;
-            if waiter.age % REPEAT_TICKS == 0 {
-                again.push(waiter.command.clone());
+            if waiter.sent_at.is_some_and(|at| waiter.age - at >= REPEAT_TICKS) {
+                again.push(waiter.send());
             }
-            waiter.answer.is_none() || waiter.age < WAIT_TICKS
+            waiter.answer.is_none() || waiter.age.min(self.unanswered_ticks) < WAIT_TICKS
         });
         for command in again {
             self.forward(command);
@@ -830,15 +873,17 @@ impl MetadataReplica {
             // Dropping the reply channel fails the request.
             return;
         }
-        self.requests.insert(
-            id,
-            Waiter {
-                command: command.clone(),
-                answer,
-                age: 0,
-            },
-        );
-        self.forward(command);
+        let mut waiter = Waiter {
+            command,
+            answer,
+            age: 0,
+            sent_at: None,
+        };
+        // The node's own changes, such as the end of another node, do not wait behind those of clients.
+        if waiter.answer.is_none() {
+            self.forward(waiter.send());
+        }
+        self.requests.insert(id, waiter);
     }
 
     /// Handles an event from another node. [`MetadataReplica::drive`] must follow.

@@ -31,7 +31,7 @@ pub(super) static KEYS: &[Key] = &[
         .show(6, |from, _| from.dead_letter_exchange.as_deref().map(Json::from)),
     key("x-dead-letter-routing-key")
         .argument(CQ, super::dead_letter_routing_key)
-        .policy(CQ, checks::routing_key, "dead letter routing key")
+        .policy(CQ, checks::text, "dead letter routing key")
         .read(ALL, |to, given| to.dead_letter_routing_key = given.routing_key())
         .show(7, |from, _| from.dead_letter_routing_key.as_deref().map(Json::from)),
     key("x-dead-letter-strategy")

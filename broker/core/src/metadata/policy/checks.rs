@@ -43,7 +43,7 @@ pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), S
             continue;
         };
         if !(rule.check)(value) {
-            return Err(format!("{} is not a valid {}", term(value), rule.noun));
+            return Err(format!("{:.300} is not a valid {}", term(value), rule.noun));
         }
         if key == RETRY_TYPE && value != "disabled" && !definition.contains_key(RETRY_MIN) {
             let kind = value.as_str().unwrap_or_default();
@@ -83,12 +83,8 @@ pub(crate) fn anything(_: &Value) -> bool {
     true
 }
 
+/// Whether the value is a string within the length limit for names and routing keys.
 pub(crate) fn text(value: &Value) -> bool {
-    value.is_string()
-}
-
-/// Whether the value is a string within the length limit for routing keys.
-pub(crate) fn routing_key(value: &Value) -> bool {
     value.as_str().is_some_and(|key| key.len() <= LEN_MAX)
 }
 
@@ -145,5 +141,5 @@ pub(crate) fn version(value: &Value) -> bool {
 
 /// Whether the value is a valid stream retention age: digits and a unit, such as `7D`.
 pub(crate) fn max_age(value: &Value) -> bool {
-    value.as_str().and_then(age_ms).is_some()
+    text(value) && value.as_str().and_then(age_ms).is_some()
 }

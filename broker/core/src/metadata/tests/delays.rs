@@ -37,7 +37,16 @@ fn a_delayed_exchange_holds_back_what_has_a_delay() {
     for delay in [Value::I8(1), Value::U32(u32::MAX), Value::I64(i64::MAX)] {
         assert_eq!(routed_with_delay(&node, "later", Some(delay)), ["(later)"]);
     }
-    for none in [Value::I32(0), Value::I32(-5), Value::LongStr("5".into()), Value::Void] {
+    let decimal = Value::Decimal { scale: 1, value: 15 };
+    for delay in [Value::LongStr("5".into()), Value::F32(1.5), Value::F64(1e300), decimal] {
+        assert_eq!(routed_with_delay(&node, "later", Some(delay)), ["(later)"]);
+    }
+    for none in [
+        Value::I32(0),
+        Value::I32(-5),
+        Value::LongStr("soon".into()),
+        Value::Void,
+    ] {
         assert_eq!(routed_with_delay(&node, "later", Some(none)), ["q"]);
     }
     assert_eq!(routed_with_delay(&node, "later", None), ["q"]);

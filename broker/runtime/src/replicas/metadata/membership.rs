@@ -166,8 +166,10 @@ impl MetadataReplica {
             Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
                 self.learn_peer(other);
             }
+            // The other node's address may have changed.
+            Relation::Same => self.update_peers(),
             // The transport refuses links between nodes of different clusters or epochs, and logs it.
-            Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
+            Relation::OtherCluster | Relation::OlderEpoch => {}
         }
     }
 

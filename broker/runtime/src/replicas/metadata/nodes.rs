@@ -3,7 +3,7 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Role, TargetMembers};
-use warren_cluster::transport::Peer;
+use warren_cluster::transport::{Peer, Relation};
 use warren_core::metadata::{Catalog, Change};
 
 use super::membership::has_rejoined;
@@ -55,10 +55,10 @@ impl MetadataReplica {
         let has_joined = |node| catalog.node(node).is_some_and(|known| known.joined > 0);
         let mut peers = self.setup.peers.clone();
         peers.retain(|peer| {
-            // Founding nodes reach each other at their configured addresses. If either node joined later, the
-            // metadata's address is used: a joined node's address is stored there, and the addresses that it learned
-            // when it joined may be outdated.
-            let has_newer_address = catalog.node(peer.node).is_some() && (has_joined(peer.node) || has_joined(own));
+            // A founder is reached at its configured address. The address of a node that joined later is in the
+            // metadata, and so are newer addresses than those that this node learned when it joined.
+            let is_configured = self.setup.seeds.contains(&peer.node) && !has_joined(peer.node);
+            let has_newer_address = catalog.node(peer.node).is_some() && !is_configured;
             let is_back = |introduction| has_rejoined(&catalog, introduction);
             let is_removed = catalog.is_gone(peer.node) && !self.introductions.get(&peer.node).is_some_and(is_back);
             !is_removed && !has_newer_address
@@ -70,6 +70,18 @@ impl MetadataReplica {
                     name: known.name.clone(),
                     address: known.address.clone(),
                 });
+            }
+        }
+        // A node that has moved cannot change the metadata before others reach it, so its own word counts. Only among
+        // founders the configuration wins, because it may name another way to the node.
+        let membership = self.setup.membership.view();
+        for peer in peers.iter_mut().filter(|peer| has_joined(peer.node) || has_joined(own)) {
+            if let Some(other) = self.introductions.get(&peer.node)
+                && membership.relation_to(other) == Relation::Same
+                && !other.address.is_empty()
+                && !catalog.is_forgotten(other.node, other.data_dir_id)
+            {
+                peer.address.clone_from(&other.address);
             }
         }
         let recovery = self.pending_recovery(&catalog);

@@ -301,7 +301,6 @@ impl Channel {
         (missing, cost): (u64, usize),
         part: Bytes,
     ) -> Result<Step, Fault> {
-        client.has_published_in_alarm |= client.alarms.is_any();
         client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
         let Some(missing) = missing.checked_sub(part.len() as u64) else {
             let text = format!(
@@ -348,7 +347,6 @@ impl Channel {
                 mandatory,
                 ..
             } => {
-                client.has_published_in_alarm |= client.alarms.is_any();
                 self.assembly = Some(Assembly::Header(Address {
                     exchange,
                     routing_key,

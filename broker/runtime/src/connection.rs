@@ -313,7 +313,7 @@ impl Connection {
             // Input also waits while a large message has not been sent to all its queues: a later connection.close must
             // not overtake the publish.
             let must_pause = self.client.session.work >= TURN_STEPS_MAX || self.client.session.has_deferred_publishes();
-            self.has_input_left = must_pause && !input.is_empty();
+            self.has_input_left = (must_pause || self.is_blocked()) && !input.is_empty();
             if self.has_input_left {
                 return;
             }
@@ -362,7 +362,12 @@ impl Connection {
             return self.on_control_frame(&frame);
         }
         match self.phase {
-            Phase::Running => self.on_channel_frame(frame),
+            Phase::Running => {
+                if self.client.alarms.is_any() {
+                    self.block_if_publishing(&frame);
+                }
+                self.on_channel_frame(frame);
+            }
             Phase::Closing { .. } => {}
             _ => self.fault(
                 0,
@@ -505,10 +510,16 @@ impl Connection {
                 self.hang_up();
             }
             Phase::Running if self.heartbeat_ms > 0 => {
+                // A blocked client that has hung up with data still unsent is only noticed when it is written to.
+                let pause_ms = match self.is_blocked() {
+                    true => blocking::HANG_UP_POLL_MS,
+                    false => self.heartbeat_ms / 2,
+                };
                 if now_ms >= self.last_alive_ms() + 2 * self.heartbeat_ms {
                     tracing::warn!(peer = %self.addresses.peer, "missed heartbeats from the client");
                     self.hang_up();
-                } else if now_ms >= self.sent_ms + self.heartbeat_ms / 2 && self.client.output.is_empty() {
+                } else if now_ms >= self.sent_ms + pause_ms.min(self.heartbeat_ms / 2) && self.client.output.is_empty()
+                {
                     self.client.output.put_heartbeat();
                     self.sent_ms = now_ms;
                 }
@@ -564,7 +575,6 @@ impl Connection {
                 }
             }
         }
-        self.block();
         self.flush(sender);
         // The flush may have sent a large message to the last of its queues. If so, handle the frames that waited
         // behind the message in a further turn.
@@ -578,7 +588,7 @@ impl Connection {
     /// Whether the last turn has stopped at its limit of work. Once other connections of the thread have had a turn,
     /// the shell calls [`Connection::on_input`] again.
     pub fn has_unfinished_work(&self) -> bool {
-        (self.has_input_left && !self.client.session.has_deferred_publishes())
+        (self.has_input_left && !self.client.session.has_deferred_publishes() && !self.is_blocked())
             || !self.resumable.is_empty()
             || self.can_start_waiting_request()
     }
@@ -604,7 +614,7 @@ impl Connection {
         let limits = &self.client.session.limits;
         match self.phase {
             Phase::Running => {
-                !self.blocking.is_blocked
+                !self.is_blocked()
                     && self.client.session.has_room()
                     && self.client.output.len() < limits.output_bytes_max
                     && self.unread.exceeded_limit().is_none()
@@ -672,6 +682,7 @@ impl Connection {
             ending,
             report,
             memory,
+            self.is_blocked().then_some(now_ms + blocking::HANG_UP_POLL_MS),
             self.back_pressure.next_update_ms(),
             self.client.session.replies_in_transit.next_update_ms(now_ms),
         ]
@@ -716,7 +727,7 @@ impl Connection {
                 vhost: self.client.session.vhost.clone(),
                 peer: self.addresses.peer,
                 local: self.addresses.local,
-                state: if self.blocking.is_blocked {
+                state: if self.is_blocked() {
                     "blocked"
                 } else {
                     self.phase.name()

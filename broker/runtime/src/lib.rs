@@ -19,6 +19,7 @@ pub mod mailbox;
 pub mod metadata;
 pub mod node;
 pub mod passwords;
+pub mod proxy;
 pub mod queue;
 pub mod replicas;
 pub mod reset;

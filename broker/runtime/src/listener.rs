@@ -3,10 +3,11 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use actix::ArbiterHandle;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,12 +16,13 @@ use warren_cluster::tls::Credentials;
 use warren_core::amqp::{Fault, ReplyCode};
 
 use crate::alarms::Alarms;
-use crate::connection::Limits;
 use crate::connection::actor::{ConnectionActor, Shared};
 use crate::connection::registry::{Registry, Total};
+use crate::connection::{Addresses, Limits};
 use crate::directory::Directory;
 use crate::files::Sockets;
 use crate::metadata::client::MetadataClient;
+use crate::proxy;
 use crate::session::catch_up::PublishCounts;
 use crate::session::counts::{ConnectionCounts, OtherNodes};
 
@@ -35,6 +37,8 @@ const STOP_POLL: Duration = Duration::from_millis(20);
 /// What all listeners of a node share.
 #[derive(Clone)]
 pub struct Service {
+    /// Whether connections must begin with a header of the [PROXY protocol](proxy).
+    pub expects_proxy: bool,
     /// The limit for the node's concurrent connections.
     pub connections_max: usize,
     /// The current number of connections.
@@ -150,7 +154,7 @@ impl Listener {
     /// runtime, which does the accepting.
     pub fn start(address: SocketAddr, tls: Option<Credentials>, service: Service) -> io::Result<Self> {
         let (connections_max, connections) = (service.connections_max, service.connections.clone());
-        let admission = service.admission.clone();
+        let (admission, expects_proxy) = (service.admission.clone(), service.expects_proxy);
         let arbiters = service.arbiters.clone();
         if arbiters.is_empty() {
             return Err(io::Error::new(
@@ -163,15 +167,16 @@ impl Listener {
         let shared = service.shared(tls);
         let (order, orders) = watch::channel(Order::Accept);
         let (opened, is_open) = watch::channel(true);
-        let accepting = Accepting {
+        let accepting = Arc::new(Accepting {
+            expects_proxy,
             shared: shared.clone(),
             admission,
             refused_max: Sockets::of_process().refused,
             connections_max,
             connections,
             arbiters,
-            next: 0,
-        };
+            next: AtomicUsize::new(0),
+        });
         let task = tokio::spawn(accepting.run(socket, address, orders, opened));
         tracing::info!(%address, tls = shared.tls.is_some(), "listening for AMQP clients");
         Ok(Self {
@@ -245,6 +250,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 struct Accepting {
+    expects_proxy: bool,
     shared: Shared,
     admission: Admission,
     /// How many connections beyond `connections_max` get an error reply. Further ones are dropped.
@@ -252,12 +258,12 @@ struct Accepting {
     connections_max: usize,
     connections: Total,
     arbiters: Vec<ArbiterHandle>,
-    next: usize,
+    next: AtomicUsize,
 }
 
 impl Accepting {
     async fn run(
-        mut self,
+        self: Arc<Self>,
         socket: TcpListener,
         address: SocketAddr,
         mut orders: watch::Receiver<Order>,
@@ -276,7 +282,7 @@ impl Accepting {
     }
 
     /// Accepts clients until the listener is suspended or stopped.
-    async fn accept(&mut self, socket: TcpListener, orders: &mut watch::Receiver<Order>) {
+    async fn accept(self: &Arc<Self>, socket: TcpListener, orders: &mut watch::Receiver<Order>) {
         let mut back_off = BACK_OFF_MIN;
         loop {
             let accepted = tokio::select! {
@@ -286,8 +292,11 @@ impl Accepting {
             match accepted {
                 Ok((stream, peer)) => {
                     back_off = BACK_OFF_MIN;
-                    match stream.into_std() {
-                        Ok(stream) => self.start(stream, peer).await,
+                    match stream.local_addr() {
+                        Ok(local) if self.expects_proxy => {
+                            self.greet_proxy(stream, (peer, local), orders.clone()).await
+                        }
+                        Ok(local) => self.start(stream, (peer, local)).await,
                         Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
                     }
                 }
@@ -302,7 +311,27 @@ impl Accepting {
         }
     }
 
-    async fn start(&mut self, stream: std::net::TcpStream, peer: SocketAddr) {
+    /// Reads the PROXY header in the background. Until then the connection counts as one from the proxy's own address.
+    async fn greet_proxy(self: &Arc<Self>, mut stream: TcpStream, socket: proxy::Ends, orders: watch::Receiver<Order>) {
+        let (ticket, eviction) = self.admission.admit(socket.0.ip()).await;
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            let ends = tokio::select! {
+                ends = proxy::accept(&mut stream, socket) => ends,
+                Ok(()) = eviction => None,
+            };
+            drop(ticket);
+            if let Some(ends) = ends.filter(|_| *orders.borrow() == Order::Accept) {
+                this.start(stream, ends).await;
+            }
+        });
+    }
+
+    async fn start(&self, stream: TcpStream, (peer, local): proxy::Ends) {
+        let stream = match stream.into_std() {
+            Ok(stream) => stream,
+            Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
+        };
         let (count, max) = (self.connections.count(), self.connections_max);
         if count >= max + self.refused_max {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
@@ -314,9 +343,9 @@ impl Accepting {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Fault::new(ReplyCode::NotAllowed, text)
         });
-        let arbiter = &self.arbiters[self.next % self.arbiters.len()];
-        self.next = self.next.wrapping_add(1);
-        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, peer, refusal, Some(admitted)) {
+        let arbiter = &self.arbiters[self.next.fetch_add(1, Ordering::Relaxed) % self.arbiters.len()];
+        let addresses = Addresses { peer, local };
+        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, addresses, refusal, Some(admitted)) {
             tracing::error!(%peer, "a connection was dropped: its thread has ended");
         }
     }

@@ -1,56 +1,158 @@
 //! Verifies and creates deliberately slow password hashes, off the threads that serve clients.
 //!
-//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time. Three things ensure that this cost only slows
-//! down clients that guess passwords:
-//! - A password that was right is remembered, so that only the first login of a client on each node takes that long.
-//! - At most half of the processors, rounded up, check passwords at a time. For each client address and user, only one
-//!   login at a time is checked or waits for a processor.
-//! - After a wrong password, the next login of that user from the same address waits some time.
-//!
-//! The other algorithms take less than a microsecond and are checked at once. But unless the node is busy with other
-//! logins, every refusal takes equally long, so that clients cannot find out which users exist.
+//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time; the other algorithms less than a microsecond.
+//! Whatever the algorithm, and whether or not the user exists:
+//! - Verdicts are remembered, also for wrong passwords. So clients that repeat an outdated password delay nobody.
+//! - Other passwords wait in one line for each address and user, the newest first, and a refusal takes a while.
+//! - Several different passwords in one line mean guessing. Then each refusal holds up the line for [`GUESS_PAUSE`],
+//!   and no password is accepted at once any more, or a guesser need not wait for refusals. One that has worked from
+//!   this address before skips the line, and is accepted after that same pause.
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep};
 use warren_cluster::admission::source_of;
 use warren_core::auth::{Algorithm, LoginAttempt, PasswordHash};
 
-/// The size of the cache of verified passwords. The oldest are evicted first.
-const KNOWN_MAX: usize = 10_000;
+/// How many right passwords are remembered, and how many wrong ones.
+const REMEMBERED_MAX: usize = 20_000;
 /// Refusing a login takes this many times as long as a password check.
 const REFUSAL_FACTOR: u32 = 3;
 /// The assumed duration of a password check until one has been measured.
 const CHECK_TIME: Duration = Duration::from_millis(20);
-/// Logins wait in one line per address and user. When there are this many lines, the empty ones are removed.
-const LINES_KEPT: usize = 1_024;
+/// More different passwords than this in one line are guesses, until no new one has come for [`GUESSES_KEPT`].
+const MISTAKES_MAX: usize = 3;
+const GUESSES_KEPT: Duration = Duration::from_secs(10);
+const GUESS_PAUSE: Duration = Duration::from_millis(500);
+
+/// A salted hash of parts of a login, which alone reveals nothing.
+type Digest = [u8; 32];
 
 /// Verifies and creates slow password hashes. All logins of a node share one.
 #[derive(Debug)]
 pub struct Passwords {
-    /// A random salt for the cache of verified passwords, so that its digests alone reveal nothing.
     salt: [u8; 16],
     state: Mutex<State>,
-    checks: Arc<Semaphore>,
+    /// At most half of the processors, rounded up, check passwords at a time.
+    checks: Semaphore,
 }
-
-/// Makes the logins of one user from one address check their passwords one at a time.
-type Line = tokio::sync::Mutex<()>;
 
 #[derive(Debug)]
 struct State {
-    /// For each password that was right: the salted SHA-256 digest of the user's password hash and the password.
-    known: FxHashSet<[u8; 32]>,
-    /// The digests of the verified passwords in `known`, oldest first, for eviction.
-    order: VecDeque<[u8; 32]>,
-    lines: FxHashMap<(IpAddr, String), Weak<Line>>,
+    /// The [`Digests::password`] and [`Digests::from_address`] of successful logins.
+    right: Recent,
+    wrong: Recent,
+    lines: FxHashMap<Digest, Line>,
+    /// When unused lines were last removed.
+    swept_at: Instant,
     /// How long the last check took.
     check_time: Duration,
+}
+
+struct Digests {
+    /// Of the address and the user.
+    line: Digest,
+    /// Of the user, the stored hash and the password.
+    password: Digest,
+    /// Of all of these.
+    from_address: Digest,
+}
+
+/// The logins of one user from one address.
+#[derive(Debug)]
+struct Line {
+    /// Holds one permit while no login has its [`Turn`].
+    turns: Arc<Notify>,
+    /// The different passwords that have entered the line; at most one more than [`MISTAKES_MAX`].
+    tried: Vec<Digest>,
+    tried_at: Instant,
+}
+
+impl Line {
+    fn new() -> Self {
+        let turns = Arc::new(Notify::new());
+        turns.notify_one();
+        Self {
+            turns,
+            tried: Vec::new(),
+            tried_at: Instant::now(),
+        }
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.tried_at.elapsed() > GUESSES_KEPT
+    }
+}
+
+/// A login's turn in its line. It passes to the newest login, so that a backlog of guesses does not hold up its owner.
+struct Turn(Arc<Notify>);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.notify_last();
+    }
+}
+
+/// A set that forgets its oldest members.
+#[derive(Debug, Default)]
+struct Recent {
+    all: FxHashSet<Digest>,
+    order: VecDeque<Digest>,
+}
+
+impl Recent {
+    fn insert(&mut self, digest: Digest) {
+        if self.all.insert(digest) {
+            self.order.push_back(digest);
+        }
+        if self.order.len() > REMEMBERED_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.all.remove(&oldest);
+        }
+    }
+}
+
+impl State {
+    fn is_guessing(&self, digests: &Digests) -> bool {
+        let line = self.lines.get(&digests.line);
+        line.is_some_and(|line| line.tried.len() > MISTAKES_MAX && !line.is_outdated())
+    }
+
+    /// Whether the password is right, as far as that can be told without a slow hash.
+    fn accept(&mut self, attempt: &LoginAttempt, digests: &Digests) -> bool {
+        let is_right = attempt.hash.as_ref().is_some_and(|hash| match hash.algorithm() {
+            Algorithm::Argon2id => self.right.all.contains(&digests.password),
+            Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => hash.verify(&attempt.password),
+        });
+        if is_right {
+            self.right.insert(digests.from_address);
+        }
+        is_right
+    }
+
+    /// Notes a password in its line, and returns the line's turns.
+    fn enter(&mut self, digests: &Digests) -> Arc<Notify> {
+        if self.swept_at.elapsed() > GUESSES_KEPT {
+            self.swept_at = Instant::now();
+            self.lines
+                .retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
+        }
+        let line = self.lines.entry(digests.line).or_insert_with(Line::new);
+        if line.is_outdated() {
+            line.tried.clear();
+        }
+        if line.tried.len() <= MISTAKES_MAX && !line.tried.contains(&digests.password) {
+            line.tried.push(digests.password);
+        }
+        line.tried_at = Instant::now();
+        Arc::clone(&line.turns)
+    }
 }
 
 impl Default for Passwords {
@@ -59,12 +161,13 @@ impl Default for Passwords {
         Self {
             salt: rand::random(),
             state: Mutex::new(State {
-                known: FxHashSet::default(),
-                order: VecDeque::new(),
+                right: Recent::default(),
+                wrong: Recent::default(),
                 lines: FxHashMap::default(),
+                swept_at: Instant::now(),
                 check_time: CHECK_TIME,
             }),
-            checks: Arc::new(Semaphore::new(processors.div_ceil(2))),
+            checks: Semaphore::new(processors.div_ceil(2)),
         }
     }
 }
@@ -74,88 +177,85 @@ impl Passwords {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the password can be accepted without computing a slow hash: it is in the cache of verified passwords, or
-    /// it matches a fast hash.
-    pub fn is_known(&self, attempt: &LoginAttempt) -> bool {
-        let LoginAttempt { hash, password, .. } = attempt;
-        hash.as_ref().is_some_and(|hash| match hash.algorithm() {
-            Algorithm::Argon2id => self.state().known.contains(&self.digest(hash, password)),
-            Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => hash.verify(password),
-        })
+    fn digests(&self, attempt: &LoginAttempt) -> Digests {
+        let of = |parts: &[&[u8]]| -> Digest {
+            let add = |digest: Sha256, part: &&[u8]| digest.chain_update(part.len().to_le_bytes()).chain_update(part);
+            let salted = Sha256::new_with_prefix(self.salt);
+            parts.iter().fold(salted, add).finalize().into()
+        };
+        let (user, source) = (attempt.user.as_bytes(), source_of(attempt.peer).to_string());
+        let hash = attempt.hash.as_ref().map_or(&[][..], |hash| hash.as_bytes());
+        let (line, password) = (of(&[source.as_bytes(), user]), of(&[user, hash, &attempt.password]));
+        Digests {
+            line,
+            password,
+            from_address: of(&[&line, &password]),
+        }
     }
 
-    fn digest(&self, hash: &PasswordHash, password: &[u8]) -> [u8; 32] {
-        let digest = Sha256::new_with_prefix(self.salt).chain_update(hash.as_bytes());
-        digest.chain_update(password).finalize().into()
+    /// Whether the login may be accepted at once. If not, [`Passwords::check`] decides.
+    pub fn is_known(&self, attempt: &LoginAttempt) -> bool {
+        let digests = self.digests(attempt);
+        let mut state = self.state();
+        !state.is_guessing(&digests) && state.accept(attempt, &digests)
     }
 
     /// Whether the password is right.
     ///
     /// If the future is dropped while it waits in line, there is no check. A check that has begun runs to completion
-    /// and keeps its permit, so a client cannot start extra checks by disconnecting.
+    /// and keeps its turn, so a client cannot get extra checks by disconnecting.
     pub async fn check(self: &Arc<Self>, attempt: LoginAttempt) -> bool {
         if self.is_known(&attempt) {
             return true;
         }
-        let turn = self.line(attempt.peer, attempt.user.clone()).lock_owned().await;
-        // Another login may have verified the same password while this one waited.
-        if self.is_known(&attempt) {
+        let digests = self.digests(&attempt);
+        if self.state().right.all.contains(&digests.from_address) {
+            sleep(GUESS_PAUSE).await;
             return true;
         }
-        let LoginAttempt { hash, password, .. } = attempt;
-        let Some(hash) = hash.filter(|hash| hash.algorithm() == Algorithm::Argon2id) else {
-            let check_time = self.state().check_time;
-            tokio::time::sleep(check_time * REFUSAL_FACTOR).await;
-            return false;
-        };
-        let Ok(permit) = Arc::clone(&self.checks).acquire_owned().await else {
-            return false;
-        };
-        let passwords = Arc::clone(self);
-        let check = tokio::spawn(async move {
-            let digest = passwords.digest(&hash, &password);
-            let started = Instant::now();
-            let is_right = tokio::task::spawn_blocking(move || hash.verify(&password)).await;
-            let took = started.elapsed();
-            drop(permit);
-            passwords.state().check_time = took;
-            let is_right = is_right.unwrap_or(false);
-            if is_right {
-                passwords.remember(digest);
-            } else {
-                tokio::time::sleep(took * (REFUSAL_FACTOR - 1)).await;
+        let is_wrong = || self.state().wrong.all.contains(&digests.password);
+        if !is_wrong() {
+            let turns = self.state().enter(&digests);
+            turns.notified().await;
+            let turn = Turn(turns);
+            // Another login may have tried the same password while this one waited.
+            if !is_wrong() {
+                let check = tokio::spawn(Arc::clone(self).check_in_turn(attempt, digests, turn));
+                return check.await.unwrap_or(false);
             }
-            drop(turn);
-            is_right
-        });
-        check.await.unwrap_or(false)
+        }
+        let check_time = self.state().check_time;
+        sleep(check_time * REFUSAL_FACTOR).await;
+        false
     }
 
-    /// The line in which logins of this user from this address wait.
-    fn line(&self, peer: IpAddr, user: String) -> Arc<Line> {
-        let lines = &mut self.state().lines;
-        if lines.len() >= LINES_KEPT {
-            lines.retain(|_, line| line.strong_count() > 0);
+    async fn check_in_turn(self: Arc<Self>, attempt: LoginAttempt, digests: Digests, _turn: Turn) -> bool {
+        let started = Instant::now();
+        if self.state().accept(&attempt, &digests) {
+            return true;
         }
-        let line = lines.entry((source_of(peer), user)).or_default();
-        line.upgrade().unwrap_or_else(|| {
-            let new = Arc::default();
-            *line = Arc::downgrade(&new);
-            new
-        })
-    }
-
-    fn remember(&self, digest: [u8; 32]) {
-        let mut state = self.state();
-        if !state.known.insert(digest) {
-            return;
+        if let Some(hash) = attempt.hash.filter(|hash| hash.algorithm() == Algorithm::Argon2id) {
+            let _permit = self.checks.acquire().await;
+            let (began, password) = (Instant::now(), attempt.password);
+            let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await else {
+                return false;
+            };
+            let mut state = self.state();
+            state.check_time = began.elapsed();
+            if is_right {
+                state.right.insert(digests.password);
+                state.right.insert(digests.from_address);
+                return true;
+            }
         }
-        state.order.push_back(digest);
-        if state.order.len() > KNOWN_MAX
-            && let Some(oldest) = state.order.pop_front()
-        {
-            state.known.remove(&oldest);
-        }
+        let pause = {
+            let state = self.state();
+            let least = state.is_guessing(&digests).then_some(GUESS_PAUSE);
+            (state.check_time * REFUSAL_FACTOR).max(least.unwrap_or_default())
+        };
+        tokio::time::sleep_until(started + pause).await;
+        self.state().wrong.insert(digests.password);
+        false
     }
 
     /// The hash of a new password.
@@ -172,7 +272,7 @@ impl Passwords {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
 
@@ -218,17 +318,55 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn what_is_kept_in_memory_is_bounded() {
-        let passwords = Passwords::default();
-        for number in 0..KNOWN_MAX + 10 {
-            let mut digest = [0; 32];
-            digest[..8].copy_from_slice(&number.to_le_bytes());
-            passwords.remember(digest);
-            drop(passwords.line(PEER, number.to_string()));
+    /// Starts logins with these wrong passwords, and returns when all have arrived.
+    async fn guess(passwords: &Arc<Passwords>, hash: &PasswordHash, wrong: impl Iterator<Item = u32>) {
+        for number in wrong {
+            let (passwords, attempt) = (passwords.clone(), attempt(Some(hash), &number.to_le_bytes()));
+            tokio::spawn(async move { passwords.check(attempt).await });
         }
-        let state = passwords.state();
-        assert_eq!((state.known.len(), state.order.len()), (KNOWN_MAX, KNOWN_MAX));
-        assert!(state.lines.len() <= LINES_KEPT);
+        tokio::spawn(async {}).await.expect("tasks run in order");
+    }
+
+    #[tokio::test]
+    async fn an_outdated_password_delays_nobody() {
+        let hash = Passwords::hash(Algorithm::Sha256, b"secret".to_vec()).await;
+        let passwords = Arc::default();
+        guess(&passwords, &hash, std::iter::repeat_n(0, 200)).await;
+        assert!(passwords.is_known(&attempt(Some(&hash), b"secret")));
+    }
+
+    #[tokio::test]
+    async fn guesses_get_no_quick_answer_and_the_right_password_overtakes_them() {
+        let hash = Passwords::hash(Algorithm::Sha256, b"secret".to_vec()).await;
+        for has_worked_before in [false, true] {
+            let passwords = Arc::default();
+            assert!(!has_worked_before || check(&passwords, Some(&hash), b"secret").await);
+            guess(&passwords, &hash, 0..200).await;
+            assert!(!passwords.is_known(&attempt(Some(&hash), b"secret")));
+            assert!(check(&passwords, Some(&hash), b"secret").await);
+            assert!(passwords.state().wrong.all.len() <= 3);
+            let mut elsewhere = attempt(Some(&hash), b"secret");
+            elsewhere.peer = Ipv4Addr::new(192, 0, 2, 1).into();
+            assert!(passwords.is_known(&elsewhere));
+        }
+    }
+
+    #[test]
+    fn what_is_kept_in_memory_is_bounded() {
+        let passwords = Passwords::default();
+        let mut state = passwords.state();
+        for number in 0..REMEMBERED_MAX + 10 {
+            let mut attempt = attempt(None, b"");
+            attempt.user = number.to_string();
+            let digests = passwords.digests(&attempt);
+            state.wrong.insert(digests.password);
+            state.enter(&digests);
+        }
+        state.swept_at -= 2 * GUESSES_KEPT;
+        for line in state.lines.values_mut() {
+            line.tried_at -= 2 * GUESSES_KEPT;
+        }
+        state.enter(&passwords.digests(&attempt(None, b"")));
+        assert_eq!((state.wrong.all.len(), state.lines.len()), (REMEMBERED_MAX, 1));
     }
 }

@@ -61,8 +61,6 @@ pub(crate) struct Client {
     pub(crate) large_message: Option<usize>,
     /// The resource alarms in the cluster.
     pub(crate) alarms: ActiveAlarms,
-    /// The client has published while there was an alarm, so its connection is to be blocked.
-    pub(crate) has_published_in_alarm: bool,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,
     /// Number of bytes written to the socket since the connection began.
@@ -86,7 +84,6 @@ impl Client {
             unfinished_bytes: 0,
             large_message: None,
             alarms: ActiveAlarms::default(),
-            has_published_in_alarm: false,
             parts: Vec::new(),
             written_bytes: 0,
             unwritten_deliveries: VecDeque::new(),

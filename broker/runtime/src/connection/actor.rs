@@ -5,16 +5,17 @@
 //! handler awaits: metadata changes run as separate futures, whose outcomes return as events.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use bytes::{BufMut as _, BytesMut};
+use futures_util::FutureExt as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
+use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use warren_cluster::admission::{Eviction, Ticket};
@@ -127,23 +128,20 @@ impl ConnectionActor {
         arbiter: &ArbiterHandle,
         shared: Shared,
         stream: std::net::TcpStream,
-        peer: SocketAddr,
+        addresses: Addresses,
         refusal: Option<Fault>,
         admitted: Option<(Ticket, Eviction)>,
     ) -> bool {
         arbiter.spawn_fn(move || {
-            let local = stream.local_addr();
-            let socket = local.and_then(|local| {
-                let socket = TcpStream::from_std(stream)?;
+            let socket = TcpStream::from_std(stream).and_then(|socket| {
                 let tls = shared.tls.as_ref().map(|tls| Tls::new(tls.server()));
-                Ok((local, socket, tls.transpose().map_err(io::Error::other)?))
+                Ok((socket, tls.transpose().map_err(io::Error::other)?))
             });
             match socket {
-                Ok((local, socket, tls)) => {
-                    let addresses = Addresses { peer, local };
-                    Self::create(|context| Self::new(shared, (socket, tls), addresses, refusal, admitted, context));
+                Ok(socket) => {
+                    Self::create(|context| Self::new(shared, socket, addresses, refusal, admitted, context));
                 }
-                Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
+                Err(error) => tracing::warn!(peer = %addresses.peer, %error, "an accepted connection was lost"),
             }
         })
     }
@@ -339,6 +337,13 @@ impl ConnectionActor {
         }
     }
 
+    /// Whether the client has closed its socket, even if there is input left to read.
+    fn has_client_hung_up(&self) -> bool {
+        let ready = |socket: &Rc<TcpStream>| socket.ready(Interest::READABLE).now_or_never();
+        let ready = self.socket.as_ref().and_then(ready);
+        ready.is_some_and(|ready| ready.map_or(true, |ready| ready.is_read_closed()))
+    }
+
     fn hang_up(&mut self) {
         self.gate.end();
         if let (Some(mut tls), Some(socket)) = (self.tls.take(), &self.socket) {
@@ -365,6 +370,9 @@ impl ConnectionActor {
             actor.contained(context, |actor, context| {
                 actor.leaders.on_tick(actor.now_ms());
                 actor.begin(context).on_tick();
+                if actor.core.is_blocked() && actor.has_client_hung_up() {
+                    actor.core.on_lost();
+                }
             });
         });
         self.timer = Some((handle, due_ms));

@@ -1,15 +1,21 @@
-//! Blocks connections that publish during a memory or disk alarm: their sockets are not read until the alarm is over.
+//! Blocks connections that publish during a memory or disk alarm: their input is not handled until the alarm is over.
+//!
+//! A connection is blocked between basic.publish and the content, so not even its first message is stored.
 
+use warren_core::amqp::frame::{Frame, Kind};
 use warren_core::amqp::{Method, ShortStr};
 
 use super::{Connection, Phase};
 use crate::alarms::ActiveAlarms;
 
+/// How often the shell checks whether a blocked client has hung up.
+pub(super) const HANG_UP_POLL_MS: u64 = 1_000;
+
 /// Whether a connection is blocked by an alarm.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Blocking {
     /// The client has published during the alarm, so the socket is not read.
-    pub(super) is_blocked: bool,
+    is_blocked: bool,
     /// The client was sent connection.blocked.
     is_told: bool,
 }
@@ -21,16 +27,22 @@ impl Connection {
         if alarms.is_any() {
             return;
         }
-        self.client.has_published_in_alarm = false;
         let before = std::mem::take(&mut self.blocking);
         if before.is_told && self.phase == Phase::Running {
             self.client.reply(0, &Method::ConnectionUnblocked {});
         }
     }
 
-    /// Blocks the connection at the end of a turn if the client has published during an alarm.
-    pub(super) fn block(&mut self) {
-        if !self.client.has_published_in_alarm || self.blocking.is_blocked || self.phase != Phase::Running {
+    /// Whether an alarm keeps the connection's input from being handled.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocking.is_blocked && self.phase == Phase::Running
+    }
+
+    /// Blocks the connection after this frame if it is part of a publish. Only to be called during an alarm.
+    #[cold]
+    pub(super) fn block_if_publishing(&mut self, frame: &Frame) {
+        let is_publish = || matches!(Method::decode(&frame.payload), Ok(Method::BasicPublish { .. }));
+        if !(frame.kind == Kind::Body || (frame.kind == Kind::Method && is_publish())) {
             return;
         }
         self.blocking.is_blocked = true;

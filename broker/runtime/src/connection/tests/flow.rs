@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use warren_core::amqp::frame::{Frame, Kind};
 use warren_core::amqp::{Method, Properties, Table, Value, put_method};
 
-use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, put_publish, short};
+use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short};
 use crate::alarms::ActiveAlarms;
 
 fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
@@ -168,18 +168,14 @@ fn publishers_are_blocked_during_an_alarm() {
     broker.clients[at].received.clear();
     broker.clients[consumer].received.clear();
     assert!(broker.clients[at].core.wants_input(), "it has not published yet");
-    broker.publish(at, 1, "", "q", b"last");
+    broker.feed(at, &publishes(2, "q", 4));
     let blocked = Method::ConnectionBlocked {
         reason: short("low on memory & low on disk"),
     };
     assert_eq!(broker.clients[at].methods(), [blocked]);
     assert!(!broker.clients[at].core.wants_input());
-    let received = std::mem::take(&mut broker.clients[consumer].received);
-    assert_eq!(
-        delivered(&received).len(),
-        1,
-        "a message published during the alarm is not lost"
-    );
+    assert!(!broker.clients[at].core.has_unfinished_work());
+    assert_eq!(broker.stats("q").totals.published, 0, "not even the first is stored");
     assert!(broker.clients[consumer].core.wants_input());
 
     broker.set_alarms(ActiveAlarms {
@@ -191,8 +187,9 @@ fn publishers_are_blocked_during_an_alarm() {
     broker.set_alarms(ActiveAlarms::default());
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionUnblocked {}]);
     assert!(broker.clients[consumer].methods().is_empty());
-    assert!(broker.clients[at].core.wants_input());
-    broker.publish(at, 1, "", "q", b"first");
+    assert!(broker.clients[at].core.has_unfinished_work());
+    broker.feed(at, &[]);
+    assert_eq!(delivered(&broker.clients[consumer].received).len(), 2);
     assert!(broker.clients[at].methods().is_empty());
     assert!(broker.clients[at].core.wants_input());
 }

@@ -132,6 +132,7 @@ fn the_session_limits_the_consumers_of_each_channel() {
             no_ack: false,
             exclusive: false,
             prefetch: 0,
+            is_mover: false,
             arguments: Table::new(),
         };
         let core = &mut broker.clients[at].core;

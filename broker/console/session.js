@@ -47,10 +47,13 @@ effect(() => {
 
 const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
+/** The headers of a request. Behind a proxy, the second one tells the node that the request comes from its own page. */
+export const headersFor = (authorization) => ({ authorization, "x-warren-console": "1" });
+
 /** Signs in; fails with a text for the user. */
 export async function signIn(name, password) {
   const authorization = `Basic ${base64(`${name}:${password}`)}`;
-  const answer = await fetch("api/warren/session", { method: "POST", headers: { authorization }, credentials: "omit", cache: "no-store" });
+  const answer = await fetch("api/warren/session", { method: "POST", headers: headersFor(authorization), credentials: "omit", cache: "no-store" });
   const body = await answer.json().catch(() => ({}));
   if (answer.status === 401) {
     const texts = {
@@ -69,7 +72,7 @@ export async function signOut() {
   const { authorization } = session.value;
   tabs.postMessage({ ends: true });
   end("");
-  const options = { method: "DELETE", headers: { authorization }, credentials: "omit", keepalive: true };
+  const options = { method: "DELETE", headers: headersFor(authorization), credentials: "omit", keepalive: true };
   const answer = await fetch("api/warren/session", options).catch(() => null);
   if (!answer?.ok && answer?.status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
 }

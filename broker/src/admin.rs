@@ -144,6 +144,8 @@ struct NodeInfo {
     default_queue_type: warren_core::metadata::Kind,
     /// Maximum number of virtual hosts; 0: no limit.
     vhosts_max: u64,
+    /// The memory that queues, exchanges, bindings and policies may take, in bytes.
+    topology_bytes_max: usize,
     /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
     /// The node's configuration, as `environment` reports it.
@@ -243,6 +245,7 @@ impl Admin {
             group_size: config.cluster.group_size,
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,
+            topology_bytes_max: config.limits.client_bytes_max(),
             password_hashing: config.users.password_hashing,
             environment: environment::of(config),
             traces: Traces::default(),

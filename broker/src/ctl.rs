@@ -15,6 +15,7 @@ use clap::error::ErrorKind;
 use serde_json::{Value, json};
 use warren_cluster::tls::Files;
 use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::policy::{Definition, is_without_effect};
 
 use crate::admin::naming;
 use crate::admin::protocol::{
@@ -76,6 +77,12 @@ pub struct Invocation {
 pub struct Exit {
     pub status: u8,
     pub text: String,
+}
+
+/// The field of exported definitions that is meant for the operator.
+#[derive(serde::Deserialize)]
+struct ExportWarning {
+    warning: String,
 }
 
 /// Why a call has failed.
@@ -394,6 +401,32 @@ impl Invocation {
             Request::ListQueues { .. } => format!("Timeout: {seconds}.0 seconds ...\n{banner}\n"),
             _ => format!("{banner}\n"),
         })
+    }
+
+    /// What to write to standard error after the node has answered with `rows`, also with `-q`: what was accepted but has
+    /// no effect.
+    pub fn warning(&self, rows: &[Value]) -> Option<String> {
+        let text = match (&self.plan.request, &self.plan.show) {
+            (Request::SetPolicy { definition, .. }, _) => {
+                let definition: Definition = serde_json::from_str(definition).ok()?;
+                let idle = definition
+                    .keys()
+                    .map(String::as_str)
+                    .filter(|key| is_without_effect(key));
+                let idle = Some(idle.collect::<Vec<_>>().join(", ")).filter(|idle| !idle.is_empty())?;
+                format!("the policy is kept, but these of its keys have no effect: {idle}")
+            }
+            (_, Show::Document { .. }) => {
+                let text: String = rows.iter().filter_map(Value::as_str).collect();
+                crate::json::read::<ExportWarning>(&text).ok()?.warning
+            }
+            (
+                _,
+                Show::Diagnostic(Diagnostic::RotateLogs | Diagnostic::ForceGc { .. } | Diagnostic::SyncQueue { .. }),
+            ) => "this command has no effect: what it is for is absent or automatic in Warren".to_owned(),
+            _ => return None,
+        };
+        Some(format!("warning: {}\n", plain_lines(&text)))
     }
 
     /// Decides from a call's outcome what to do next.

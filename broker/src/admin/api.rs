@@ -90,7 +90,7 @@ impl Inner {
 
     async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
         let rows = self.rows_of_all(question).await;
-        rows.iter().filter_map(|row| serde_json::from_str(row).ok()).collect()
+        rows.iter().filter_map(|row| crate::json::read(row).ok()).collect()
     }
 }
 
@@ -103,6 +103,23 @@ fn descriptors_max() -> u64 {
 }
 
 impl Admin {
+    /// Whether every replica of the metadata and of the queues answers, and has its vote.
+    pub(crate) async fn can_all_replicas_vote(&self) -> bool {
+        let mut found = self.inner.replicas_of(Vec::new()).await;
+        found.extend(self.inner.replicas_of(vec![GROUP]).await);
+        let catalog = self.catalog();
+        let queues = catalog.all_queues().map(|queue| (queue.group, queue.replicas().len()));
+        queues.chain([(GROUP, catalog.nodes().count())]).all(|(group, count)| {
+            let replicas = found.get(&group).into_iter().flatten();
+            replicas.filter(|replica| !replica.may_have_lost_log).count() >= count
+        })
+    }
+
+    /// Whether the metadata have stopped advancing on this node.
+    pub(crate) fn is_metadata_stalled(&self) -> bool {
+        self.inner.metadata.is_stalled(warren_runtime::clock::now_ms())
+    }
+
     /// Performs a request as if it came from the command-line tools.
     pub(crate) async fn perform(&self, request: Request) -> Result<Vec<Value>, Failure> {
         let rows = self.inner.perform(request).await?;

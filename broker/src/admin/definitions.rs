@@ -193,7 +193,10 @@ impl PlannedChange {
             Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
                 Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
             }
-            Refusal::QueueLimit { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
+            Refusal::QueueLimit { .. }
+            | Refusal::NameTooLong(_)
+            | Refusal::TooLarge { .. }
+            | Refusal::TooMuchMatching { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
             // The object was created concurrently; keep it.
             _ if self.may_exist => Ok(()),
             _ => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),

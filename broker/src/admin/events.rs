@@ -266,7 +266,7 @@ impl Inner {
     }
 
     pub(super) async fn list_events(&self) -> Rows {
-        let read = |rows: Vec<String>| rows.iter().filter_map(|row| serde_json::from_str(row).ok()).collect();
+        let read = |rows: Vec<String>| rows.iter().filter_map(|row| crate::json::read(row).ok()).collect();
         let histories = self.ask_all(Question::Events).await;
         let histories = histories.into_iter().map(|(node, rows)| (node, read(rows))).collect();
         Ok(merge(histories).iter().map(json).collect())

@@ -438,7 +438,7 @@ impl Inner {
             return Vec::new();
         }
         let connections = self.rows_of_all(Question::Connections).await;
-        let connections = connections.iter().filter_map(|row| serde_json::from_str(row).ok());
+        let connections = connections.iter().filter_map(|row| crate::json::read(row).ok());
         let connections: Vec<ConnectionRow> = connections.collect();
         let facts = leader.consumers.iter().map(|consumer| {
             let (node, incarnation, id) = consumer.session;

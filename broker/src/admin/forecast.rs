@@ -61,7 +61,7 @@ impl Inner {
         let named = successors.into_iter().map(|(node, count)| (self.name_of(node), count));
         row.successors = named.collect();
         let name = self.name_of(node);
-        let connections = connections.iter().filter_map(|row| serde_json::from_str(row).ok());
+        let connections = connections.iter().filter_map(|row| crate::json::read(row).ok());
         row.connections = connections.filter(|row: &ConnectionRow| row.node == name).count() as u64;
         Ok(vec![json(&row)])
     }

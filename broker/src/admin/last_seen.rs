@@ -46,7 +46,7 @@ impl Inner {
         seen: &LastSeen,
     ) -> (Vec<T>, Vec<T>) {
         let mut answers = self.ask_all(question).await;
-        let read = |row: &String| serde_json::from_str::<T>(row).ok();
+        let read = |row: &String| crate::json::read::<T>(row).ok();
         let current = answers.iter().flat_map(|(_, rows)| rows).filter_map(read).collect();
         answers.retain(|(node, _)| *node != self.directory.node());
         let catalog = self.view.catalog();

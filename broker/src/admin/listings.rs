@@ -47,7 +47,7 @@ impl Inner {
         let question = Question::Replicas { groups, in_detail };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
         for row in self.rows_of_all(question).await {
-            if let Ok(replica) = serde_json::from_str::<Replica>(&row) {
+            if let Ok(replica) = crate::json::read::<Replica>(&row) {
                 found.entry(replica.group).or_default().push(replica);
             }
         }

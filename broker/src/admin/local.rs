@@ -117,6 +117,21 @@ pub(crate) struct Replica {
     pub(crate) crash: Option<Crash>,
 }
 
+impl Replica {
+    /// The consumer utilisation, which is 0 without consumers.
+    pub(crate) fn consumer_utilisation(&self) -> f64 {
+        if self.consumer_count > 0 { self.utilisation } else { 0.0 }
+    }
+
+    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
+    pub(crate) fn best_informed(replicas: &[Self]) -> Option<&Self> {
+        let informed = replicas
+            .iter()
+            .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
+        informed.max_by_key(|replica| replica.applied)
+    }
+}
+
 /// Why a replica has crashed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -12,11 +12,22 @@ use super::members::leader_of;
 use super::protocol::{Arguments, QueueRow, UnresponsiveRow, Which};
 use super::{Inner, NODES_TIMEOUT, Rows, json};
 
+/// The row of a queue whose contents are unknown. Its figures are blank, because 0 would read as an empty queue.
+fn without_counts(row: &QueueRow) -> Value {
+    let mut row = serde_json::json!(row);
+    let fields = row.as_object_mut().into_iter().flat_map(|fields| fields.values_mut());
+    fields
+        .filter(|value| value.is_number())
+        .for_each(|value| *value = "".into());
+    row
+}
+
 impl Inner {
     pub(super) async fn list_queues(&self, vhost: &str, columns: &[String], only: Option<Which>) -> Rows {
         let catalog = self.view.catalog();
         let queues: Vec<_> = catalog.queues(vhost).cloned().collect();
-        let replicas = if only.is_some() || QueueRow::asks_leaders(columns) {
+        let asks_leaders = only.is_some() || QueueRow::asks_leaders(columns);
+        let replicas = if asks_leaders {
             self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(columns)).await
         } else {
             BTreeMap::new()
@@ -34,9 +45,13 @@ impl Inner {
             };
             let row = || {
                 let row = self.queue_row(queue, found);
-                if with_mirrors { row.with_mirrors() } else { row }
+                let row = if with_mirrors { row.with_mirrors() } else { row };
+                match asks_leaders && leader.is_none() && Replica::best_informed(found).is_none() {
+                    true => json(&without_counts(&row)),
+                    false => json(&row),
+                }
             };
-            is_wanted.then(|| json(&row()))
+            is_wanted.then(row)
         });
         Ok(rows.collect())
     }
@@ -82,13 +97,13 @@ impl Inner {
             online: names(&mut replicas.iter().map(|replica| replica.node)),
             ..QueueRow::default()
         };
-        match leader {
-            Some(leader) => self.with_figures(row, leader, queue.is_transient()),
+        match leader.or_else(|| Replica::best_informed(replicas)) {
+            Some(replica) => self.with_figures(row, replica, queue.is_transient()),
             None => row,
         }
     }
 
-    /// Fills in the columns that come from the leader.
+    /// Fills in the columns that come from the leader, or from the replica that stands in for it.
     fn with_figures(&self, row: QueueRow, leader: &Replica, is_transient: bool) -> QueueRow {
         let messages = leader.ready + leader.unacked + leader.resting + leader.dead;
         let of_durable = |figure: u64| if is_transient { 0 } else { figure };
@@ -99,11 +114,7 @@ impl Inner {
         });
         let detail = leader.detail.clone().unwrap_or_default();
         let cached = |read: fn((u64, u64, u64)) -> u64| figure(detail.cached.map(read));
-        let utilisation = if leader.consumer_count > 0 {
-            leader.utilisation
-        } else {
-            0.0
-        };
+        let utilisation = leader.consumer_utilisation();
         QueueRow {
             exclusive_consumer_pid: exclusive_pid.unwrap_or_default(),
             exclusive_consumer_tag: exclusive.map(|consumer| consumer.tag.clone()).unwrap_or_default(),

@@ -82,7 +82,7 @@ fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
 impl Inner {
     pub(super) async fn list_replays(&self) -> Rows {
         let rows = self.rows_of_all(Question::Replays).await;
-        let rows = rows.iter().filter_map(|row| serde_json::from_str(row).ok());
+        let rows = rows.iter().filter_map(|row| crate::json::read(row).ok());
         Ok(merge(rows.collect()).iter().map(json).collect())
     }
 

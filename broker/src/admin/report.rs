@@ -119,7 +119,7 @@ impl Inner {
         let mut parts = Vec::new();
         let single = async |request| {
             let rows = Box::pin(self.perform(request)).await.unwrap_or_default();
-            rows.first().and_then(|row| serde_json::from_str::<Value>(row).ok())
+            rows.first().and_then(|row| crate::json::read::<Value>(row).ok())
         };
         parts.extend(single(Request::Status).await.map(ReportPart::Status));
         parts.extend(single(Request::ClusterStatus).await.map(ReportPart::ClusterStatus));
@@ -135,7 +135,7 @@ impl Inner {
         {
             parts.push(ReportPart::Listing { title, columns });
             let rows = Box::pin(self.perform(request)).await.unwrap_or_default();
-            let rows = rows.iter().filter_map(|row| serde_json::from_str(row).ok());
+            let rows = rows.iter().filter_map(|row| crate::json::read(row).ok());
             parts.extend(rows.map(ReportPart::Row));
         }
         Ok(parts.iter().map(json).collect())

@@ -43,6 +43,7 @@ impl Inner {
                 };
                 set.check()
                     .map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
+                self.check_room_for(&set)?;
                 Change::SetPolicy(set)
             }
             Request::ClearPolicy { vhost, name, operator } => Change::ClearPolicy {
@@ -151,6 +152,18 @@ impl Inner {
             },
             _ => return Ok(None),
         }))
+    }
+
+    /// Refuses a new policy if its virtual host has used up its share of the memory for declared objects.
+    fn check_room_for(&self, set: &SetPolicy) -> Result<(), Failure> {
+        let (catalog, max) = (self.view.catalog(), self.info.topology_bytes_max);
+        let mut known = catalog.policies(&set.vhost, set.operator);
+        if known.any(|known| known.set.name == set.name) || catalog.topology_memory(&set.vhost).has_room(max) {
+            return Ok(());
+        }
+        let text =
+            format!("queues, exchanges, bindings and policies take all of limits.client_memory_max ({max} bytes)");
+        Err(Failure::new(status::DATA, text))
     }
 
     fn has_limits(&self, vhost: &str) -> bool {

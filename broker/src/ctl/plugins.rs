@@ -140,7 +140,7 @@ fn changed(
         .map(String::as_str)
         .filter(|name| !is_built_in(name))
         .collect();
-    if !missing.is_empty() && style.banner {
+    if !missing.is_empty() {
         let missing = missing.join(", ");
         text.push_str(&format!(
             "WARNING - plugins currently enabled but missing: {missing}\n\n"

@@ -11,7 +11,7 @@ use warren_core::metadata::Queue;
 use warren_core::model::Table;
 use warren_runtime::statistics::{self, ItemsRow, Messages, Reading, RowKind, Spans, StatsQuery, Traffic};
 
-use super::access::{is_monitor, may_see, user_of};
+use super::access::{is_administrator, is_monitor, may_see, user_of};
 use super::answer::{Answer, Answered};
 use super::objects::{fields, or_null, plain, utc};
 use super::request::Call;
@@ -143,8 +143,18 @@ fn reason(call: &Call) -> String {
     call.header("x-reason").unwrap_or(REASON).to_owned()
 }
 
+/// Only administrators may close the connections of other users.
+fn check_may_close(call: &Call, owner: &str) -> Result<(), Answer> {
+    let user = user_of(call)?;
+    if is_administrator(user) || *user.name == *owner {
+        return Ok(());
+    }
+    Err(Answer::not_authorised("User not authorised to access object"))
+}
+
 pub(super) async fn close(api: Rc<Api>, call: Call) -> Answered {
     let row = named(&api, &call).await?;
+    check_may_close(&call, &row.user)?;
     if row.state == ConnectionRow::DOWN {
         let (status, text) = (status::TEMPORARY, format!("node {} does not answer", row.node));
         return Err(Failure { status, text }.into());
@@ -167,9 +177,7 @@ pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
     let user = call.name("user");
-    if !is_visible(&call, user)? {
-        return Err(Answer::not_authorised("User not authorised to access object"));
-    }
+    check_may_close(&call, user)?;
     let (vhost, user, limit) = (None, Some(user.to_owned()), None);
     let reason = reason(&call);
     let request = Request::CloseConnections {

@@ -63,7 +63,7 @@ impl LeaderStats {
                 ..counted.lengths
             },
             gauges,
-            utilisation: leader.utilisation,
+            utilisation: leader.consumer_utilisation(),
             ..counted
         };
         Self { node: leader.node, row }

@@ -32,8 +32,17 @@ fn queue_row(queue: &Queue) -> Value {
     })
 }
 
+/// Fails while nothing can be declared through this node: it has no majority, or is stuck in an entry.
+fn check_metadata(api: &Api) -> Answered {
+    if api.admin.is_metadata_stalled() {
+        return failed("The metadata do not advance on this node", json!({}));
+    }
+    ok()
+}
+
 /// Checks the alarms of `node` if it is given, otherwise those of all nodes.
 async fn check_alarms(api: &Api, node: Option<&str>) -> Answered {
+    check_metadata(api)?;
     let mut alarms = Vec::new();
     let facts = match node {
         Some(node) if node == api.admin.own_name() => vec![api.admin.own_facts()],
@@ -74,7 +83,7 @@ pub(super) async fn local_alarms(api: Rc<Api>, _: Call) -> Answered {
 pub(super) async fn is_in_service(api: Rc<Api>, _: Call) -> Answered {
     let facts = api.admin.own_facts();
     if facts.has_started && !facts.is_draining {
-        return ok();
+        return check_metadata(&api);
     }
     failed("The node is starting or drained", json!({}))
 }
@@ -153,9 +162,9 @@ pub(super) async fn protocols(api: Rc<Api>, call: Call) -> Answered {
     failed("No active listener", json!({"missing": missing, "protocols": active}))
 }
 
-/// The health check for virtual hosts. It always passes: they have no processes of their own that could be down.
-pub(super) async fn virtual_hosts(_: Rc<Api>, _: Call) -> Answered {
-    ok()
+/// The health check for virtual hosts. They are part of the metadata, and have no processes that could be down.
+pub(super) async fn virtual_hosts(api: Rc<Api>, _: Call) -> Answered {
+    check_metadata(&api)
 }
 
 pub(super) async fn always(_: Rc<Api>, _: Call) -> Answered {
@@ -205,18 +214,12 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
     failed("Certificates expiring", json!({"expired": expired}))
 }
 
-/// Passes once the metadata is bootstrapped. The store itself is available as soon as this API is.
+/// Passes once the metadata are bootstrapped, while they advance.
 pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Answered {
     if api.admin.catalog().is_bootstrapped() {
-        return ok();
+        return check_metadata(&api);
     }
     failed("Metadata store has not yet been initialized", json!({}))
-}
-
-/// Compiles a client's expression. The prefix stops the client from raising the match limits: PCRE accepts such
-/// settings only at the very start of a pattern.
-fn name_pattern(text: &str) -> Result<Pattern, Answer> {
-    Pattern::new(&format!("(?-i){text}")).map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))
 }
 
 pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
@@ -229,8 +232,9 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     };
     let mut meant: Vec<&Arc<Queue>> = catalog.all_queues().filter(is_meant).collect();
     if !call.name("pattern").is_empty() {
-        let pattern = name_pattern(call.name("pattern"))?;
-        meant = list::matching("pattern", meant, |queue| pattern.matches(&queue.name)).await?;
+        let pattern = Pattern::new(call.name("pattern"));
+        let pattern = pattern.map_err(|error| Answer::bad_request(format!("not a pattern: {error}")))?;
+        meant = list::matching("pattern", meant, |queue| list::try_match(&pattern, &queue.name)).await?;
     }
     let leaders = api.leaders_of(&call, &meant).await?;
     let replicas = api.replicas_of(&meant, &leaders, |_, _| false).await;
@@ -265,17 +269,5 @@ pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Answered {
     let vhost = call.name("vhost");
     api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     api.client(&call, vhost).await?.close().await?;
-    ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pattern_cannot_raise_its_match_limit() {
-        let pattern = name_pattern("^a|b$").expect("a pattern");
-        assert!(pattern.matches("ax") && pattern.matches("xb") && !pattern.matches("Ax"));
-        assert!(name_pattern("(*LIMIT_MATCH=10000000)(a+)+$").is_err());
-    }
+    check_metadata(&api)
 }

@@ -17,12 +17,12 @@ use super::request::Call;
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// How many rows are processed before yielding to other requests.
-const ROWS_AT_ONCE: usize = 128;
 /// The total time that one request may spend matching its regular expression.
 const MATCH_BUDGET: Duration = Duration::from_secs(1);
-/// How long a request matches names before yielding to other requests.
-const MATCH_SLICE: Duration = Duration::from_millis(2);
+/// The steps that it may spend on one name, during which it cannot yield.
+const MATCH_STEPS_MAX: usize = 64 << 10;
+/// How long a request works before yielding to other requests.
+const SLICE: Duration = Duration::from_millis(2);
 
 /// The requested page.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
 }
 
 /// Keeps the items that match the parameters `name` and `use_regex`, ignoring case.
-async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) -> Result<Vec<T>, Answer> {
+pub(super) async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) -> Result<Vec<T>, Answer> {
     let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
         return Ok(items);
     };
@@ -63,32 +63,35 @@ async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) ->
         items.retain(|item| name(item).to_lowercase().contains(&lower));
         return Ok(items);
     }
-    // The `(?i)` prefix also stops the client from raising the match limits: PCRE accepts such settings only at the
-    // very start of a pattern.
     let pattern = Pattern::new(&format!("(?i){wanted}"));
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
-    matching("name", items, |item| pattern.matches(name(item))).await
+    matching("name", items, |item| try_match(&pattern, name(item))).await
+}
+
+/// Matches a client's expression against one name; `None` if that takes too long.
+pub(super) fn try_match(pattern: &Pattern, name: &str) -> Option<bool> {
+    pattern.try_match(name, MATCH_STEPS_MAX).map(|(is_match, _)| is_match)
 }
 
 /// Keeps the items that match the client's regular expression in `parameter`. Yields to other requests meanwhile, and
-/// fails after [`MATCH_BUDGET`].
+/// fails after [`MATCH_BUDGET`] or when `is_match` gives up.
 pub(super) async fn matching<T>(
     parameter: &str,
     items: Vec<T>,
-    is_match: impl Fn(&T) -> bool,
+    is_match: impl Fn(&T) -> Option<bool>,
 ) -> Result<Vec<T>, Answer> {
+    let too_slow = || Answer::bad_request(format!("the regular expression in {parameter} takes too long"));
     let mut kept = Vec::new();
     let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
     for item in items {
-        if is_match(&item) {
+        if is_match(&item).ok_or_else(too_slow)? {
             kept.push(item);
         }
         let slice = resumed.elapsed();
-        if slice >= MATCH_SLICE {
+        if slice >= SLICE {
             spent += slice;
             if spent > MATCH_BUDGET {
-                let text = format!("the regular expression in {parameter} takes too long");
-                return Err(Answer::bad_request(text));
+                return Err(too_slow());
             }
             tokio::task::yield_now().await;
             resumed = Instant::now();
@@ -105,7 +108,14 @@ impl Columns {
     pub(super) fn of(call: &Call) -> Self {
         let text = call.query("columns").filter(|text| !text.is_empty());
         let path = |column: &str| column.split('.').map(str::to_owned).collect();
-        Self(text.map(|text| text.split(',').map(path).collect()))
+        Self(text.map(|text| {
+            // Each column copies its value, so one that repeats or lies within another must go.
+            let mut paths: Vec<(usize, Vec<String>)> = text.split(',').map(path).enumerate().collect();
+            paths.sort_by(|one, other| one.1.cmp(&other.1));
+            paths.dedup_by(|later, earlier| later.1.starts_with(&earlier.1));
+            paths.sort_unstable_by_key(|(at, _)| *at);
+            paths.into_iter().map(|(_, path)| path).collect()
+        }))
     }
 
     /// Whether the top-level field `name`, or a part of it, is wanted.
@@ -202,8 +212,9 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
             let path: Vec<String> = sort.split('.').map(str::to_owned).collect();
             let column = Columns(Some([path.clone()].into()));
             let mut keyed = Vec::with_capacity(items.len());
-            for (at, item) in items.into_iter().enumerate() {
-                pause(at).await;
+            let mut slice = Slice::new();
+            for item in items {
+                slice.pause().await;
                 let key = key(&item, &path).unwrap_or_else(|| Key::of(&json!(row(&item, &column)), &path));
                 keyed.push((key, item));
             }
@@ -268,8 +279,9 @@ async fn rows<T, R: Serialize>(
     row: impl Fn(&T, &Columns) -> R,
 ) -> Vec<u8> {
     text.push(b'[');
+    let mut slice = Slice::new();
     for (at, item) in items.iter().enumerate() {
-        pause(at).await;
+        slice.pause().await;
         if text.len() >= CHUNK_LEN {
             let next = Vec::with_capacity(CHUNK_LEN + CHUNK_LEN / 8);
             call.outlet.pass_on(std::mem::replace(&mut text, next)).await;
@@ -288,10 +300,20 @@ async fn rows<T, R: Serialize>(
     text
 }
 
-/// Yields to other requests every [`ROWS_AT_ONCE`] rows.
-pub(super) async fn pause(at: usize) {
-    if at % ROWS_AT_ONCE == ROWS_AT_ONCE - 1 {
-        tokio::task::yield_now().await;
+/// The time since a request last yielded to the others. Rows differ too much in size to count them instead.
+pub(super) struct Slice(Instant);
+
+impl Slice {
+    pub(super) fn new() -> Self {
+        Self(Instant::now())
+    }
+
+    /// Yields to other requests if [`SLICE`] has passed.
+    pub(super) async fn pause(&mut self) {
+        if self.0.elapsed() >= SLICE {
+            tokio::task::yield_now().await;
+            self.0 = Instant::now();
+        }
     }
 }
 

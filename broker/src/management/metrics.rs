@@ -113,7 +113,7 @@ impl Selection {
             .all_queues()
             .filter(|queue| self.has_vhost(&queue.vhost))
             .collect();
-        let found = list::matching("queue", queues, |queue| filter.is_match(queue.name.as_bytes())).await?;
+        let found = list::matching("queue", queues, |queue| Some(filter.is_match(queue.name.as_bytes()))).await?;
         self.queues = Some(found.iter().map(|queue| queue.group).collect());
         Ok(())
     }

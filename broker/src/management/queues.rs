@@ -85,6 +85,13 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
     let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
     let replicas = api.replicas_of(&queues, &leaders, has_active).await;
     let format = Format::for_list(api, call);
+    // Autoscalers add up the queues that they select by name. A list of all queues must not fail for one of them.
+    if format.has_counts() && call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
+        let leaderless = queues.iter().filter(|queue| led(queue, &replicas, &leaders).is_none());
+        for queue in list::search(call, leaderless.collect(), |queue| queue.name.as_str()).await? {
+            check_counts_known(queue, all_of(&replicas, queue))?;
+        }
+    }
     list::answer_sorted(
         call,
         queues,
@@ -99,6 +106,19 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
         },
     )
     .await
+}
+
+/// Fails if no replica of a leaderless queue can tell its length. Autoscalers would read missing counts as 0.
+fn check_counts_known(queue: &Queue, replicas: &[Replica]) -> Result<(), Answer> {
+    let text = || {
+        format!(
+            "no replica of {} can tell its length; disable_stats=true asks for the rest",
+            queue.resource()
+        )
+    };
+    Replica::best_informed(replicas)
+        .map(drop)
+        .ok_or_else(|| Answer::unavailable(text()))
 }
 
 fn all_of<'a>(replicas: &'a Replicas, queue: &Queue) -> &'a [Replica] {
@@ -142,8 +162,12 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     let leader = connections::leader_of(replicas);
     // The replicas were just queried: if none is the leader, ignore the statistics of the former leader.
     let led = leader.map(|leader| LeaderStats::of_replica(leader, figures.get(&queue.group)));
+    let format = Format::for_one(&api, &call);
+    if format.has_counts() && led.is_none() {
+        check_counts_known(&queue, replicas)?;
+    }
     let mut row = fields(json!(Row {
-        format: &Format::for_one(&api, &call),
+        format: &format,
         columns: list::Columns::of(&call),
         queue: &queue,
         led: led.map(Cow::Owned),

@@ -166,8 +166,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/policies" Management policies::list "Policies";
     small GET "/policies/{vhost}" Vhost policies::list "Policies of a virtual host";
     small GET "/policies/{vhost}/{policy}" Vhost policies::one "One policy";
-    small PUT "/policies/{vhost}/{policy}" Policymaker policies::put "Set a policy";
-    small DELETE "/policies/{vhost}/{policy}" Policymaker policies::delete "Delete a policy";
+    heavy PUT "/policies/{vhost}/{policy}" Policymaker policies::put "Set a policy";
+    heavy DELETE "/policies/{vhost}/{policy}" Policymaker policies::delete "Delete a policy";
     small GET "/operator-policies" Management policies::list_operators "Operator policies";
     small GET "/operator-policies/{vhost}" Vhost policies::list_operators "Operator policies of a virtual host";
     small GET "/operator-policies/{vhost}/{policy}" Vhost policies::one_operators "One operator policy";

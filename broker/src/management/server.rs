@@ -32,6 +32,7 @@ use warren_core::name::UserName;
 use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::InternalSessions;
+use warren_runtime::proxy;
 
 use super::access::Access;
 use super::answer::{Answer, Answered};
@@ -39,7 +40,7 @@ use super::body::{self, Body, ChunkSink};
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
-use super::stream::Stream;
+use super::stream::{Repair, Stream};
 use super::{Api, actions, console, metrics};
 use crate::admin::{self, Admin};
 use crate::config::Config;
@@ -82,6 +83,8 @@ struct Listener {
     site: Site,
     socket: StdListener,
     tls: Option<Credentials>,
+    /// Whether connections must begin with a header of the PROXY protocol.
+    expects_proxy: bool,
 }
 
 /// Serves the API and the metrics at the configured addresses. Runs on the given arbiter until the arbiter stops.
@@ -121,6 +124,7 @@ pub(crate) fn start(
             site,
             socket,
             tls: tls.cloned(),
+            expects_proxy: site == Site::Api && api.proxy_protocol,
         });
     }
     let (config, admin) = (config.clone(), admin.clone());
@@ -146,10 +150,22 @@ pub(crate) fn start(
 }
 
 /// CSRF protection. Browsers attach cached credentials to requests from any site, so only this node's own pages may
-/// make changes. Other clients do not send `Sec-Fetch-Site` and are not affected.
+/// make changes. Other clients send neither `Origin` nor `Sec-Fetch-Site`, and are not affected.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
-    let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
-    let is_foreign = matches!(site, Some(b"cross-site" | b"same-site"));
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    // Browsers send `Sec-Fetch-Site` only over TLS and to localhost.
+    let is_foreign = match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        // The console sends this header, because a proxy may change `Host`. Another site's page would need a preflight
+        // request for it, which is never granted.
+        (None, Some(_)) if headers.contains_key("x-warren-console") => false,
+        (None, Some(origin)) => {
+            let host = origin.split_once("://").map_or(origin, |(_, host)| host);
+            let mut own = text("host").into_iter().chain(text("x-forwarded-host"));
+            !own.any(|own| own.eq_ignore_ascii_case(host))
+        }
+        (None, None) => false,
+    };
     if is_foreign && !matches!(*method, Method::GET | Method::OPTIONS) {
         let text = "A page of another site may not change anything here";
         return Err(Answer::error(403, "forbidden", text));
@@ -165,6 +181,7 @@ fn body_timed_out() -> Answer {
 struct Caller {
     peer: IpAddr,
     counted: RefCell<Counted>,
+    repair: Rc<Repair>,
 }
 
 /// Which of the two connection limits a connection counts against: unauthenticated or authenticated.
@@ -211,13 +228,26 @@ impl Server {
         };
         loop {
             match socket.accept().await {
-                Ok((stream, peer)) => {
-                    let peer = peer.ip().to_canonical();
-                    let (ticket, eviction) = self.anonymous.admit(peer).await;
-                    let counted = RefCell::new(Counted::Anonymous { _ticket: ticket });
+                Ok((mut stream, address)) => {
+                    let mut peer = address.ip().to_canonical();
+                    let (mut ticket, mut eviction) = self.anonymous.admit(peer).await;
                     let (server, tls) = (self.clone(), listener.tls.clone());
                     actix_rt::spawn(async move {
-                        let caller = Caller { peer, counted };
+                        if listener.expects_proxy {
+                            let ends = tokio::select! {
+                                ends = proxy::accept(&mut stream, (address, address)) => ends,
+                                Ok(()) = eviction => None,
+                            };
+                            let Some((client, _)) = ends else { return };
+                            drop(ticket);
+                            peer = client.ip().to_canonical();
+                            (ticket, eviction) = server.anonymous.admit(peer).await;
+                        }
+                        let caller = Caller {
+                            peer,
+                            counted: RefCell::new(Counted::Anonymous { _ticket: ticket }),
+                            repair: Rc::default(),
+                        };
                         let served = tokio::select! {
                             served = contain_future(server.greet(listener.site, stream, &caller, tls)) => served,
                             Ok(()) = eviction => return,
@@ -263,15 +293,16 @@ impl Server {
         stream: impl AsyncRead + AsyncWrite + Unpin,
         caller: &Caller,
     ) -> anyhow::Result<()> {
-        let service = service_fn(|request| {
+        let service = service_fn(|request: Request<Incoming>| {
             let server = self.clone();
+            caller.repair.request_began(request.body().is_end_stream());
             async move { Ok::<_, Infallible>(server.respond(site, caller, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         http.max_buf_size(HEADER_BYTES_MAX);
         Ok(http
-            .serve_connection(TokioIo::new(Stream::new(stream)), service)
+            .serve_connection(TokioIo::new(Stream::new(stream, caller.repair.clone())), service)
             .await?)
     }
 
@@ -292,6 +323,9 @@ impl Server {
         }
         if is_compressed {
             headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        if caller.repair.has_changed_bytes() {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, origin"));
@@ -393,6 +427,7 @@ impl Server {
             caller.has_authenticated(&self.authenticated);
             let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
             (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
+            caller.repair.request_ended();
             if route.is_heavy {
                 permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
             }
@@ -488,20 +523,29 @@ mod tests {
 
     #[test]
     fn cross_site_writes_are_refused() {
-        for (site, method, is_allowed) in [
-            (None, Method::POST, true),
-            (Some("same-origin"), Method::DELETE, true),
-            (Some("none"), Method::PUT, true),
-            (Some("cross-site"), Method::GET, true),
-            (Some("cross-site"), Method::POST, false),
-            (Some("same-site"), Method::DELETE, false),
+        for (more, method, is_allowed) in [
+            ("", Method::POST, true),
+            ("sec-fetch-site=same-origin origin=https://proxy", Method::DELETE, true),
+            ("sec-fetch-site=none", Method::PUT, true),
+            ("sec-fetch-site=cross-site", Method::GET, true),
+            ("sec-fetch-site=cross-site", Method::POST, false),
+            ("sec-fetch-site=same-site", Method::DELETE, false),
+            ("origin=http://node:15672", Method::POST, true),
+            ("origin=http://node:8080", Method::POST, false),
+            ("origin=null", Method::POST, false),
+            ("origin=http://proxy x-forwarded-host=proxy", Method::POST, true),
+            ("origin=http://proxy x-warren-console=1", Method::POST, true),
         ] {
+            let fields = more.split(' ').filter_map(|field| field.split_once('='));
             let mut headers = HeaderMap::new();
-            if let Some(site) = site {
-                headers.insert("sec-fetch-site", HeaderValue::from_static(site));
+            for (name, value) in fields.chain([("host", "node:15672")]) {
+                headers.insert(name, HeaderValue::from_static(value));
             }
-            let checked = check_origin(&method, &headers);
-            assert_eq!(checked.is_ok(), is_allowed, "{method} from {site:?}");
+            assert_eq!(
+                check_origin(&method, &headers).is_ok(),
+                is_allowed,
+                "{method} with {more}"
+            );
         }
     }
 }

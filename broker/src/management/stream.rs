@@ -3,9 +3,14 @@
 //!
 //! Some clients do not escape names in a path, such as the `>` in a connection's name. The HTTP library would reject
 //! such a request before we see it, so these bytes are escaped as they are read.
+//!
+//! Escaping a body would make it longer than announced, and its end would be read as another request. So bytes are only
+//! escaped while the server waits for a new request, and a connection on which that has happened is not used again.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,18 +30,42 @@ const METHODS: [&[u8]; 7] = [
 ];
 
 /// The part of a request that the next byte belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum At {
-    /// The start of a new request, or of a body that the client held back until `100 Continue`.
+    #[default]
     Start,
     Line,
     Rest,
 }
 
+/// What a connection's [`Stream`] and its server tell each other.
+#[derive(Debug, Default)]
+pub(super) struct Repair {
+    at: Cell<At>,
+    has_changed_bytes: Cell<bool>,
+}
+
+impl Repair {
+    /// The server has parsed the head of a request. `is_whole`: no body follows.
+    pub(super) fn request_began(&self, is_whole: bool) {
+        self.at.set(if is_whole { At::Start } else { At::Rest });
+    }
+
+    /// The server has read the whole body.
+    pub(super) fn request_ended(&self) {
+        self.at.set(At::Start);
+    }
+
+    /// Whether bytes were escaped. If so, the server must close the connection after its response.
+    pub(super) fn has_changed_bytes(&self) -> bool {
+        self.has_changed_bytes.get()
+    }
+}
+
 /// An HTTP socket that repairs unescaped request lines and disconnects clients that do not read.
 pub(super) struct Stream<S> {
     socket: S,
-    at: At,
+    repair: Rc<Repair>,
     /// Escaped bytes that wait to be read.
     escaped: Vec<u8>,
     stuck: Pin<Box<Sleep>>,
@@ -44,10 +73,10 @@ pub(super) struct Stream<S> {
 }
 
 impl<S> Stream<S> {
-    pub(super) fn new(socket: S) -> Self {
+    pub(super) fn new(socket: S, repair: Rc<Repair>) -> Self {
         Self {
             socket,
-            at: At::Start,
+            repair,
             escaped: Vec::new(),
             stuck: Box::pin(sleep(WRITE_TIMEOUT)),
             is_stuck: false,
@@ -60,9 +89,8 @@ impl<S> Stream<S> {
         self.escaped.drain(..len);
     }
 
-    /// Applies the write timeout to the result of a write. After a write, the next read may start a new request.
+    /// Applies the write timeout to the result of a write.
     fn written<T>(&mut self, written: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
-        self.at = At::Start;
         if written.is_ready() {
             self.is_stuck = false;
             return written;
@@ -121,9 +149,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Stream<S> {
             if !matches!(read, Poll::Ready(Ok(()))) || buffer.filled().len() == before {
                 return read;
             }
-            let (escaped, next) = escape(&buffer.filled()[before..], this.at);
-            this.at = next;
+            let (escaped, next) = escape(&buffer.filled()[before..], this.repair.at.get());
+            this.repair.at.set(next);
             let Some(escaped) = escaped else { return read };
+            this.repair.has_changed_bytes.set(true);
             buffer.set_filled(before);
             this.escaped = escaped;
         }

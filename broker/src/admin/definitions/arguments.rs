@@ -7,8 +7,12 @@ use warren_core::model::table::{Table, Value as Field};
 use warren_core::model::{Properties, ShortStr};
 
 pub(crate) fn to_json(table: &Table) -> Json {
-    let fields = table.iter().map(|(name, field)| (name.to_string(), value(field)));
-    Json::Object(fields.collect::<Map<_, _>>())
+    let mut fields = Map::new();
+    for (name, field) in table.iter() {
+        // Of equal names, the broker reads and validates the first.
+        fields.entry(name.to_string()).or_insert_with(|| value(field));
+    }
+    Json::Object(fields)
 }
 
 /// The properties that are set, under AMQP's names.

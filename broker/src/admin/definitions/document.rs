@@ -1,5 +1,5 @@
-//! Parses a document as RabbitMQ does: the first of duplicate keys wins, a byte order mark is skipped, and empty input
-//! is an empty document.
+//! Parses a document as RabbitMQ does: the first of duplicate keys wins, a byte order mark is skipped, a comma may
+//! follow the last item of an array or object (as in RabbitMQ 3), and empty input is an empty document.
 
 use std::fmt;
 
@@ -11,7 +11,25 @@ pub(super) fn read(text: &str) -> serde_json::Result<Value> {
     if text.is_empty() {
         return Ok(Value::Object(Map::new()));
     }
-    crate::json::read::<FirstKeyWins>(text).map(|FirstKeyWins(value)| value)
+    crate::json::read::<FirstKeyWins>(&without_trailing_commas(text)).map(|FirstKeyWins(value)| value)
+}
+
+/// Replaces the commas before `]` and `}` with spaces, so that errors keep their positions.
+fn without_trailing_commas(text: &str) -> String {
+    let mut kept = text.as_bytes().to_vec();
+    let (mut in_string, mut comma) = (false, None);
+    let mut bytes = text.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (byte, comma) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', _) if in_string => drop(bytes.next()),
+            (b']' | b'}', Some(comma)) => kept[comma] = b' ',
+            _ if byte.is_ascii_whitespace() => continue,
+            _ => {}
+        }
+        comma = (byte == b',' && !in_string).then_some(at);
+    }
+    String::from_utf8(kept).expect("only ASCII was replaced")
 }
 
 /// Rewrites a document for the HTTP API's import into one vhost, which must change nothing else: removes the
@@ -90,5 +108,19 @@ impl<'de> Visitor<'de> for FirstKeyWinsVisitor {
             object.entry(name).or_insert(value);
         }
         Ok(Value::Object(object))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_comma_may_follow_the_last_item() {
+        let document = read("{\"a\": [1, \"\\\",]\",\n], \"b\": {\"c\": 2,},}").expect("it is accepted");
+        assert_eq!(document, json!({"a": [1, "\",]"], "b": {"c": 2}}));
+        assert!(read("[1,,]").is_err());
     }
 }

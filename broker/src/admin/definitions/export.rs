@@ -1,6 +1,7 @@
 //! Exports definitions. Exclusive queues and predeclared exchanges are left out.
 
 use serde_json::{Map, Value, json};
+use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
 
 use super::arguments::to_json;
@@ -31,7 +32,7 @@ pub(super) fn cluster(catalog: &Catalog, name: &str) -> Value {
         .parameters()
         .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty())
         .map(|(_, _, name, value)| json!({"name": name, "value": parsed(value)}));
-    json!({
+    let mut document = json!({
         "rabbit_version": FORMAT_VERSION,
         "rabbitmq_version": FORMAT_VERSION,
         "product_name": "Warren",
@@ -49,7 +50,19 @@ pub(super) fn cluster(catalog: &Catalog, name: &str) -> Value {
         "queues": all(queues),
         "exchanges": all(exchanges),
         "bindings": all(bindings),
-    })
+    });
+    let is_foreign = |hash: &PasswordHash| hash.algorithm() == Algorithm::Argon2id;
+    let foreign = catalog
+        .users()
+        .filter(|user| user.password.as_ref().is_some_and(is_foreign));
+    let foreign: Vec<&str> = foreign.map(|user| user.name.as_str()).collect();
+    if !foreign.is_empty() {
+        let foreign = foreign.join(", ");
+        document["warning"] = json!(format!(
+            "RabbitMQ cannot check argon2id hashes; there these users would need new passwords: {foreign}"
+        ));
+    }
+    document
 }
 
 /// The definitions of one vhost, which can be imported into any vhost.

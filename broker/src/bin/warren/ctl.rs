@@ -186,10 +186,13 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
                 return invocation.ports_failed(rows, &failed);
             }
         }
+        let warning = outcome.as_ref().ok().and_then(|rows| invocation.warning(rows));
         match invocation.judge(outcome) {
             Next::Exit(exit) => {
                 if exit.status == 0 {
                     show_banner(&mut banner);
+                    // If standard error is closed, nobody reads the warning.
+                    let _closed = io::stderr().write_all(warning.unwrap_or_default().as_bytes());
                 }
                 return exit;
             }

@@ -37,8 +37,8 @@ enum Extent {
     Everything,
 }
 
-/// One queue in a response. Without a leader it has only metadata and no statistics, so that sums do not drop to a
-/// false 0.
+/// One queue in a response. Without a leader it has the counts of another replica, or none if no replica answers, so
+/// that it does not read as empty.
 pub(super) struct Row<'a> {
     pub(super) format: &'a Format,
     /// Top-level fields outside these columns are skipped.
@@ -73,6 +73,11 @@ impl Format {
         }
     }
 
+    /// Whether rows have counts of messages.
+    pub(super) fn has_counts(&self) -> bool {
+        self.extent != Extent::Identity
+    }
+
     fn name(&self, node: NodeId) -> Cow<'_, str> {
         match self.names.get(&node) {
             Some(name) => name.into(),
@@ -86,8 +91,10 @@ impl Serialize for Row<'_> {
         let mut map = serializer.serialize_map(None)?;
         self.declaration(&mut map)?;
         self.placement(&mut map)?;
-        if let Some(led) = &self.led
-            && self.format.extent != Extent::Identity
+        let stand_in = || Replica::best_informed(self.replicas).map(|replica| LeaderStats::of_replica(replica, None));
+        let led = self.led.as_deref().map(Cow::Borrowed);
+        if let Some(led) = led.or_else(|| stand_in().map(Cow::Owned))
+            && self.format.has_counts()
         {
             led.row
                 .lengths
@@ -181,10 +188,8 @@ impl Row<'_> {
         ] {
             self.put(map, name, value)?;
         }
-        if gauges.consumers > 0 {
-            self.put(map, "consumer_utilisation", row.utilisation)?;
-            self.put(map, "consumer_capacity", row.utilisation)?;
-        }
+        self.put(map, "consumer_utilisation", row.utilisation)?;
+        self.put(map, "consumer_capacity", row.utilisation)?;
         if let Some(timestamp) = row.head_timestamp {
             self.put(map, "head_message_timestamp", timestamp)?;
         }

@@ -139,6 +139,11 @@ impl Importer<'_> {
     }
 
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
+        // RabbitMQ 3 finds no exchange for such a binding, and goes on.
+        if self.target.vhost.is_none() && entry.fields.get("vhost").is_none_or(serde_json::Value::is_null) {
+            self.note(format!("{} left out: it names no virtual host", entry.label()));
+            return Ok(());
+        }
         let vhost = self.known_vhost(entry)?;
         let (source, destination) = (entry.name("source")?, entry.name("destination")?);
         // Skip bindings from the default exchange: every queue is bound to it implicitly.

@@ -118,6 +118,9 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.panics += summary.panics;
                             found.1.lost_disks += summary.lost_disks;
                             found.1.rots += summary.rots;
+                            found.1.old_copies += summary.old_copies;
+                            found.1.holes += summary.holes;
+                            found.1.found_forgotten += summary.found_forgotten;
                             found.1.found_corrupt += summary.found_corrupt;
                             found.1.snapshots += summary.snapshots;
                             found.1.forgotten += summary.forgotten;
@@ -169,6 +172,9 @@ fn seeds_find_nothing() {
         sum.panics,
         sum.lost_disks,
         sum.found_corrupt,
+        sum.old_copies,
+        sum.holes,
+        sum.found_forgotten,
         sum.forgotten,
         sum.recoveries,
         sum.shrunk,

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
+use warren_cluster::group::salvage;
 use warren_cluster::log::memory::{MemoryStore, Record};
 use warren_cluster::log::writer::{Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
@@ -23,6 +24,8 @@ pub(crate) struct Store {
     has_read_corruption: AtomicBool,
     /// A write failure was injected, so the node is expected to stop.
     pub(crate) broken: AtomicBool,
+    /// The store is an old copy or has a hole, so the node may report damage.
+    pub(crate) has_forgotten: AtomicBool,
 }
 
 impl Store {
@@ -32,6 +35,7 @@ impl Store {
             mutation,
             has_read_corruption: AtomicBool::new(false),
             broken: AtomicBool::new(false),
+            has_forgotten: AtomicBool::new(false),
         })
     }
 
@@ -69,6 +73,62 @@ impl Store {
         };
         self.memory.corrupt(record);
         self.memory.is_corrupt().then_some(record)
+    }
+
+    /// A copy of the store, as a snapshot of its volume would be. The store must not be corrupt.
+    pub(crate) fn copy(&self) -> Arc<Self> {
+        let copy = Self::new(self.mutation);
+        for group in self.memory.groups().expect("a healthy store") {
+            let state = self.memory.state(group).expect("a healthy store");
+            if let Some(state) = state {
+                salvage::copy(&self.memory, &copy.memory, group, state.may_have_lost_log).expect("a healthy store");
+            }
+        }
+        copy.memory.write(&[], true).expect("a healthy store");
+        copy
+    }
+
+    /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its group and index.
+    pub(crate) fn make_hole(&self, random: &mut Random) -> Option<(GroupId, u64)> {
+        const HEALTHY: &str = "a healthy store";
+        let group = *random.pick(&self.memory.groups().expect(HEALTHY));
+        let state = self.memory.state(group).expect(HEALTHY)?;
+        let generation = state.generation;
+        let entries = self
+            .memory
+            .entries(group, generation, state.snapshot_index + 1..u64::MAX, usize::MAX);
+        let mut entries = entries.expect(HEALTHY);
+        let stored_last = entries.last()?.index;
+        if entries.len() < 2 {
+            return None;
+        }
+        entries.drain(..random.below(entries.len() as u64 - 1) as usize);
+        let (index, hole) = (entries[0].index, entries[0].index..entries[0].index + 1);
+        entries[0].data = Bytes::new();
+        let write = match self.mutation {
+            Some(Mutation::FillsHoles) => Write::Append {
+                group,
+                generation,
+                entries,
+                stored_last,
+            },
+            _ => Write::Remove {
+                group,
+                generation,
+                ranges: vec![hole],
+            },
+        };
+        self.memory.write(&[write], true).expect(HEALTHY);
+        self.has_forgotten.store(true, Ordering::Relaxed);
+        Some((group, index))
+    }
+
+    /// The size of the group's stored entries.
+    pub(crate) fn log_bytes(&self, group: GroupId) -> u64 {
+        let state = self.memory.state(group).expect("a healthy store").unwrap_or_default();
+        let entries = self.memory.entries(group, state.generation, 0..u64::MAX, usize::MAX);
+        let entries = entries.expect("a healthy store");
+        entries.iter().map(|entry| entry.data.len() as u64).sum()
     }
 
     pub(crate) fn has_read_corruption(&self) -> bool {

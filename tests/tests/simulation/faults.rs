@@ -1,5 +1,7 @@
 //! Fault injection: processes, machines, disks, clocks, links, client connections.
 
+use std::sync::atomic::Ordering;
+
 use warren_cluster::NodeId;
 use warren_runtime::contain::Panic;
 
@@ -16,6 +18,8 @@ pub(crate) const CRASH: &str = "a simulated fault";
 const PAUSE_MS: u64 = 50;
 /// Fault-free period after the cluster's only founder has lost its disk. That node may be down for most of it.
 const CALM_US: u64 = 12_000_000;
+/// How long a node stays down before it starts from an old copy: until the others have all that it had acknowledged.
+const RESTORE_US: u64 = 8_000_000;
 
 impl World {
     fn any_node(&mut self) -> NodeId {
@@ -46,6 +50,8 @@ impl World {
             faults.lost_disks,
             faults.moves,
             faults.rots,
+            faults.old_copies,
+            faults.holes,
         ];
         let sum: u64 = kinds.iter().sum();
         if sum == 0 {
@@ -140,12 +146,46 @@ impl World {
             }
             11 => self.move_queue(id),
             // Corrupt a record only if the cluster could survive losing that disk, as corruption leads to its loss.
-            _ => {
+            12 => {
                 let may = !self.has_recovered && self.task == Task::Idle && !self.is_only_founder(id);
                 if may && self.is_whole() && self.is_spread(2) {
                     self.rot(id);
                 }
             }
+            _ if !self.is_whole() || self.ready_nodes().len() < self.members.len() => {}
+            13 => self.copy_or_restore(id),
+            _ => self.make_hole(id),
+        }
+    }
+
+    /// Copies the node's disk. If there is a copy already, its node returns with it instead.
+    fn copy_or_restore(&mut self, id: NodeId) {
+        let Some((id, data_dir_id, copy)) = self.copy.take() else {
+            self.say(|| format!("the disk of node {id} is copied"));
+            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.copy()));
+            return;
+        };
+        let is_failing = |node: &super::node::Node| node.store.broken.load(Ordering::Relaxed);
+        if self.nodes[&id].data_dir_id != data_dir_id || self.nodes.values().any(is_failing) {
+            return;
+        }
+        self.say(|| format!("node {id} is restored from an old copy"));
+        self.calm();
+        self.crash(id, false);
+        copy.has_forgotten.store(true, Ordering::Relaxed);
+        if let Some(node) = self.nodes.get_mut(&id) {
+            (node.store, node.down_until_us) = (copy, self.now_us + RESTORE_US);
+        }
+        self.summary.old_copies += 1;
+    }
+
+    /// Crashes the node and removes an entry from one of its logs.
+    fn make_hole(&mut self, id: NodeId) {
+        self.crash(id, true);
+        if let Some(hole) = self.nodes[&id].store.clone().make_hole(&mut self.faults) {
+            self.say(|| format!("node {id} loses the entry {hole:?}"));
+            self.summary.holes += 1;
+            self.calm();
         }
     }
 
@@ -209,6 +249,7 @@ impl World {
         {
             node.store = Store::new(mutation);
             node.recovery = None;
+            node.was_member = false;
             self.summary.lost_disks += 1;
             self.say(|| format!("the disk of node {id} is lost"));
         }

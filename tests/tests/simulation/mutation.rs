@@ -60,9 +60,15 @@ pub(crate) enum Mutation {
     PurgesTransient,
     /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
     KeepsDeadSessions,
+    /// A node that finds out that it has forgotten starts again with the same disk.
+    KeepsOldCopy,
+    /// A hole in a log is read as an empty entry.
+    FillsHoles,
+    /// The entries of messages that are gone stay on the disk.
+    KeepsLog,
 }
 
-pub(crate) const ALL: [Mutation; 22] = [
+pub(crate) const ALL: [Mutation; 25] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -85,6 +91,9 @@ pub(crate) const ALL: [Mutation; 22] = [
     Mutation::IgnoresUnbind,
     Mutation::PurgesTransient,
     Mutation::KeepsDeadSessions,
+    Mutation::KeepsOldCopy,
+    Mutation::FillsHoles,
+    Mutation::KeepsLog,
 ];
 
 impl Mutation {
@@ -95,7 +104,7 @@ impl Mutation {
             Self::LosesEvents => 219,
             Self::HidesLoss => 223,
             Self::DoesNotFence => 138,
-            Self::FoundsAnew => 114,
+            Self::FoundsAnew => 148,
             _ => 1,
         }
     }
@@ -154,6 +163,7 @@ impl Mutation {
                         range.end += 1;
                     }
                 }
+                (Self::KeepsLog, Write::Remove { ranges, .. }) => ranges.clear(),
                 (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP => {
                     for entry in entries.iter_mut().filter(|entry| entry.data.len() > 200) {
                         let mut data = BytesMut::from(&entry.data[..]);

@@ -70,6 +70,12 @@ pub(crate) struct Node {
     pub(crate) skew_ms: i64,
     /// The node is frozen until this time.
     pub(crate) frozen_until_us: u64,
+    /// The node does not start before this time.
+    pub(crate) down_until_us: u64,
+    /// The node has replaced its damaged store itself, so it knows that its cluster exists.
+    pub(crate) was_member: bool,
+    /// The entries of the metadata's log that an operator has told the node to skip.
+    pub(crate) skipped_entries: Vec<u64>,
     /// The node's disk is slow until this time.
     pub(crate) slow_until_us: u64,
     /// Whether the node's host is up, even if its process is not running.
@@ -230,6 +236,7 @@ impl NodeProcess {
         let group = GroupOptions {
             cache_bytes_max: options.cache_bytes,
             snapshot_log_bytes: options.snapshot_log_bytes,
+            reclaim_after_ms: options.reclaim_after_ms,
             append_bytes_max: 20_000,
             appends_in_flight_max: 8,
             uncommitted_bytes_max: 200_000,
@@ -242,6 +249,8 @@ impl NodeProcess {
             io: io.clone(),
             members: members.to_vec(),
             peers,
+            seeds: members.to_vec(),
+            was_member: node.was_member,
             placement_epoch: match node.joined {
                 Some(joined) if joined.data_dir_id == node.data_dir_id => joined.placement_epoch,
                 _ => u64::MAX,
@@ -256,7 +265,10 @@ impl NodeProcess {
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
             down_after_ticks: options.down_after_ticks,
-            options: group.clone(),
+            options: GroupOptions {
+                skipped_entries: node.skipped_entries.clone(),
+                ..group.clone()
+            },
         };
         let metadata = MetadataReplica::open(setup)?;
         // Resource shortages are not simulated.

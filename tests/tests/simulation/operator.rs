@@ -508,7 +508,11 @@ impl World {
             leaders.peek().is_some()
                 && is_settled
                 && leaders.all(|core| {
-                    is_safe(core.members(), core.learners()) && core.recovery_epoch() == queue.recovery_epoch()
+                    // A move back to the old placement is no move, but the group may still have to promote a replica.
+                    let is_placed = core.members().len() == queue.replicas().len();
+                    is_placed
+                        && is_safe(core.members(), core.learners())
+                        && core.recovery_epoch() == queue.recovery_epoch()
                 })
         };
         let core = leads.metadata.core();

@@ -68,6 +68,10 @@ pub(crate) struct Faults {
     pub(crate) lost_disks: u64,
     /// Corruptions of a stored record.
     pub(crate) rots: u64,
+    /// A node's disk is copied, or the node returns with that copy.
+    pub(crate) old_copies: u64,
+    /// An entry vanishes from the middle of a log.
+    pub(crate) holes: u64,
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
     pub(crate) late: u64,
@@ -104,6 +108,8 @@ pub(crate) struct Options {
     pub(crate) link: usize,
     /// Log growth in bytes that triggers a queue snapshot.
     pub(crate) snapshot_log_bytes: u64,
+    /// How long a queue keeps the log of messages that are gone.
+    pub(crate) reclaim_after_ms: u64,
     pub(crate) cache_bytes: usize,
     /// State machines panic on entries that contain these bytes.
     pub(crate) panics_on: Option<bytes::Bytes>,
@@ -159,6 +165,8 @@ impl Options {
             // A separate random stream, so that older seeds still give the same runs.
             lost_disks: some(&mut Random::new(seed, 6), 20, 12),
             rots: 0,
+            old_copies: 0,
+            holes: 0,
             lost: some(random, 40, 400),
             doubled: some(random, 40, 400),
             late: some(random, 40, 400),
@@ -202,6 +210,7 @@ impl Options {
             snapshot_log_bytes: *random.pick(&[100, 400, 2_000, 10_000, 100_000]),
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
             panics_on: None,
+            reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
             // Disable overtaking for regression seeds and mutations, so that they keep the event order that exposed
             // their bugs.
@@ -232,7 +241,16 @@ impl Options {
         if mutation.map_or(is_drawn, Mutation::needs_routing) {
             options.subscribers = Subscriber::draw_all(routing);
         }
+        // An old copy is only safe to start among members that have not changed since.
+        let is_changing = options.joins || options.founds_alone || options.forgets || options.recovers;
+        let is_static = !is_changing && !options.shrinks && !options.loses_node && options.faults.moves == 0;
+        if is_static && mutation.is_none() && !crate::KEPT.contains(&seed) && !crate::KEPT_AS_DRAWN.contains(&seed) {
+            let random = &mut Random::new(seed, 20);
+            (options.faults.old_copies, options.faults.holes) = (some(random, 60, 60), some(random, 40, 20));
+        }
         match mutation {
+            Some(Mutation::KeepsOldCopy) if is_static => options.faults.old_copies = 60,
+            Some(Mutation::FillsHoles) if is_static => options.faults.holes = 60,
             // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,

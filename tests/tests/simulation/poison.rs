@@ -1,4 +1,5 @@
 //! A log entry on which a queue's machine panics stops only that queue, and all its replicas stop at the same entry.
+//! One on which the metadata panic stops all nodes, until an operator has them skip it.
 //!
 //! The entry is proposed after an ordinary simulation run, so the replicas have the logs, snapshots and members that
 //! the run's faults left behind.
@@ -8,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::transport::{Envelope, Inbox as _, Port};
+use warren_core::metadata::{Change, DescribeVhost};
 use warren_proto::record::{Command, system};
+use warren_runtime::contain::contain;
 
 use super::{Event, NodeProcess, World};
 
@@ -60,6 +63,100 @@ impl World {
             }
         }
     }
+}
+
+impl World {
+    fn add_vhost(&mut self, name: &str) {
+        let id = self.members[0];
+        if let Some(process) = &self.nodes[&id].process {
+            process.ask(Change::AddVhost(DescribeVhost {
+                name: name.into(),
+                ..DescribeVhost::default()
+            }));
+        }
+        self.after_step(id, Ok(()));
+    }
+
+    /// Runs without clients for `SECONDS` seconds. A node whose metadata panic stays down. Returns the entries at which
+    /// that has happened.
+    fn run_until_broken(&mut self) -> BTreeSet<u64> {
+        let (mut entries, until_us) = (BTreeSet::new(), self.now_us + SECONDS * 1_000_000);
+        while self.now_us < until_us
+            && let Some(((at_us, _), event)) = self.agenda.pop_first()
+        {
+            self.now_us = at_us;
+            let node = match event {
+                Event::Act(_) => continue,
+                Event::Wake(node, ..) | Event::Tick(node, ..) | Event::Start(node) => Some(node),
+                _ => None,
+            };
+            if let Err(panic) = contain(|| self.step(event)) {
+                let id = node.unwrap_or_else(|| panic!("{panic}"));
+                entries.extend(self.nodes[&id].process.as_ref().map(|process| process.applied().0));
+                self.nodes.get_mut(&id).expect("a node").held = true;
+                self.crash(id, true);
+            }
+        }
+        entries
+    }
+
+    /// Restarts all nodes. The first `count` of them skip these entries too.
+    fn restart_skipping(&mut self, entries: &BTreeSet<u64>, count: usize) {
+        for (at, id) in self.members.clone().into_iter().enumerate() {
+            self.crash(id, true);
+            let node = self.nodes.get_mut(&id).expect("a node");
+            node.held = false;
+            node.skipped_entries.extend(entries.iter().filter(|_| at < count));
+            self.after(100_000, Event::Start(id));
+        }
+    }
+}
+
+/// Breaks the metadata after an ordinary run, and has all but `left_out` nodes skip what they stop at. Returns whether
+/// all nodes work again; `None` if the run has lost a node for good.
+fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
+    const POISON: &str = "a poisoned vhost";
+    let mut world = World::new(seed, None, false);
+    world.options.panics_on = Some(POISON.into());
+    world
+        .run()
+        .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+    if world.gone.is_some() {
+        return None;
+    }
+    world.add_vhost(POISON);
+    let mut entries = world.run_until_broken();
+    assert_eq!(entries.len(), 1, "seed {seed}: all nodes stop at the same entry");
+    // A request that was repeated is in the log more than once.
+    for _ in 0..SECONDS {
+        if !entries.is_empty() {
+            world.restart_skipping(&entries, world.members.len() - left_out);
+            entries = world.run_until_broken();
+        }
+    }
+    world.add_vhost("later");
+    world.run_until_broken();
+    let works = |process: &&NodeProcess| {
+        let catalog = process.catalog();
+        process.is_ready() && catalog.vhost("later").is_some() && catalog.vhost(POISON).is_none()
+    };
+    let all_work = world.running_members().filter(works).count() == world.members.len();
+    Some(all_work && world.checker.violation.is_none())
+}
+
+#[test]
+fn an_operator_gets_past_an_entry_that_breaks_the_metadata() {
+    hide_intended_panics();
+    let outcomes = |seeds, left_out| -> Vec<(u64, bool)> {
+        let run = |seed| Some((seed, gets_past_broken_metadata(seed, left_out)?));
+        (1..=seeds).filter_map(run).collect()
+    };
+    let (right, wrong) = (outcomes(SEEDS / 2, 0), outcomes(3, 1));
+    assert!(!right.is_empty() && right.iter().all(|(_, works)| *works), "{right:?}");
+    assert!(
+        !wrong.is_empty() && wrong.iter().all(|(_, works)| !works),
+        "a node that does not skip: {wrong:?}"
+    );
 }
 
 /// Keeps the intended panics out of the output, where they would hide real ones.

@@ -4,6 +4,7 @@ use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
+use warren_runtime::queue::replica::IDLE_LOG_BYTES_MAX;
 
 use super::client::Purpose;
 use super::node::NodeProcess;
@@ -199,7 +200,22 @@ impl World {
                 }
             }
         }
-        unrest
+        if unrest.is_empty() { self.kept_logs() } else { unrest }
+    }
+
+    /// Describes the replicas of empty queues that still hold a log.
+    fn kept_logs(&self) -> String {
+        let mut kept = String::new();
+        for (id, node) in &self.nodes {
+            for (group, replica) in node.process.iter().flat_map(NodeProcess::replicas) {
+                let is_stream = replica.core().machine().stream().is_some();
+                let bytes = if is_stream { 0 } else { node.store.log_bytes(group) };
+                if bytes > IDLE_LOG_BYTES_MAX {
+                    kept += &format!("node {id} keeps {bytes} bytes of log for the empty group {group}; ");
+                }
+            }
+        }
+        kept
     }
 
     /// Describes a node's transient queues that are not drained, and those in its catalog that run nowhere.

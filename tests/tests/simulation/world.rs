@@ -116,6 +116,12 @@ pub(crate) struct Summary {
     pub(crate) lost_disks: u64,
     /// The number of stored records that were corrupted.
     pub(crate) rots: u64,
+    /// Nodes that returned with an old copy of their disk.
+    pub(crate) old_copies: u64,
+    /// Entries that were removed from the middle of a log.
+    pub(crate) holes: u64,
+    /// Nodes that found out that their store was an old copy or had a hole.
+    pub(crate) found_forgotten: u64,
     /// The number of nodes that stopped because they read a corrupt record.
     pub(crate) found_corrupt: u64,
     /// The number of snapshot installs.
@@ -168,6 +174,8 @@ pub(crate) struct World {
     pub(crate) assembled: bool,
     /// No fault is injected before this time.
     pub(crate) calm_until_us: u64,
+    /// A copy of a disk, with its node and its data directory's id.
+    pub(crate) copy: Option<(NodeId, u64, std::sync::Arc<Store>)>,
     /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
     pub(crate) verbose: bool,
@@ -203,6 +211,7 @@ impl World {
             assembled: false,
             calm_until_us: 0,
             healed: false,
+            copy: None,
             gone: None,
             verbose,
             summary: Summary::default(),
@@ -226,6 +235,9 @@ impl World {
                     process: None,
                     skew_ms: skew as i64 - world.options.skew_ms as i64,
                     frozen_until_us: 0,
+                    down_until_us: 0,
+                    was_member: false,
+                    skipped_entries: Vec::new(),
                     slow_until_us: 0,
                     host_up: true,
                     starting: true,
@@ -430,6 +442,10 @@ impl World {
         let number = self.runs + 1;
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        if node.down_until_us > now_us {
+            let until_us = node.down_until_us;
+            return self.at(until_us, Event::Start(id));
+        }
         node.starting = false;
         if node.process.is_some() || self.gone == Some(id) || node.held {
             return;
@@ -693,9 +709,12 @@ impl World {
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
         let failed = node.process.as_ref().is_some_and(|process| process.disk.has_failed());
         if (result.is_err() || failed) && node.store.has_read_corruption() {
-            // The node stops on a corrupt record, and its operator gives it an empty disk.
             self.summary.found_corrupt += 1;
-            return self.lose_disk(id);
+            return self.set_store_aside(id);
+        }
+        if result.as_ref().is_err_and(|error| error.is_damage()) && node.store.has_forgotten.load(Ordering::Relaxed) {
+            self.summary.found_forgotten += 1;
+            return self.set_store_aside(id);
         }
         if let Err(error) = result {
             if !made_to_fail {
@@ -787,6 +806,20 @@ impl World {
                 self.pace.from(low, high)
             };
             self.after(delay, Event::Written(id, number));
+        }
+    }
+
+    /// Restarts a node that has found damage, with a new store.
+    fn set_store_aside(&mut self, id: NodeId) {
+        match self.mutation {
+            Some(Mutation::KeepsOldCopy) if !self.nodes[&id].store.has_read_corruption() => self.crash(id, true),
+            _ => self.lose_disk(id),
+        }
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.was_member = true;
+        // If the damage was found during the start, there was no process to crash.
+        if !std::mem::replace(&mut node.starting, true) {
+            self.after(50_000, Event::Start(id));
         }
     }
 

@@ -1,7 +1,9 @@
 """A small AMQP 0-9-1 client that can also do what no library lets one do."""
 
+import contextlib
 import socket
 import struct
+import weakref
 
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
 FRAME_MAX = 131_072
@@ -10,6 +12,46 @@ PROTOCOL = b"AMQP\0\0\x09\x01"
 source = "127.0.0.1"
 # The cases' virtual host. Deleting it removes everything that a case has declared.
 VHOST = "hostile"
+# The broker's methods that show how far an attack has come, by class and method id.
+NAMES = {
+    (10, 10): "start", (10, 30): "tune", (10, 41): "open-ok", (10, 51): "close-ok", (20, 41): "channel-close-ok",
+    (40, 11): "exchange-ok", (50, 11): "declare-ok", (50, 21): "bind-ok", (50, 31): "purge-ok", (50, 41): "delete-ok",
+    (60, 21): "consume-ok", (60, 31): "cancel-ok", (60, 60): "deliver", (60, 71): "get-ok", (60, 80): "ack", (90, 11): "tx-ok",
+    (90, 31): "rollback-ok",
+}  # fmt: skip
+# The sockets that nobody reads, each with what was read of its next frame. `look` peeks at them.
+unread = weakref.WeakKeyDictionary()
+
+
+def see(what):
+    """Called with each answer of the broker: a name from NAMES, an HTTP status or a refusal. Attackers replace it."""
+
+
+def see_method(payload):
+    found = struct.unpack(">HH", payload[:4])
+    if found in ((10, 50), (20, 40)):
+        code, size = struct.unpack(">HB", payload[4:7])
+        see(f"refused {code} {payload[7 : 7 + size].decode(errors='replace')}")
+    elif found in NAMES:
+        see(NAMES[found])
+
+
+def look():
+    """Sees the first answers that wait in a few of the sockets, and leaves them there."""
+    for waiting, data in list(unread.items())[:8]:
+        timeout = waiting.gettimeout()
+        with contextlib.suppress(OSError):
+            waiting.settimeout(0)
+            try:
+                data += waiting.recv(4096, socket.MSG_PEEK)
+            finally:
+                waiting.settimeout(timeout)
+        if data.startswith(b"HTTP/1.1 "):
+            see(f"http {data[9:12].decode()}")
+        while len(data) >= 8 and len(data) >= (end := struct.unpack(">I", data[3:7])[0] + 8) and data[end - 1] == 0xCE:
+            if data[0] == METHOD:
+                see_method(data[7 : end - 1])
+            data = data[end:]
 
 
 def connect(port, timeout):
@@ -19,6 +61,8 @@ def connect(port, timeout):
     new.bind((source, 0))
     new.settimeout(timeout)
     new.connect(("127.0.0.1", port))
+    unread[new] = b""
+    see("connected")
     return new
 
 
@@ -138,6 +182,9 @@ class Connection:
                 kind, channel, size = struct.unpack(">BHI", self.buffer[:7])
                 if len(self.buffer) >= size + 8:
                     payload, self.buffer = self.buffer[7 : size + 7], self.buffer[size + 8 :]
+                    unread[self.socket] = self.buffer[:4096]
+                    if kind == METHOD:
+                        see_method(payload)
                     return kind, channel, payload
             data = self.socket.recv(1 << 16)
             if not data:
@@ -146,6 +193,9 @@ class Connection:
 
     def discard(self):
         """Reads what has arrived, without decoding it. Frames cannot be read after that."""
+        if self.socket in unread and self.socket.recv(1, socket.MSG_PEEK):
+            look()
+            del unread[self.socket]
         if not self.socket.recv(1 << 20):
             raise Closed("the connection was lost")
 

@@ -25,6 +25,17 @@ def case(attack):
     return attack
 
 
+def expects(*answers):
+    """Names what shows that an attack has reached its target: each is a pattern for the start of something that an
+    attacker must `amqp.see`. Any other refusal fails the case, unless it comes from a budget that all clients share."""
+
+    def name(attack):
+        attack.expected = answers
+        return attack
+
+    return name
+
+
 def with_setup(setup):
     """An attack that starts after `setup` has run."""
 
@@ -41,7 +52,11 @@ def with_messages(count, size, arguments=None, headers=None):
 
 
 def until(end):
+    looked = 0
     while time.monotonic() < end:
+        if time.monotonic() > looked + 0.1:
+            amqp.look()
+            looked = time.monotonic()
         yield
 
 
@@ -59,11 +74,13 @@ def flood(end, connection, data):
         rest = rest or memoryview(data)
         with contextlib.suppress(TimeoutError):
             rest = rest[connection.socket.send(rest) :]
+            amqp.see("flooded")
 
 
 def stay(end):
     """Keeps the attacker's connections open."""
-    time.sleep(max(0, end - time.monotonic()))
+    for _ in until(end):
+        time.sleep(0.01)
 
 
 def crowd(count=80):
@@ -109,6 +126,7 @@ def fill(queue, count, size, arguments, headers):
 
 
 @with_messages(1000, 250_000)
+@expects("deliver")
 def a_consumer_without_limit_reads_nothing(end, me):
     queue = BACKLOG
     connections = []
@@ -121,6 +139,7 @@ def a_consumer_without_limit_reads_nothing(end, me):
 
 
 @with_messages(1000, 250_000)
+@expects("deliver")
 def a_consumer_with_the_largest_prefetch_reads_nothing(end, me):
     queue = BACKLOG
     connection = Connection(port())
@@ -129,6 +148,7 @@ def a_consumer_with_the_largest_prefetch_reads_nothing(end, me):
 
 
 @with_messages(1000, 250_000)
+@expects("get-ok", "flooded")
 def gets_are_sent_and_no_answer_is_read(end, me):
     queue = BACKLOG
     connection = Connection(port())
@@ -136,12 +156,14 @@ def gets_are_sent_and_no_answer_is_read(end, me):
 
 
 @with_messages(1000, 250_000)
+@expects("get-ok", "flooded")
 def gets_are_sent_on_a_thousand_channels_and_not_read(end, me):
     gets = (method(channel, 60, 70, b"\0\0" + short(BACKLOG) + b"\0") for channel in range(1, 1001))
     flood(end, with_channels(1000), b"".join(gets))
 
 
 @with_messages(1000, 250_000)
+@expects("deliver")
 def many_consumers_on_one_connection_read_nothing(end, me):
     connection = with_channels(200)
     connection.send(b"".join(amqp.consume(channel, BACKLOG) for channel in range(1, 201)))
@@ -149,6 +171,7 @@ def many_consumers_on_one_connection_read_nothing(end, me):
 
 
 @with_messages(2000, 250_000)
+@expects("deliver")
 def many_connections_consume_and_read_nothing(end, me):
     connections = crowd()
     for connection in connections:
@@ -157,11 +180,13 @@ def many_connections_consume_and_read_nothing(end, me):
 
 
 @with_messages(40, 15 << 20)
+@expects("deliver")
 def the_largest_messages_are_consumed_and_not_read(end, me):
     many_connections_consume_and_read_nothing(end, me)
 
 
 @case
+@expects("consume-ok")
 def many_consumers_of_a_stream_read_nothing(end, me):
     publisher, connection = Connection(port()), Connection(port())
     publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
@@ -189,12 +214,14 @@ def with_requesters(me, count):
 
 
 @case
+@expects("deliver", "flooded")
 def direct_replies_are_not_read(end, me):
     replier, _requesters, names = with_requesters(me, 10)
     flood(end, replier, b"".join(publish(1, name, bytes(100_000)) for name in names))
 
 
 @case
+@expects("refused 406 .* copies of a reply")
 def a_direct_reply_names_a_thousand_requesters(end, me):
     replier, _requesters, (name,) = with_requesters(me, 1)
     forged = [name[:-4] + b"%04d" % number for number in range(1000)]
@@ -203,20 +230,24 @@ def a_direct_reply_names_a_thousand_requesters(end, me):
 
 
 @case
+@expects("declare-ok", "flooded")
 def requests_are_sent_and_no_answer_is_read(end, me):
     flood(end, Connection(port()), amqp.declare(1, f"hostile.{me}") * 100)
 
 
 @case
+@expects("refused 404", "flooded")
 def errors_are_provoked_and_no_answer_is_read(end, me):
     connection = Connection(port())
-    flood(end, connection, method(1, 20, 20, b"\1") + method(0, 10, 70, short("x") * 2))
+    get_from_nowhere = method(1, 60, 70, b"\0\0" + short("none") + b"\0")
+    flood(end, connection, get_from_nowhere + method(1, 20, 41) + method(1, 20, 10, b"\0"))
 
 
 # Attacks on a node's memory.
 
 
 @case
+@expects("refused 406 .* more than 4096")
 def bindings_have_large_tables(end, me):
     queue, number = f"hostile.{me}", iter(range(100))
     connection = Connection(port())
@@ -232,6 +263,7 @@ def bindings_have_large_tables(end, me):
 
 
 @case
+@expects("refused 406 .* more than 4096")
 def queues_have_large_tables(end, me):
     number = iter(range(100))
     connection = Connection(port())
@@ -253,37 +285,44 @@ def bind_without_end(end, me, kind, key, arguments):
 
 
 @case
+@expects("bind-ok")
 def bindings_have_long_texts(end, me):
     bind_without_end(end, me, "headers", "", {"a": bytes(120_000)})
 
 
 @case
+@expects("bind-ok")
 def bindings_have_long_patterns(end, me):
     bind_without_end(end, me, "topic", ".a" * 120, {})
 
 
 @case
+@expects("bind-ok")
 def bindings_are_made_without_end(end, me):
     bind_without_end(end, me, "direct", "", {})
 
 
 @case
+@expects("exchange-ok")
 def exchanges_are_declared_without_end(end, me):
     request_without_end(end, lambda channel, new: amqp.exchange(channel, new, "direct"), (40, 11))
 
 
 @case
+@expects("declare-ok")
 def queues_are_declared_without_end(end, me):
     request_without_end(end, amqp.declare, (50, 11))
 
 
 @case
+@expects("consume-ok", "refused 506")
 def consumers_have_large_arguments(end, me):
     Connection(port()).queue(f"hostile.{me}")
     request_without_end(end, lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}), (60, 21))
 
 
 @with_messages(20_000, 0)
+@expects("cancel-ok")
 def cancelled_consumers_have_large_arguments(end, me):
     connection = Connection(port())
     connection.prefetch(1)
@@ -297,6 +336,7 @@ def cancelled_consumers_have_large_arguments(end, me):
 
 
 @with_messages(65_535, 0, {"x-queue-type": "stream"})
+@expects("consume-ok")
 def a_stream_is_read_many_times_and_never_acknowledged(end, me):
     connection = Connection(port())
     connection.prefetch(65_535)
@@ -305,6 +345,7 @@ def a_stream_is_read_many_times_and_never_acknowledged(end, me):
 
 
 @case
+@expects("refused 506")
 def every_connection_opens_all_channels(end, me):
     connections = []
     while len(connections) < 200 and time.monotonic() < end:
@@ -314,6 +355,7 @@ def every_connection_opens_all_channels(end, me):
 
 
 @with_messages(20_000, 10)
+@expects("deliver")
 def thousands_of_consumers_share_a_channel_limit(end, me):
     connection = Connection(port())
     connection.call(method(1, 60, 10, struct.pack(">IHB", 0, 5_000, 1)), 60, 11)
@@ -324,11 +366,13 @@ def thousands_of_consumers_share_a_channel_limit(end, me):
 
 
 @case
+@expects("tune")
 def clients_describe_themselves_at_length(end, me):
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "guest", {"a": [None] * 60_000}))
 
 
 @case
+@expects("close-ok")
 def sockets_stay_open_after_close_ok(end, me):
     connections = []
     for _ in until(end):
@@ -337,6 +381,7 @@ def sockets_stay_open_after_close_ok(end, me):
 
 
 @case
+@expects("open-ok")
 def every_routing_key_is_new(end, me):
     messages = b"".join(publish(1, f"{number:0250}", b"") for number in range(16_000))
     for connection, _ in zip(itertools.cycle(crowd()), until(end)):
@@ -344,6 +389,7 @@ def every_routing_key_is_new(end, me):
 
 
 @case
+@expects("declare-ok")
 def many_connections_publish_large_messages(end, me):
     connections, message = crowd(), publish(1, f"hostile.{me}", bytes(1 << 20))
     connections[0].queue(f"hostile.{me}", arguments={"x-max-length": 100})
@@ -352,6 +398,7 @@ def many_connections_publish_large_messages(end, me):
 
 
 @case
+@expects("declare-ok")
 def many_queues_get_large_messages(end, me):
     connections = [Connection(port()) for _ in range(10)]
     for number, connection in enumerate(connections):
@@ -362,6 +409,7 @@ def many_queues_get_large_messages(end, me):
 
 
 @case
+@expects("declare-ok")
 def large_publishes_fill_the_link_to_the_leader(end, me):
     for number in range(5):
         Connection(PORTS[0]).queue(f"hostile.{me}.{number}")
@@ -372,6 +420,7 @@ def large_publishes_fill_the_link_to_the_leader(end, me):
 
 
 @case
+@expects("declare-ok")
 def large_deliveries_fill_the_link_from_the_leader(end, me):
     publisher, consumer = Connection(PORTS[0]), Connection(PORTS[1])
     publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
@@ -382,6 +431,7 @@ def large_deliveries_fill_the_link_from_the_leader(end, me):
 
 
 @case
+@expects("open-ok")
 def messages_have_large_headers_and_no_body_follows(end, me):
     connection, body = with_channels(2047), frame(amqp.BODY, 1, b"x")
     for channel in range(1, 2048):
@@ -390,6 +440,7 @@ def messages_have_large_headers_and_no_body_follows(end, me):
 
 
 @case
+@expects("open-ok")
 def messages_are_begun_and_not_finished(end, me):
     connection = Connection(port())
     begun = method(1, 60, 40, b"\0\0" + short("") + short("none") + b"\0")
@@ -403,6 +454,7 @@ def messages_are_begun_and_not_finished(end, me):
 
 
 @case
+@expects("refused (406 .* open transactions|506)")
 def transactions_are_not_committed(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
@@ -411,6 +463,7 @@ def transactions_are_not_committed(end, me):
 
 
 @case
+@expects("tx-ok", "flooded")
 def small_messages_in_a_transaction_keep_read_buffers(end, me):
     connection = with_channels(2)
     connection.call(method(1, 90, 10), 90, 11)
@@ -418,6 +471,7 @@ def small_messages_in_a_transaction_keep_read_buffers(end, me):
 
 
 @case
+@expects("declare-ok", "flooded")
 def nobody_consumes_what_is_published(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
@@ -425,6 +479,7 @@ def nobody_consumes_what_is_published(end, me):
 
 
 @case
+@expects("bind-ok")
 def one_message_goes_to_hundreds_of_queues(end, me):
     connection = Connection(port())
     connection.call(amqp.exchange(1, f"hostile.{me}", "fanout"), 40, 11)
@@ -447,6 +502,7 @@ def with_fanout(name, count):
 
 
 @case
+@expects("bind-ok")
 def a_large_dead_letter_goes_to_a_hundred_queues(end, me):
     name = f"hostile.{me}"
     connection = with_fanout(name, 100)
@@ -456,6 +512,7 @@ def a_large_dead_letter_goes_to_a_hundred_queues(end, me):
 
 
 @case
+@expects("bind-ok")
 def a_large_history_goes_to_dozens_of_queues(end, me):
     name, history = f"hostile.{me}", f"hostile.{me}.history"
     connection = with_fanout(name, 50)
@@ -466,6 +523,7 @@ def a_large_history_goes_to_dozens_of_queues(end, me):
 
 
 @case
+@expects("consume-ok")
 def consumers_are_started_by_the_thousand(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
@@ -474,6 +532,7 @@ def consumers_are_started_by_the_thousand(end, me):
 
 
 @case
+@expects("channel-close-ok")
 def channels_are_opened_and_closed(end, me):
     connection = Connection(port())
 
@@ -488,6 +547,7 @@ def channels_are_opened_and_closed(end, me):
 
 
 @case
+@expects("refused 406 .* cannot be routed")
 def routing_keys_have_thousands_of_words(end, me):
     connection = Connection(port())
     connection.call(amqp.exchange(1, f"hostile.{me}", "topic"), 40, 11)
@@ -500,6 +560,7 @@ def routing_keys_have_thousands_of_words(end, me):
 
 
 @case
+@expects("bind-ok")
 def headers_are_compared_by_the_thousand(end, me):
     connection = Connection(port())
     connection.call(amqp.exchange(1, f"hostile.{me}", "headers"), 40, 11)
@@ -523,6 +584,7 @@ def declare_headers_exchanges():
 
 
 @with_setup(declare_headers_exchanges)
+@expects("delete-ok")
 def routes_change_among_thousands_of_headers_exchanges(end, me):
     connection, publishers = Connection(port()), crowd(10)
 
@@ -537,6 +599,7 @@ def routes_change_among_thousands_of_headers_exchanges(end, me):
 
 
 @case
+@expects("bind-ok")
 def selectors_have_a_thousand_wildcard_patterns(end, me):
     name, connection = f"hostile.{me}", Connection(port())
     connection.call(amqp.exchange(1, name, "x-jms-topic"), 40, 11)
@@ -550,6 +613,7 @@ def selectors_have_a_thousand_wildcard_patterns(end, me):
 
 
 @with_messages(2000, 10)
+@expects("deliver")
 def messages_are_requeued_at_full_speed(end, me):
     queue = BACKLOG
     connection = Connection(port())
@@ -575,6 +639,7 @@ def flood_with_unacknowledged(end, data):
 
 
 @with_messages(60_000, 0)
+@expects("rollback-ok", "flooded")
 def transactions_are_rolled_back_at_full_speed(end, me):
     """One attacker rolls back nothing, the other the acknowledgement of all its messages."""
     ack_all = method(1, 60, 80, struct.pack(">QB", 0, 1))
@@ -582,11 +647,13 @@ def transactions_are_rolled_back_at_full_speed(end, me):
 
 
 @with_messages(60_000, 0)
+@expects("cancel-ok", "flooded")
 def the_prefetch_limit_of_a_channel_is_set_at_full_speed(end, me):
     flood_with_unacknowledged(end, method(1, 60, 10, struct.pack(">IHB", 0, 1, 1)))
 
 
 @case
+@expects("declare-ok", "flooded")
 def messages_expire_as_fast_as_they_are_published(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
@@ -594,6 +661,7 @@ def messages_expire_as_fast_as_they_are_published(end, me):
 
 
 @case
+@expects("refused 406 .* 'x-dead-letter-routing-key'")
 def a_dead_letter_key_is_too_long(end, me):
     connection = Connection(port())
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "k" * 256, "x-message-ttl": 0}
@@ -602,11 +670,13 @@ def a_dead_letter_key_is_too_long(end, me):
 
 
 @with_messages(1_000_000, 0)
+@expects("purge-ok")
 def a_million_messages_are_purged(end, me):
     Connection(port()).call(method(1, 50, 30, b"\0\0" + short(BACKLOG) + b"\0"), 50, 31)
 
 
 @with_messages(1_000_000, 0)
+@expects("delete-ok")
 def a_queue_with_a_million_messages_is_deleted(end, me):
     Connection(port()).call(amqp.delete(1, BACKLOG), 50, 41)
     stay(end)
@@ -632,11 +702,17 @@ def fill_with_a_common_expiry():
 
 
 @with_setup(fill_with_a_common_expiry)
+@expects("empty")
 def a_million_messages_expire_at_once(end, me):
-    stay(end)
+    connection = Connection(port())
+    for _ in until(end):
+        if connection.call(amqp.declare(1, BACKLOG), 50, 11).endswith(bytes(8)):
+            amqp.see("empty")
+        time.sleep(0.1)
 
 
 @case
+@expects("declare-ok", "flooded")
 def dead_letters_go_in_circles(end, me):
     connection = Connection(port())
     arguments = {"x-dead-letter-exchange": "", "x-message-ttl": 1}
@@ -647,6 +723,7 @@ def dead_letters_go_in_circles(end, me):
 
 
 @case
+@expects("ack")
 def dead_letters_have_thousands_of_routing_keys(end, me):
     connection = Connection(port())
     for hop, target in (("second", "none"), ("first", f"hostile.{me}.second")):
@@ -661,6 +738,7 @@ def dead_letters_have_thousands_of_routing_keys(end, me):
 
 
 @case
+@expects("purge-ok")
 def a_long_queue_is_purged_and_filled(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.{me}")
@@ -674,6 +752,7 @@ def a_long_queue_is_purged_and_filled(end, me):
 
 
 @case
+@expects("delete-ok")
 def queues_come_and_go(end, me):
     connection = Connection(port())
 
@@ -694,18 +773,21 @@ def ask(verb, path, body=None):
     with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
         connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
         response = connection.getresponse()
+        amqp.see(f"http {response.status}")
         response.read()
         return response.status
     return None
 
 
 @case
+@expects("http 400")
 def a_json_body_has_millions_of_values(end, me):
     body = b'{"a":[%s0]}' % (b"[0]," * 2_000_000)
     repeat(end, lambda: ask("POST", f"/exchanges/{amqp.VHOST}/amq.default/publish", body))
 
 
 @case
+@expects("http 204")
 def large_definitions_are_imported_again_and_again(end, me):
     name = f"hostile.{me}"
     binding = {"source": "amq.topic", "destination": name, "destination_type": "queue"}
@@ -720,6 +802,7 @@ def large_definitions_are_imported_again_and_again(end, me):
 
 
 @case
+@expects("http 200")
 def the_history_of_thousands_of_channels_is_requested(end, me):
     _connections = [with_channels(2047) for _ in range(2)]
     repeat(end, lambda: ask("GET", "/connections?msg_rates_age=2500&msg_rates_incr=5"))
@@ -731,21 +814,25 @@ def get_over_http(end):
 
 
 @with_messages(200, 0, headers={"a": [None] * 120_000})
+@expects("http 200")
 def messages_with_large_headers_are_fetched_over_http(end, me):
     get_over_http(end)
 
 
 @with_messages(70, 1 << 20)
+@expects("http 200")
 def messages_of_control_characters_are_fetched_over_http(end, me):
     get_over_http(end)
 
 
 @with_messages(200, 0, headers={"a": [None] * 120_000})
+@expects("http 200")
 def messages_with_large_headers_are_browsed(end, me):
     repeat(end, lambda: ask("GET", f"/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?count=500"))
 
 
 @with_messages(8, 4 << 20)
+@expects("http 200")
 def browsed_messages_are_never_read(end, me):
     path = f"/api/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?body_max=4000000".encode()
     request = b"GET %s HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % (path, b64encode(b"guest:guest"))
@@ -756,6 +843,7 @@ def browsed_messages_are_never_read(end, me):
 
 
 @case
+@expects("consume-ok", "http 200")
 def consumers_with_large_arguments_are_listed(end, me):
     connection = Connection(port())
     connection.queue(f"hostile.listed.{me}")
@@ -783,84 +871,100 @@ def strangers(end, ports, data=b""):
 
 
 @case
+@expects("connected")
 def strangers_connect_and_say_nothing(end, me):
     strangers(end, PORTS)
 
 
 @case
+@expects("start")
 def strangers_begin_a_login(end, me):
     strangers(end, PORTS, b"AMQP\0\0\x09\x01")
 
 
 @case
+@expects("start")
 def strangers_announce_a_large_frame(end, me):
     strangers(end, PORTS, b"AMQP\0\0\x09\x01" + struct.pack(">BHI", 1, 0, 0xFFFF_FFF0) + bytes(4000))
 
 
 @case
+@expects("connected")
 def strangers_connect_to_the_cluster_port(end, me):
     strangers(end, CLUSTER)
 
 
 @case
+@expects("connected")
 def strangers_speak_http2_to_the_cluster_port(end, me):
     strangers(end, CLUSTER, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
 
 
 @case
+@expects("connected")
 def strangers_connect_to_the_http_port(end, me):
     strangers(end, HTTP, b"GET /api/overview HTTP/1.1\r\nhost: x\r\n")
 
 
 @case
+@expects("http 431")
 def strangers_send_endless_http_headers(end, me):
     strangers(end, HTTP + METRICS, b"GET / HTTP/1.1\r\nhost: " + b"x" * 400_000)
 
 
 @case
+@expects("http 404")
 def strangers_ask_for_a_path_of_slashes(end, me):
     strangers(end, HTTP, b"GET /api%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"/" * 60_000))
 
 
 @case
+@expects("http 200")
 def strangers_send_http_bodies(end, me):
     strangers(end, HTTP, b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999))
 
 
 @case
+@expects("http 200")
 def strangers_ask_for_metrics_and_read_nothing(end, me):
     strangers(end, METRICS, b"GET /metrics/per-object HTTP/1.1\r\nhost: x\r\n\r\n" * 200)
 
 
 @case
+@expects("http 400")
 def strangers_filter_metrics_with_a_huge_expression(end, me):
     strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000))
 
 
 @case
+@expects("http 400")
 def strangers_filter_metrics_with_unicode_classes(end, me):
     expression = b"(?iu)" + b"%5Cp%7BAny%7D" * 140
     strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % expression)
 
 
 @case
+@expects("refused 403")
 def strangers_stay_after_a_refused_login(end, me):
     properties = {"capabilities": {"authentication_failure_close": True}}
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "wrong", properties))
 
 
 @case
+@expects("start", "lost")
 def passwords_are_guessed(end, me):
     repeat(end, lambda: Connection(port(), password=str(random.random())))
 
 
 @case
+@expects("http 401")
 def passwords_are_guessed_over_http(end, me):
     credentials = b64encode(b"guest:" + random.randbytes(9).hex().encode())
     strangers(end, HTTP, b"GET /api/whoami HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % credentials)
 
 
 @case
+@expects("connected")
 def bytes_are_random(end, me):
     def send():
         with amqp.connect(random.choice(PORTS + CLUSTER + HTTP), 1) as stranger:
@@ -870,6 +974,7 @@ def bytes_are_random(end, me):
 
 
 @case
+@expects("refused 5")
 def methods_are_random(end, me):
     def send():
         connection = Connection(port())
@@ -882,5 +987,6 @@ def methods_are_random(end, me):
 
 
 @case
+@expects("open-ok")
 def connections_come_and_go(end, me):
     repeat(end, lambda: Connection(port()).close())

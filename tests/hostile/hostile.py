@@ -4,6 +4,7 @@ Each case attacks for some seconds with two processes. Meanwhile two bystanders 
 their own and consume from it: one on the node of its queue's leader, the other on another node. The figures are those of
 the slower one. A newcomer logs in on the AMQP, HTTP and cluster ports. A case fails if a node ends or nearly runs out of
 files, if a bystander loses a message, if the newcomer is locked out, or if a node needs more than 512 MiB.
+It also fails if the attack misses its target: see `expects` in `attacks.py`.
 `hostile.py --list` names the cases; arguments choose some.
 
 HOSTILE_S (2): how long each attack takes.
@@ -15,6 +16,7 @@ memory that is still kept counts towards its growth.
 import itertools
 import multiprocessing
 import os
+import re
 import resource
 import struct
 import sys
@@ -44,6 +46,8 @@ ATTACKERS = 2
 BYSTANDER_PORTS = PORTS[:2]
 # The exit status of an attacker with a fault in its own code.
 BROKEN = 3
+# Refusals that any attack may get, depending on how fast the machine is.
+BUDGETS = "refused (506|530 .* connection limit|406 .* queues, exchanges and bindings take)"
 
 
 def bystander(port, ready, stop, report):
@@ -108,15 +112,28 @@ def disk_probe(stop, report):
     report.put(times)
 
 
-def attacker(attack, end, me, refusal):
-    """Attacks until the end. Leaves in `refusal` what the broker said when it first stopped the attack."""
-    amqp.source = "127.0.0.2"
+def missing(attack, seen):
+    return [pattern for pattern in attack.expected if not any(re.match(pattern, answer) for answer in seen)]
+
+
+def attacker(attack, end, me, answers):
+    """Attacks until the end, and on a slow machine until it has seen what it expects. Leaves the different answers of
+    the broker in `answers`, one in each line."""
+    seen = set()
+
+    def see(what):
+        what = re.sub(r"\d{5,}", "N", what)[:120]
+        if what not in seen and len(answers.value) + len(what.encode()) < len(answers) - 1:
+            seen.add(what)
+            answers.value += what.encode() + b"\n"
+
+    amqp.source, amqp.see = "127.0.0.2", see
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    while time.monotonic() < end:
+    while (now := time.monotonic()) < end or missing(attack, seen):
         try:
-            attack(end, me)
-        except (Closed, OSError) as error:
-            refusal.value = refusal.value or str(error).encode()[: len(refusal) - 1]
+            attack(end if now < end else now + 1 + (now - end), me)
+        except (Closed, OSError):
+            see("lost")
         except Exception:
             traceback.print_exc()
             os._exit(BROKEN)
@@ -179,10 +196,15 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     for port in BYSTANDER_PORTS:
         start(bystander, port, ready, stop, of_bystander)
         ready.acquire(timeout=PATIENCE_S)
-    end, refusal = time.monotonic() + seconds, multiprocessing.Array("c", 100, lock=False)
-    attackers = [start(attacker, attack, end, number, refusal) for number in range(ATTACKERS if attack else 0)]
+    end = time.monotonic() + seconds
+    answers = [multiprocessing.Array("c", 8000, lock=False) for _ in range(ATTACKERS if attack else 0)]
+    attackers = [start(attacker, attack, end, number, own) for number, own in enumerate(answers)]
     growth = peak = files = 0
-    while time.monotonic() < end:
+
+    def seen():
+        return {line for own in answers for line in own.value.decode(errors="replace").splitlines()}
+
+    while time.monotonic() < end + (PATIENCE_S if attack and missing(attack, seen()) else 0):
         time.sleep(0.05)
         growth, peak = max(growth, outcome.grown()), max(peak, *map(nodes.memory, before))
         files = max(files, *map(nodes.open_files, before))
@@ -198,7 +220,12 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     locked_out = of_newcomer.get(timeout=3 * PATIENCE_S)
     nodes.api("DELETE", f"/vhosts/{amqp.VHOST}")
     p99 = quantile(times, 0.99)
+    refusals = sorted(answer for answer in seen() if answer.startswith("refused"))
+    named = "|".join([BUDGETS, *attack.expected]) if attack else BUDGETS
+    unexpected = [refusal for refusal in refusals if not re.match(named, refusal)]
+    missed = attack and missing(attack, seen())
     checks = [
+        (missed or unexpected, f"the attack missed its target: it did not see {missed}, and did not expect {unexpected}"),
         (any(process.exitcode == BROKEN for process in attackers), "the attack itself failed"),
         (error or not times, f"a bystander: {error or 'no message'}"),
         (locked_out, f"the newcomer: {locked_out}"),
@@ -211,8 +238,8 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     disk_p99 = quantile(of_disk.get(timeout=PATIENCE_S), 0.99)
     figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"
     figures += f", {files} files, {growth:+.0f} MiB"
-    if refusal.value:
-        figures += f"; refused: {refusal.value.decode(errors='replace')}"
+    if refusals:
+        figures += f"; {refusals[0]}"
     outcome.wrong = [text for has_failed, text in checks if has_failed]
     outcome.figures, outcome.p99, outcome.ended = figures, p99, end if STRICT else None
 

@@ -4,6 +4,8 @@
 
 #![expect(clippy::print_stdout, reason = "each case says what it did")]
 
+#[path = "durability/addresses.rs"]
+mod addresses;
 #[path = "durability/alarms.rs"]
 mod alarms;
 #[path = "durability/bounds.rs"]

@@ -164,12 +164,12 @@ def bad_requests_are_refused(cluster):
         equal(connection.makefile("rb").readline().split()[1], b"431", "the status for oversized headers")
 
 
-def wrong_logins_are_limited_per_address(_):
-    def guess(number):
-        return fetch("GET", "/api/whoami", "guest:wrong%d" % number, source="127.0.0.9")[0]
+def wrong_logins_do_not_keep_the_right_one_out(_):
+    def login(password):
+        return fetch("GET", "/api/whoami", "guest:" + password, source="127.0.0.9")[0]
 
-    until("guessing gets 429", lambda: 429 in concurrently(guess, range(60)))
-    equal(fetch("GET", "/api/whoami", "guest:wrong", source="127.0.0.8")[0], 401, "the status for another address")
+    passwords = ["wrong%d" % (number % 6) for number in range(30)] + ["guest"] * 30
+    equal(list(concurrently(login, passwords)), [401] * 30 + [200] * 30, "the statuses")
 
 
 def replicas_are_added_and_removed(cluster):
@@ -245,11 +245,13 @@ def a_silent_node_leaves_its_rows_marked(cluster):
         return row["state"] == "down" and "messages" not in row
 
     until("its queue is listed as down, without counts", is_marked)
+    for path in ("/queues/%2F/single", "/queues?page=1&name=single"):
+        equal(cluster.request("GET", path)[0], 503, "the status of %s, which would read as empty" % path)
 
 
 def without_a_majority_reads_work_and_writes_say_why_not(cluster):
     cluster.kill(2, 3)
-    await_health(503, "reached-target-cluster-size")
+    await_health(503, "reached-target-cluster-size", "is-in-service", "alarms", "virtual-hosts", login="guest:guest")
     until("a queue is in the minority", lambda: cluster.api("GET", "/queues/%2F/q0")["state"] == "minority")
     equal([node["running"] for node in read_everything(cluster)["/nodes"]], [True, False, False], "the running nodes")
     states = cluster.api("GET", "/vhosts/%2F")["cluster_state"]
@@ -290,7 +292,7 @@ with Cluster({"management.path_prefix": "/mq", "prometheus.return_per_object_met
         tools_run_through_symlinks_without_an_environment,
         a_drained_node_is_out_of_service,
         bad_requests_are_refused,
-        wrong_logins_are_limited_per_address,
+        wrong_logins_do_not_keep_the_right_one_out,
     ):
         print(step.__name__)
         step(nodes)

@@ -57,7 +57,11 @@ fn a_message_comes_when_its_time_is_over_and_not_before() {
     let queue = case.bound(&mut client, channel, "q", &name, "k");
     client.call(channel, &consume(&queue, ""));
     let began = Instant::now();
-    for (delay, body) in [(700, "second"), (1_100, "third"), (300, "first")] {
+    for (delay, body) in [
+        (Value::F64(700.5), "second"),
+        ("1100".into(), "third"),
+        (Value::I32(300), "first"),
+    ] {
         client.publish(channel, &name, "k", &after(delay), body.as_bytes());
     }
     client.confirmed(channel);
@@ -85,7 +89,7 @@ fn without_a_delay_it_routes_at_once() {
         return;
     };
     let queue = case.bound(&mut client, channel, "q", &name, "a.*");
-    let text = Value::from("1000");
+    let text = Value::from("soon");
     for properties in [Properties::persistent(), after(0), after(-1_000), after(text)] {
         client.publish(channel, &name, "a.b", &properties, b"");
         client.publish(channel, &name, "b", &properties, b"");

@@ -13,12 +13,14 @@ use serde_json::{Value, json};
 use warren_tests::amqp::wire::Properties;
 use warren_tests::cluster::await_some;
 
-use crate::case::{Account, Case, ack, consume, ctl, durable};
+use crate::case::{Account, Case, ack, consume, ctl, differs, durable};
 
 #[path = "http/figures.rs"]
 mod figures;
 #[path = "http/metrics.rs"]
 mod metrics;
+#[path = "http/tenants.rs"]
+mod tenants;
 
 const CASES: &str = include_str!("http/cases.txt");
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -37,6 +39,11 @@ impl Response {
     fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
+}
+
+/// Whether the broker is RabbitMQ, for which the cases of `http/tenants.rs` do not hold.
+fn lacks_tenant_rules() -> bool {
+    differs("tenants")
 }
 
 fn addresses() -> Vec<String> {

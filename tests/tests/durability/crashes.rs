@@ -1,10 +1,10 @@
 //! If a queue's state machine panics on a log entry, only that queue stops, until an operator skips the entry.
-//! If a connection panics, only that connection ends.
+//! If a connection panics, only that connection ends. If the metadata panic, all nodes end until they skip the entry.
 
 use warren_tests::amqp;
 use warren_tests::amqp::method::{ConnectionUpdateSecret, QueueDeclare};
 use warren_tests::client::{End, Event, Session};
-use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 use crate::load::{publish, publisher, take_each_once};
 use crate::members::ctl;
@@ -184,5 +184,40 @@ fn a_connection_that_crashes_ends_alone_and_returns_its_messages() {
     let is_returned = matches!(&event, Some(Event::Delivered(delivery)) if delivery.redelivered);
     assert!(is_returned, "{event:?}");
     bystander.close(PATIENCE).expect("the node lives");
+    cluster.finish();
+}
+
+#[test]
+fn an_entry_that_breaks_the_metadata_can_be_skipped() {
+    let mut cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut session = publisher(&cluster, 0);
+    session.declare("healthy", "quorum", PATIENCE).expect("it serves");
+    publish(&mut session, "healthy", [b"kept".to_vec()]);
+    let leader = await_some("the metadata have a leader", PATIENCE, || {
+        let rows = cluster.rows(0, &["metadata_store_status"])?;
+        let leads = |node: &usize| {
+            rows.iter()
+                .any(|row| row["Raft State"] == "leader" && row["Node Name"] == name(*node))
+        };
+        (0..NODES).find(leads).ok_or_else(|| format!("{rows:?}"))
+    });
+    assert!(cluster.ctl(leader, &["add_vhost", POISON]).is_err());
+    assert_eq!(cluster.await_exit(leader).code(), Some(70));
+    let log = cluster.log(leader);
+    let (_, advice) = log
+        .split_once("cluster.skip_metadata_entries")
+        .expect("the log names the option");
+    let (list, _) = advice.split_once(']').expect("and the entry");
+    for node in 0..NODES {
+        if cluster.runs(node) {
+            cluster.kill(node);
+        }
+        cluster.configure(node, "cluster", &format!("skip_metadata_entries{list}]"));
+    }
+    cluster.start_all();
+    ctl(&cluster, 1, &["add_vhost", "later"]);
+    assert!(!ctl(&cluster, 2, &["list_vhosts"]).contains(POISON));
+    cluster.await_healthy();
+    assert_eq!(cluster.queue(2, "healthy").expect("it is listed")["messages"], 1);
     cluster.finish();
 }

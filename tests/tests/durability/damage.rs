@@ -1,19 +1,19 @@
-//! A node's store is corrupted while it is down. No confirmed message is lost, whichever node starts first.
+//! A node's store is damaged or outdated. It mends itself, and no confirmed message is lost, whichever node starts
+//! first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, Sending};
 use warren_tests::client::{Event, Session};
-use warren_tests::cluster::{Cluster, PATIENCE, name, pause};
+use warren_tests::cluster::{Cluster, PATIENCE, await_some, name, pause};
 
 use crate::load::{assert_kept, body, take_until_empty};
 
 const QUEUE: &str = "damaged";
 const COUNT: u64 = 200;
-/// Time limit for a damaged node to exit or recover.
-const DECIDED: Duration = Duration::from_secs(20);
 /// How long to watch whether the damaged node and a lagging node wrongly form a quorum.
 const ALONE: Duration = Duration::from_secs(5);
 
@@ -76,65 +76,6 @@ fn damage(path: &Path, thousandths: usize) {
     println!("damaged {} at {at} of {used}", path.display());
 }
 
-/// What became of a node with a damaged store.
-#[derive(Debug, PartialEq)]
-enum Fate {
-    /// The node exited with a reason, either at startup or when its peers revealed its log loss.
-    Refused,
-    /// The node serves clients, and its replicas have caught up.
-    Recovered,
-}
-
-/// Starts the damaged node alongside `others`, and waits until it recovers or exits. If it exits, it must log why.
-#[track_caller]
-fn start(what: &str, cluster: &mut Cluster, node: usize, others: &[usize]) -> Fate {
-    let before = cluster.log(node).len();
-    cluster.spawn(node);
-    let deadline = Instant::now() + DECIDED;
-    let fate = loop {
-        if let Some(status) = cluster.exited(node) {
-            let log = cluster.log(node).split_off(before);
-            let error = log.lines().rfind(|line| line.contains("ERROR")).unwrap_or_default();
-            println!("{what}: {} refused ({status}): {error}", name(node));
-            // The exit status is 74 (store failure), or 70 (violated invariant) if raft-rs detected the log loss first.
-            assert!(
-                matches!(status.code(), Some(70 | 74)),
-                "{what}: ended with {status}: {log}"
-            );
-            assert!(!log.contains("panicked at"), "{what}: a panic, not a refusal: {log}");
-            let data = cluster.data(node).display().to_string();
-            assert!(
-                error.contains(&data),
-                "{what}: the refusal does not name the store: {log}"
-            );
-            break Fate::Refused;
-        }
-        let unsettled = match cluster.is_whole() {
-            Ok(()) => {
-                println!("{what}: {} recovered", name(node));
-                break Fate::Recovered;
-            }
-            Err(why) => why,
-        };
-        assert!(
-            Instant::now() < deadline,
-            "{what}: neither ended nor level after {DECIDED:?}: {unsettled}; its log:\n{}",
-            cluster.tail(node)
-        );
-        pause();
-    };
-    for other in others {
-        assert!(
-            cluster.runs(*other),
-            "{what}: {} ended too: {}",
-            name(*other),
-            cluster.tail(*other)
-        );
-    }
-    cluster.assert_no_panic();
-    fate
-}
-
 /// One node of three was damaged while it was down; the two others hold everything.
 fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     let mut cluster = Cluster::start();
@@ -143,17 +84,33 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     injure(&mut cluster);
     // The damaged node must also catch up on messages that it never had.
     publish(&cluster, 0, COUNT..COUNT + 50);
-    let fate = start(what, &mut cluster, 2, &[0, 1]);
-    publish(&cluster, 0, COUNT + 50..COUNT + 60);
-    if fate == Fate::Recovered {
-        // Kill a healthy node, so that the quorum depends on the recovered one.
-        cluster.kill(1);
-        publish(&cluster, 0, COUNT + 60..COUNT + 70);
-        all_there(what, &cluster, 2, COUNT + 70);
-    } else {
-        all_there(what, &cluster, 1, COUNT + 60);
+    let is_empty = !cluster.data(2).exists();
+    cluster.spawn(2);
+    match is_empty {
+        true => cluster.await_healthy(),
+        false => await_mended(&mut cluster, 2),
     }
+    // Kill a healthy node, so that the quorum depends on the mended one.
+    cluster.kill(1);
+    publish(&cluster, 0, COUNT + 50..COUNT + 60);
+    cluster.lead(0, QUEUE, 2);
+    all_there(what, &cluster, 2, COUNT + 60);
     cluster.finish();
+}
+
+/// Waits until the node has set a store aside, has caught up, and has deleted that store.
+#[track_caller]
+fn await_mended(cluster: &mut Cluster, node: usize) {
+    await_some("the set-aside store is deleted", PATIENCE, || {
+        let mut places = fs::read_dir(cluster.data(node).join("set-aside")).map_err(|error| error.to_string())?;
+        places.next().map_or(Ok(()), |place| Err(format!("{place:?}")))
+    });
+    cluster.await_healthy();
+}
+
+fn copy(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(status.expect("cp runs").success());
 }
 
 fn in_file(ending: &'static str, thousandths: usize) -> impl Fn(&mut Cluster) {
@@ -174,8 +131,64 @@ fn damage_in_the_middle_of_the_log() {
 }
 
 #[test]
-fn damage_at_the_end_of_the_log() {
-    one_of_three("log, end", in_file("log", 995));
+fn a_cut_or_missing_log() {
+    let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");
+    one_of_three("log, cut", |cluster| {
+        let bytes = fs::read(log(cluster)).expect("the store can be read");
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        fs::write(log(cluster), &bytes[..used / 2]).expect("the store can be written");
+    });
+    one_of_three("log, missing", |cluster| {
+        fs::remove_file(log(cluster)).expect("it exists")
+    });
+}
+
+#[test]
+fn damage_beside_the_store_or_an_operators_order() {
+    for names in [&["incarnation", "directory"][..], &["rebuild"]] {
+        one_of_three(names[0], |cluster| {
+            for name in names {
+                fs::write(cluster.data(2).join(name), "").expect("the directory can be written");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_node_that_is_restored_from_an_old_copy_catches_up() {
+    let mut cluster = Cluster::start();
+    publish(&cluster, 0, 0..50);
+    let (data, old) = (cluster.data(2), cluster.path(2).join("old"));
+    cluster.kill(2);
+    copy(&data, &old);
+    cluster.start_node(2);
+    publish(&cluster, 0, 50..COUNT);
+    cluster.await_healthy();
+    cluster.kill(2);
+    fs::remove_dir_all(&data).expect("the data can be removed");
+    copy(&old, &data);
+    cluster.spawn(2);
+    await_mended(&mut cluster, 2);
+    cluster.lead(0, QUEUE, 2);
+    all_there("old copy", &cluster, 2, COUNT);
+    cluster.finish();
+}
+
+#[test]
+fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
+    let mut cluster = Cluster::start_with(&[("WARREN_CLUSTER_GROUP_SIZE", "1")]);
+    publish(&cluster, 2, 0..COUNT);
+    cluster.kill(2);
+    fs::remove_file(cluster.data(2).join("log/CURRENT")).expect("a store has this file");
+    cluster.start_node(2);
+    all_there("only replica", &cluster, 0, COUNT);
+    await_some("the old store says why it is kept", PATIENCE, || {
+        let mut places = fs::read_dir(cluster.data(2).join("set-aside")).expect("a store was set aside");
+        let place = places.next().expect("it is kept").expect("it can be read").path();
+        let queues = fs::read_to_string(place.join("KEPT-FOR")).unwrap_or_default();
+        queues.contains(QUEUE).then_some(()).ok_or(queues)
+    });
+    cluster.finish();
 }
 
 #[test]
@@ -183,7 +196,7 @@ fn damage_in_a_table() {
     one_of_three("table", in_file("sst", 400));
 }
 
-/// A node that has lost its disk either catches up from its peers or reports that it cannot.
+/// A node that has lost its disk catches up from its peers.
 #[test]
 fn a_lost_disk() {
     one_of_three("lost disk", |cluster| {

@@ -185,6 +185,7 @@ fn what_an_operator_sets_holds_at_once() {
             Ok(Some(Event::Unblocked)) => Ok(()),
             other => Err(format!("{other:?}")),
         });
+        assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     }
 
     ctl(&cluster, 0, &["suspend_listeners"]);

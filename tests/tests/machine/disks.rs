@@ -284,13 +284,11 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
             other => panic!("to a publisher: {other:?}"),
         }
     }
-    let last = session.published();
-    let confirmed = |tag| Event::Confirmed(Tags { tag, multiple: false });
-    assert_eq!(next(&mut session), confirmed(last));
-    session.publish(QUEUE, b"held back").expect("the socket has room");
+    // The last publish is held back.
+    let (tag, multiple) = (session.published(), false);
     disks[0].give_back();
     assert_eq!(next(&mut session), Event::Unblocked);
-    assert_eq!(next(&mut session), confirmed(last + 1));
+    assert_eq!(next(&mut session), Event::Confirmed(Tags { tag, multiple }));
     session.close(PATIENCE).expect("a whole cluster serves");
     end(cluster, disks);
 }

@@ -80,7 +80,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// A valid, non-default value for each option, written as in an environment variable or a flag.
-const OTHERS: [(&str, &str); 61] = [
+const OTHERS: [(&str, &str); 64] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),

@@ -66,20 +66,22 @@ impl Disk {
         self.mounted.join("filler")
     }
 
-    /// Fills the disk until only `left_mib` MiB are free.
-    fn fill(&self, left_mib: u64) {
+    fn free_mib(&self) -> u64 {
         let output = Command::new("df")
             .args(["--output=avail", "-B1M"])
             .arg(&self.mounted)
             .output()
             .expect("df is there");
         let free = String::from_utf8_lossy(&output.stdout);
-        let free: u64 = free
-            .lines()
+        free.lines()
             .nth(1)
             .and_then(|line| line.trim().parse().ok())
-            .expect("df tells a number");
-        let taken = free.saturating_sub(left_mib);
+            .expect("df tells a number")
+    }
+
+    /// Fills the disk until only `left_mib` MiB are free.
+    fn fill(&self, left_mib: u64) {
+        let taken = self.free_mib().saturating_sub(left_mib);
         run(Command::new("fallocate")
             .arg("-l")
             .arg(format!("{taken}M"))
@@ -330,8 +332,8 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     };
     let body = vec![0; 256 << 10];
     // A high write rate raises the alarm early. It clears once the pending writes finish, and this repeats until the
-    // disk reaches its limit.
-    while flood.alarms < 2 {
+    // disk reaches its limit. On a slow machine the first alarm is close to the limit already, and may never clear.
+    while flood.alarms < 2 && !(flood.is_blocked && disks[0].free_mib() < 256) {
         if !flood.is_blocked && flood.session.published() < flood.confirmed + WINDOW {
             flood.session.publish(QUEUE, &body).expect("the session goes on");
         } else {

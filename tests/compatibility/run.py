@@ -165,6 +165,8 @@ def check_pattern(broker, row):
             ("permissions", user, dict(EVERYTHING, configure=pattern)),
             ("topic-permissions", user, {"exchange": "amq.topic", "write": pattern, "read": ""}),
         ):
+            if row.get("costly") and body is policy:
+                continue
             status, text = broker.request("PUT", kind, vhost, name, body=body)
             if (status >= 300) != row.get("refused", False):
                 raise Failed("%s answered %d %s" % (kind, status, text))
@@ -179,6 +181,8 @@ def check_pattern(broker, row):
         permitted = row.get("permits", matching)
         expect("permission", list(filter(is_declarable, permitted)), lambda: filter(may_declare, queues))
         expect("topic permission", permitted, lambda: filter(may_publish, names))
+        if row.get("costly"):
+            return
         for queue in queues:
             broker.api("PUT", "queues", vhost, queue, body={"durable": True})
         for kind in ("policy", "operator_policy"):

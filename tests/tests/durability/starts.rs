@@ -76,7 +76,7 @@ fn bad_starts_are_refused_by_name_and_the_others_go_on() {
 
     let foreign = cluster.path(BAD).join("foreign");
     fs::create_dir_all(foreign.join("log")).expect("the node's directory can be written");
-    fs::write(foreign.join("log").join("CURRENT"), "not ours").expect("the node's directory can be written");
+    fs::write(foreign.join("log").join("letter.txt"), "not ours").expect("the node's directory can be written");
     let foreign = foreign.display().to_string();
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &foreign)]);
     names("data directory of something else", &failed, &[&foreign]);

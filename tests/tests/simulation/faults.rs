@@ -153,6 +153,8 @@ impl World {
                 }
             }
             _ if !self.is_whole() || self.ready_nodes().len() < self.members.len() => {}
+            // These faults end all others, which would let a frozen node's new events overtake its deferred ones.
+            _ if self.nodes.values().any(|node| node.frozen_until_us >= now_us) => {}
             13 => self.copy_or_restore(id),
             _ => self.make_hole(id),
         }

@@ -137,6 +137,10 @@ impl MetadataReplica {
             self.introductions.insert(other.node, other.clone());
         }
         self.compare(&other);
+        if self.setup.client.view().catalog().node(other.node).is_some() {
+            // The other node's address may have changed.
+            self.update_peers();
+        }
     }
 
     /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown members.
@@ -166,10 +170,8 @@ impl MetadataReplica {
             Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
                 self.learn_peer(other);
             }
-            // The other node's address may have changed.
-            Relation::Same => self.update_peers(),
             // The transport refuses links between nodes of different clusters or epochs, and logs it.
-            Relation::OtherCluster | Relation::OlderEpoch => {}
+            Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
         }
     }
 

@@ -366,7 +366,7 @@ def thousands_of_consumers_share_a_channel_limit(end, me):
 
 
 @case
-@expects("tune")
+@expects("start")
 def clients_describe_themselves_at_length(end, me):
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "guest", {"a": [None] * 60_000}))
 

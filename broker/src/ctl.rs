@@ -1,13 +1,13 @@
 //! The command-line tool, compatible with rabbitmqctl: parses command lines and formats answers.
 //!
-//! Pure: the arguments, the environment and a node's rows go in, text and an exit status come out. `bin/warren/ctl.rs`
-//! calls the node. Output follows rabbitmqctl where scripts read it: a banner, a header row, tab-separated fields. `-q`
+//! The arguments, the environment and a node's rows go in, text and an exit status come out. Only finding the node looks
+//! at this machine, and `bin/warren/ctl.rs` calls it.
+//! Output follows rabbitmqctl where scripts read it: a banner, a header row, tab-separated fields. `-q`
 //! omits the banner, `-s` also the header. Exit statuses are those of [`status`].
 
 use std::{
     ffi::OsString,
     io,
-    net::ToSocketAddrs as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -176,7 +176,10 @@ impl Invocation {
             None => (here(), None),
             Some(name) => match known_address(&name, &config) {
                 Some(address) => (address, None),
-                None => (host_address(&name, &config).unwrap_or_else(here), Some(name)),
+                None => {
+                    let there = host_address(&name, &config).filter(|_| config.rabbitmq.config_dir.is_some());
+                    (there.map_or_else(here, |address| address.to_string()), Some(name))
+                }
             },
         };
         let node = match &plan.joins {
@@ -754,16 +757,15 @@ fn is_local_node(wanted: &str, config: &Config) -> bool {
     };
     // A node that has kept its name from an earlier container answers to both names. The old host no longer exists.
     let is_here = host.split('.').next() == crate::process::host_name().split('.').next();
-    let is_gone = || wanted == config.node.name && (host, 1).to_socket_addrs().is_err();
+    let resolves = || host_address(wanted, config).is_some_and(|address| address.resolve().is_ok());
+    let is_gone = || wanted == config.node.name && !resolves();
     config.node.name.starts_with(&format!("{name}@")) && config.node.data_dir.exists() && (is_here || is_gone())
 }
 
-/// In RabbitMQ's layout, the address of the node `NAME@HOST`.
-fn host_address(wanted: &str, config: &Config) -> Option<String> {
-    let (_, host) = wanted
-        .split_once('@')
-        .filter(|_| config.rabbitmq.config_dir.is_some())?;
-    Some(format!("{host}:{}", config.cluster.listen.port()))
+/// The address of the node `NAME@HOST`, assuming that it listens on the same port as the local one.
+fn host_address(wanted: &str, config: &Config) -> Option<Address> {
+    let (_, host) = wanted.split_once('@')?;
+    format!("{host}:{}", config.cluster.listen.port()).parse().ok()
 }
 
 /// The definition of the command line.
@@ -811,10 +813,7 @@ fn existing_address(wanted: &str, config: &Config) -> Result<String, Exit> {
     if let Some(address) = known_address(wanted, config) {
         return Ok(address);
     }
-    match wanted.split_once('@') {
-        Some((_, host)) => address(&format!("{host}:{}", config.cluster.listen.port()), config),
-        None => address(wanted, config),
-    }
+    host_address(wanted, config).map_or_else(|| address(wanted, config), |address| Ok(address.to_string()))
 }
 
 /// Resolves `wanted`, a seed's name or an address, to `host:port`.

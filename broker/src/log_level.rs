@@ -4,6 +4,9 @@ use std::sync::OnceLock;
 
 use tracing_subscriber::EnvFilter;
 
+/// The target of the lines that are logged whatever the filter says.
+pub(crate) const STARTUP_TARGET: &str = "startup";
+
 /// Replaces the log's filter, or returns why that failed.
 type Replace = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
@@ -25,10 +28,11 @@ pub(crate) fn set(level: &str) -> Result<(), String> {
 
 /// The log's filter for these directives. It always lets the lines about the node's start pass.
 pub fn filter(directives: &str) -> EnvFilter {
-    EnvFilter::new(format!("{directives},{}=info", crate::startup::LOG_TARGET))
+    EnvFilter::new(format!("{directives},{STARTUP_TARGET}=info"))
 }
 
-fn directives(level: &str) -> Option<&'static str> {
+/// The filter for a log level with its RabbitMQ name.
+pub(crate) fn directives(level: &str) -> Option<&'static str> {
     Some(match level {
         // Debug messages of libraries would hide those of the broker. A target matches by its prefix.
         "debug" => "info,warren=debug",

@@ -6,10 +6,8 @@ use std::time::Instant;
 use sd_notify::NotifyState;
 
 use crate::config::{Config, Note};
+use crate::log_level::STARTUP_TARGET;
 use crate::plugins::BUILT_IN;
-
-/// The target of the lines that are logged whatever `log.filter` says.
-pub const LOG_TARGET: &str = "startup";
 
 static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -18,8 +16,8 @@ pub fn begin(config: &Config) {
     LazyLock::force(&BEGUN);
     for note in &config.rabbitmq.found.notes {
         match note {
-            Note::Warning(text) => tracing::warn!(target: LOG_TARGET, "{text}"),
-            Note::Error(text) => tracing::error!(target: LOG_TARGET, "{text}"),
+            Note::Warning(text) => tracing::warn!(target: STARTUP_TARGET, "{text}"),
+            Note::Error(text) => tracing::error!(target: STARTUP_TARGET, "{text}"),
         }
     }
 }
@@ -28,13 +26,13 @@ pub fn begin(config: &Config) {
 pub(crate) fn complete(config: &Config) {
     if config.rabbitmq.config_dir.is_some() {
         for address in &config.amqp.listen {
-            tracing::info!(target: LOG_TARGET, "started TCP listener on {address}");
+            tracing::info!(target: STARTUP_TARGET, "started TCP listener on {address}");
         }
         for address in &config.tls.listen {
-            tracing::info!(target: LOG_TARGET, "started TLS (SSL) listener on {address}");
+            tracing::info!(target: STARTUP_TARGET, "started TLS (SSL) listener on {address}");
         }
-        tracing::info!(target: LOG_TARGET, "Server startup complete; {} plugins started.", BUILT_IN.len());
-        tracing::info!(target: LOG_TARGET, "Time to start RabbitMQ: {} ms", BEGUN.elapsed().as_millis());
+        tracing::info!(target: STARTUP_TARGET, "Server startup complete; {} plugins started.", BUILT_IN.len());
+        tracing::info!(target: STARTUP_TARGET, "Time to start RabbitMQ: {} ms", BEGUN.elapsed().as_millis());
     }
     notify("serves clients");
 }

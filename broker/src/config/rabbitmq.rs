@@ -75,6 +75,10 @@ impl Translation {
     fn warn(&mut self, text: String) {
         self.found.notes.push(Note::Warning(text));
     }
+
+    fn error(&mut self, text: String) {
+        self.found.notes.push(Note::Error(text));
+    }
 }
 
 /// Translates RabbitMQ's configuration. `own` has Warren's own settings, which will override the result.
@@ -86,10 +90,11 @@ pub(super) fn translate(
 ) -> Result<Translation, Error> {
     let mut out = Translation::default();
     let mut variables = Variables::read(config_dir, env)?;
-    let mut entries = match reader {
-        Reader::Tool => Vec::new(),
-        Reader::Node | Reader::Printer => entries::read(config_dir, &mut variables, &mut out)?,
-    };
+    if reader == Reader::Tool {
+        node::translate(own, &mut variables, &mut Vec::new(), reader, &mut out)?;
+        return Ok(out);
+    }
+    let mut entries = entries::read(config_dir, &mut variables, &mut out)?;
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(entries, &mut out)?;
     note_missing_plugins(config_dir, &mut variables, &mut out);
@@ -104,13 +109,10 @@ fn note_missing_plugins(config_dir: &Path, variables: &mut Variables<'_>, out: &
     let named = variables.take("ENABLED_PLUGINS_FILE");
     let path = named.map_or_else(|| config_dir.join(plugins::FILE), |entry| entry.value.into());
     let text = std::fs::read_to_string(&path).unwrap_or_default();
-    let missing = plugins::listed(&text).into_iter();
-    out.found
-        .notes
-        .extend(missing.filter(|name| !plugins::is_built_in(name)).map(|name| {
-            let place = path.display();
-            Note::Error(format!(
-                "{place}: Warren has no plugin {name}, so what needs it will not work"
-            ))
-        }));
+    for name in plugins::listed(&text).iter().filter(|name| !plugins::is_built_in(name)) {
+        out.error(format!(
+            "{}: Warren has no plugin {name}, so what needs it will not work",
+            path.display()
+        ));
+    }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use regex::{Captures, Regex};
 
-use super::{Note, Translation};
+use super::Translation;
 use crate::config::{Error, Origin};
 use crate::erlang::{self, Expr};
 
@@ -397,7 +397,7 @@ fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut
             }
         } else if flag.key == "-proto_dist" && arguments.concat().contains("tls") {
             let text = "-proto_dist has no effect: links between nodes are only encrypted with Warren's cluster.tls_*";
-            out.found.notes.push(Note::Error(format!("{}: {text}", flag.origin)));
+            out.error(format!("{}: {text}", flag.origin));
         } else if !["-setcookie", "-proto_dist"].contains(&flag.key.as_str()) {
             out.warn(format!("{}: {} has no effect", flag.origin, flag.key));
         }

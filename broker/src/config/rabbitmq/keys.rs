@@ -5,31 +5,25 @@ use std::net::TcpListener;
 
 use warren_runtime::alarms::memory_bytes;
 
+use super::Translation;
 use super::entries::{Entry, take, take_below, take_list};
-use super::{Note, Translation};
 use crate::config::sources::Value;
-use crate::config::{Address, Error, Origin};
+use crate::config::{Address, Error, Limits, Origin};
+use crate::log_level;
 
 /// How a value is translated.
 enum Kind {
     Same,
     /// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
     Words(&'static [(&'static str, &'static str)]),
+    /// The name of a log level.
+    Level,
     /// A number or a size, with our least and our greatest value. RabbitMQ's ways to say "no limit" are the greatest.
     Limit(u64, u64),
 }
 
 const NO_LIMIT: Kind = Kind::Words(&[("infinity", "0"), ("undefined", "0"), ("false", "0")]);
 const SWITCH: Kind = Kind::Words(&[("on", "true"), ("off", "false")]);
-const LEVELS: Kind = Kind::Words(&[
-    ("debug", "info,warren=debug"),
-    ("notice", "info"),
-    ("warning", "warn"),
-    ("critical", "error"),
-    ("alert", "error"),
-    ("emergency", "error"),
-    ("none", "off"),
-]);
 
 /// RabbitMQ's keys that are one option of ours. Keys that mean the same are separated by spaces.
 #[rustfmt::skip]
@@ -54,7 +48,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
     ("load_definitions management.load_definitions definitions.local.path definitions.local_path", "definitions.path", Kind::Words(&[("none", "")])),
     ("log.console.formatter", "log.format", Kind::Words(&[("plaintext", "text")])),
-    ("log.console.level log.default.level", "log.filter", LEVELS),
+    ("log.console.level log.default.level", "log.filter", Kind::Level),
     ("management.path_prefix", "management.path_prefix", Kind::Same),
     ("max_message_size", "amqp.message_size_max", Kind::Limit(1_024, 512 << 20)),
     ("prometheus.return_per_object_metrics", "prometheus.return_per_object_metrics", SWITCH),
@@ -68,7 +62,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("vhost_max", "cluster.vhosts_max", NO_LIMIT),
 ];
 
-/// Beginnings of keys, each with the value that describes what Warren always does.
+/// Keys with the value that describes what Warren always does. One that ends with a dot stands for all below it.
 const ALWAYS: [(&str, &str); 11] = [
     ("default_permissions.", ".*"),
     ("default_user_tags.", "administrator"),
@@ -122,6 +116,12 @@ pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Resul
                 let ours = words.iter().find(|(theirs, _)| *theirs == entry.value);
                 ours.map_or(entry.value.as_str(), |(_, ours)| ours).to_owned()
             }
+            Kind::Level => {
+                let directives = log_level::directives(&entry.value);
+                directives
+                    .ok_or_else(|| entry.wrong("must be debug, info, warning, error, critical or none"))?
+                    .to_owned()
+            }
             Kind::Limit(least, most) => limit(&entry, *least, *most, out)?.to_string(),
         };
         out.set_text(option, value, &entry.origin);
@@ -133,16 +133,13 @@ pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Resul
     logins(entries, out)?;
     resources(entries, out)?;
 
-    entries.retain(|entry| {
-        !ALWAYS
-            .iter()
-            .any(|(key, value)| entry.key.starts_with(key) && entry.value == *value)
-    });
+    for (key, value) in ALWAYS {
+        let has_key = |entry: &Entry| entry.key == key || (key.ends_with('.') && entry.key.starts_with(key));
+        entries.retain(|entry| !(has_key(entry) && entry.value == value));
+    }
     for (prefixes, consequence) in MISSING {
         for Entry { key, origin, .. } in prefixes.split(' ').flat_map(|prefix| take_below(entries, prefix)) {
-            out.found
-                .notes
-                .push(Note::Error(format!("{origin}: {key} has no effect: {consequence}")));
+            out.error(format!("{origin}: {key} has no effect: {consequence}"));
         }
     }
     for Entry { key, origin, .. } in entries {
@@ -325,7 +322,7 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
             "{}: {} has no effect: only Warren's own users can log in",
             entry.origin, entry.key
         );
-        out.found.notes.push(Note::Error(text));
+        out.error(text);
         if remote.is_some() || !has_internal_logins {
             let named = out
                 .settings
@@ -372,9 +369,13 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
     let overridden = take(entries, "total_memory_available_override_value");
     let memory = overridden.as_ref().map(bytes).transpose()?;
     if let (Some(memory), Some(entry)) = (memory, &overridden) {
-        // The defaults of both options.
-        out.set_text("limits.memory_high_watermark", part_of(memory, 0.6), &entry.origin);
-        out.set_text("limits.client_memory_max", part_of(memory, 0.15), &entry.origin);
+        let defaults = Limits::default();
+        for (option, default) in [
+            ("limits.memory_high_watermark", defaults.memory_high_watermark),
+            ("limits.client_memory_max", defaults.client_memory_max),
+        ] {
+            out.set_text(option, default.bytes(|| Some(memory)).unwrap_or(memory), &entry.origin);
+        }
     }
     if let Some(entry) = take(entries, "vm_memory_high_watermark.absolute") {
         out.set_text("limits.memory_high_watermark", bytes(&entry)?, &entry.origin);

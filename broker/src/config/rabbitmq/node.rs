@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use warren_runtime::data_dir::{INCARNATION, LOG};
 
 use super::entries::{Entry, NODES, Variables, read_if_present, take, take_list};
-use super::{Note, Reader, Translation};
+use super::{Reader, Translation};
 use crate::config::sources::Value;
 use crate::config::{Config, Error, Node, Origin, SECRET_LEN_MIN};
 
@@ -44,21 +44,21 @@ pub(super) fn translate(
             ));
             name = earlier;
         }
-        out.found.notes.extend(others.iter().map(|other| {
-            Note::Error(format!(
+        for other in others {
+            out.error(format!(
                 "{name} starts empty, although {} has the data of {other}: RABBITMQ_NODENAME={other} goes on with those",
                 base.display()
-            ))
-        }));
+            ));
+        }
     }
     let dir = named_dir.map_or_else(|| base.join(&name), |entry| entry.value.into());
     out.set_text("node.name", &name, &origin);
     out.set_text("node.data_dir", dir.join(DATA).display(), &Origin::Default);
     for other in directories(&base).filter(|other| other.join("msg_stores").exists()) {
-        out.found.notes.push(Note::Error(format!(
+        out.error(format!(
             "{} has data of RabbitMQ, which Warren leaves alone: its queues, users and messages were not taken over",
             other.display()
-        )));
+        ));
     }
 
     let has_own_secret = !own.cluster.secret.is_empty() || own.cluster.secret_file.is_some();
@@ -146,7 +146,9 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
         }
         "k8s" | "kubernetes" => {
             let start = take(entries, "cluster_formation.k8s.ordinal_start");
-            let start = start.and_then(|start| start.value.parse().ok()).unwrap_or(0_u16);
+            let start = start.map_or(Ok(0_u16), |start| {
+                start.value.parse().map_err(|_| start.wrong("must be a whole number"))
+            })?;
             let others = (1..=2).filter_map(|after| with_ordinal(name, u32::from(start) + after));
             let others = others.filter(|other| other != name);
             out.found.contacts = others.filter_map(|other| member(&other).parse().ok()).collect();
@@ -154,13 +156,13 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
             seeds.extend(first.or_else(|| with_ordinal(name, start.into())));
             if seeds.is_empty() {
                 let text = format!("{origin}: {name} is not the name of a StatefulSet's pod, so this node runs alone");
-                out.found.notes.push(Note::Error(text));
+                out.error(text);
             }
         }
-        other => out.found.notes.push(Note::Error(format!(
+        other => out.error(format!(
             "{origin}: Warren has no peer discovery by {other}, so this node runs alone: \
              list the nodes in cluster_formation.classic_config.nodes"
-        ))),
+        )),
     }
     if seeds.iter().all(|seed| seed == name) {
         return Ok(false);

@@ -268,6 +268,17 @@ fn what_will_not_work_is_named_and_opens_nothing() {
 }
 
 #[test]
+fn only_what_warren_does_anyway_goes_unmentioned() {
+    let conf = "log.console = true\ndefault_permissions.read = .*\nlog.console.use_colors = true";
+    let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
+    let notes = config.rabbitmq.found.notes;
+    assert!(
+        matches!(&notes[..], [super::Note::Warning(text)] if text.contains("use_colors")),
+        "{notes:?}"
+    );
+}
+
+#[test]
 fn what_is_closed_in_rabbitmq_is_closed_here() {
     let open = ("conf.d/10-defaults.conf", "loopback_users.guest = false");
     let terms = |text| ("rabbitmq.config", text);
@@ -316,6 +327,14 @@ fn a_wrong_value_names_its_file_and_line() {
             "rabbitmq.conf:2: amqp.heartbeat_s = soon: must be a whole number",
         ),
         ("heartbeat", "rabbitmq.conf:1: expected KEY = VALUE"),
+        (
+            "log.console.level = loud",
+            "rabbitmq.conf:1: log.console.level = loud: must be debug",
+        ),
+        (
+            "cluster_formation.peer_discovery_backend = k8s\ncluster_formation.k8s.ordinal_start = one",
+            "rabbitmq.conf:2: cluster_formation.k8s.ordinal_start = one: must be",
+        ),
         (
             "default_user = $(NOBODY)",
             "rabbitmq.conf:1: the variable NOBODY is not set",

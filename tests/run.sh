@@ -19,7 +19,7 @@
 # `image` only runs when it is named. It needs root or sudo, and installs Docker:
 #   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers;
 #                WARREN_TEST_PROGRAM names another program to pack, such as the shipped one
-# tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/fresh.sh.
+# tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
 # It prints a line for each suite and the output of what failed; with -v, all output. The last line is
 # `N passed, N failed`, and the status is 0 only if every suite ran and nothing failed. The suites have directories and
 # ports of their own, so that a cluster started with deploy/cluster.sh is left alone. Logs of a failed run stay in the
@@ -36,7 +36,7 @@ LONG=(chaos single seeds fuzz interop console hostile)
 SUITES=("${QUICK[@]}" "${LONG[@]}" image)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
-[ "${1:-}" != fresh ] || exec "$TOP/tests/fresh.sh" "${@:2}"
+[ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
 wanted=() is_verbose=
 for name; do
   case $name in
@@ -134,16 +134,13 @@ build_tests() {
   fi
 }
 
-# test_binary NAME ARGUMENT...: runs tests/NAME.rs of any crate.
+# test_binary NAME ARGUMENT...: runs the test target NAME of any crate.
 test_binary() { cargo test --release --workspace --test "$@"; }
 
 unit() {
-  local file targets=() status=0
-  for file in {proto,cluster,broker,broker/*,tests}/tests/*.rs; do
-    case $file in
-      *'*'* | tests/tests/simulation.rs | tests/tests/conformance.rs | tests/tests/durability.rs | tests/tests/machine.rs) ;;
-      *) targets+=(--test "$(basename "$file" .rs)") ;;
-    esac
+  local file targets=(--test first_build) status=0
+  for file in {proto,cluster,broker,broker/*}/tests/*.rs; do
+    [ ! -f "$file" ] || targets+=(--test "$(basename "$file" .rs)")
   done
   crate_tests || status=1
   cargo test --release --workspace --no-fail-fast --bins "${targets[@]}" || status=1
@@ -177,7 +174,7 @@ fuzz() {
 
 chaos() {
   local status=0 runner="${AS_ROOT[*]/%/ env WARREN_BIN=$WARREN_BIN}"
-  test_binary machine --config "target.'cfg(unix)'.runner='${runner:-env}'" -- --test-threads=2 || status=1
+  test_binary chaos --config "target.'cfg(unix)'.runner='${runner:-env}'" -- --test-threads=2 || status=1
   tests/chaos/run.sh || status=1
   return "$status"
 }

@@ -1,0 +1,235 @@
+//! Clocks that jump under running nodes, and nodes that start with wrong ones.
+//!
+//! A preloaded shim (`clock.c`) shifts the wall clock, because libfaketime deadlocks with the node's allocator. The
+//! monotonic clock is unaffected, just as when an administrator sets the time.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use warren_tests::amqp::wire::Properties;
+use warren_tests::client::{Event, Session};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::load::{Load, declare};
+
+const QUEUES: [(&str, &str); 2] = [("clocks.quorum", "quorum"), ("clocks.classic", "classic")];
+const PROGRESS: u64 = 100;
+/// A clock offset in seconds. It is below the consumer timeout, because a leader whose clock is ahead counts the jump
+/// as elapsed time.
+const MINUTES: i64 = 10 * 60;
+const HOUR: i64 = 3_600;
+const DAYS: i64 = 2 * 24 * HOUR;
+const YEAR: i64 = 365 * 24 * HOUR;
+
+/// The nodes' wall clocks. Each reads its offset from a file.
+struct Clocks {
+    files: [PathBuf; NODES],
+    shim: PathBuf,
+}
+
+impl Clocks {
+    fn new(cluster: &Cluster) -> Self {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/clock.c");
+        let clocks = Self {
+            files: std::array::from_fn(|node| cluster.path(node).join("clock")),
+            shim: cluster.path(0).join("clock.so"),
+        };
+        let status = Command::new("cc")
+            .args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"])
+            .args([&clocks.shim, &source])
+            .status();
+        assert!(status.as_ref().is_ok_and(|status| status.success()), "{status:?}");
+        for node in 0..NODES {
+            clocks.set(node, 0);
+        }
+        clocks
+    }
+
+    /// Sets a node's clock offset, in seconds.
+    fn set(&self, node: usize, offset_s: i64) {
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&self.files[node]);
+        let file = file.expect("the node's directory can be written");
+        file.write_all_at(&offset_s.to_ne_bytes(), 0)
+            .expect("the node's directory can be written");
+    }
+
+    fn spawn(&self, cluster: &mut Cluster, node: usize) {
+        let (file, library) = (self.files[node].display().to_string(), self.shim.display().to_string());
+        cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("CLOCK_SHIFT", &file)]);
+    }
+}
+
+/// The date of a log line, which shows the node's wall-clock time.
+fn day(line: Option<&str>) -> String {
+    line.unwrap_or_default().chars().take("2000-01-01".len()).collect()
+}
+
+fn cluster() -> (Cluster, Clocks) {
+    let mut cluster = Cluster::prepare(&[]);
+    let clocks = Clocks::new(&cluster);
+    for node in 0..NODES {
+        clocks.spawn(&mut cluster, node);
+    }
+    cluster.await_healthy();
+    declare(&cluster, &QUEUES);
+    (cluster, clocks)
+}
+
+#[test]
+fn clocks_jump_forth_and_back_under_load() {
+    let (mut cluster, clocks) = cluster();
+    let queues = QUEUES.map(|(queue, _)| queue);
+    let load = Load::start(&cluster, &queues, 2);
+    load.await_confirms(PROGRESS, PATIENCE);
+    // Shift the clocks forward and back by an hour, days and a year, one node at a time until all are shifted.
+    for offset in [HOUR, -HOUR, DAYS, -DAYS, YEAR, -YEAR, 0] {
+        for node in 0..NODES {
+            clocks.set(node, offset);
+            load.await_confirms(PROGRESS, PATIENCE);
+            load.await_deliveries(PROGRESS, PATIENCE);
+        }
+    }
+    for node in 0..NODES {
+        assert!(
+            cluster.runs(node),
+            "{} ended; its log:\n{}",
+            name(node),
+            cluster.tail(node)
+        );
+    }
+    cluster.await_healthy();
+    load.conclude("jumping clocks", &cluster, &queues);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_returns_with_its_clock_set_back_or_forth() {
+    let (mut cluster, clocks) = cluster();
+    let queues = QUEUES.map(|(queue, _)| queue);
+    let load = Load::start(&cluster, &queues, 2);
+    for (node, offset_s) in [(0, -DAYS), (1, MINUTES), (2, -YEAR)] {
+        load.await_confirms(PROGRESS, PATIENCE);
+        cluster.kill(node);
+        let before = cluster.log(node);
+        clocks.set(node, offset_s);
+        load.await_confirms(PROGRESS, PATIENCE);
+        clocks.spawn(&mut cluster, node);
+        cluster.await_healthy();
+        let after = cluster.log(node).split_off(before.len());
+        let is_other = day(before.lines().last()) != day(after.lines().next());
+        assert!(
+            is_other || offset_s.abs() < DAYS,
+            "{} does not see the clock that it was given",
+            name(node)
+        );
+    }
+    load.await_confirms(PROGRESS, PATIENCE);
+    // Each node leads the queues in turn, and their deadlines must still fire.
+    for node in 0..NODES {
+        for queue in queues {
+            cluster
+                .ctl(0, &["transfer_leadership", queue, &name(node)])
+                .unwrap_or_else(|error| panic!("{queue} to {}: {error}", name(node)));
+        }
+        load.await_confirms(PROGRESS, PATIENCE);
+        expires(&cluster, node);
+    }
+    load.conclude("clocks set while down", &cluster, &queues);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothing_early() {
+    let (mut cluster, clocks) = cluster();
+    let queue = "clocks.hour";
+    declare(&cluster, &[(queue, "quorum")]);
+    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let publish = |session: &mut Session| {
+        let hour = Properties {
+            expiration: Some("3600000".into()),
+            ..Properties::persistent()
+        };
+        session
+            .publish_to("", queue, &hour, b"keep")
+            .expect("a whole cluster serves");
+        let event = session.next(PATIENCE).expect("a whole cluster serves");
+        assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
+    };
+    publish(&mut session);
+    cluster.kill(2);
+    clocks.set(2, DAYS);
+    clocks.spawn(&mut cluster, 2);
+    cluster.await_healthy();
+    let log = cluster.log(2);
+    assert!(log.contains("this node's clock differs"), "{log}");
+    assert!(log.contains("this node leads no queue"), "{log}");
+    let refused = cluster.ctl(0, &["transfer_leadership", queue, &name(2)]);
+    assert!(
+        refused.as_ref().is_err_and(|error| error.contains("clock is far")),
+        "{refused:?}"
+    );
+    // A queue's first leader is the node through which it is declared.
+    let mut skewed = Session::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+    skewed
+        .declare("clocks.new", "quorum", PATIENCE)
+        .expect("a whole cluster serves");
+    skewed.close(PATIENCE).expect("a whole cluster serves");
+    await_some("another node leads", PATIENCE, || {
+        let row = cluster.queue(0, "clocks.new")?;
+        let has_moved = row["leader"] == name(0) || row["leader"] == name(1);
+        has_moved.then_some(()).ok_or_else(|| row.to_string())
+    });
+    // The node with the wrong clock does lead a queue that has no other replica.
+    for node in [0, 1] {
+        cluster
+            .ctl(0, &["delete_member", queue, &name(node)])
+            .unwrap_or_else(|error| panic!("{error}"));
+    }
+    // This message's entry carries the new leader's timestamp.
+    publish(&mut session);
+    let row = cluster.queue(0, queue).expect("a whole cluster serves");
+    assert_eq!(row["messages"], 2, "{row}");
+    session.close(PATIENCE).expect("a whole cluster serves");
+    cluster.finish();
+}
+
+/// Checks that a message expires under this leader, although the previous leader timestamped it with a different clock.
+#[track_caller]
+fn expires(cluster: &Cluster, node: usize) {
+    let (queue, letters) = (format!("clocks.short.{node}"), format!("clocks.letters.{node}"));
+    declare(cluster, &[(&letters, "quorum")]);
+    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    let policy = format!(r#"{{"message-ttl":2000,"dead-letter-exchange":"","dead-letter-routing-key":"{letters}"}}"#);
+    cluster
+        .ctl(node, &["set_policy", &queue, &format!("^{queue}$"), &policy])
+        .expect("a whole cluster serves");
+    session
+        .declare(&queue, "quorum", PATIENCE)
+        .expect("a whole cluster serves");
+    for leader in [(node + 1) % NODES, node] {
+        cluster
+            .ctl(0, &["transfer_leadership", &queue, &name(leader)])
+            .unwrap_or_else(|error| panic!("{queue} to {}: {error}", name(leader)));
+        if leader != node {
+            session.confirm(PATIENCE).expect("a channel takes confirm.select");
+            session.publish(&queue, b"soon over").expect("a whole cluster serves");
+            let event = session.next(PATIENCE).expect("a whole cluster serves");
+            assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
+        }
+    }
+    // Polling does not postpone the expiry.
+    await_some("the message has expired", PATIENCE, || {
+        let row = cluster.queue(node, &letters)?;
+        match row["messages"].as_u64() {
+            Some(1) => Ok(()),
+            _ => Err(row.to_string()),
+        }
+    });
+    session.close(PATIENCE).expect("a whole cluster serves");
+}

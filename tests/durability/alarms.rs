@@ -1,0 +1,114 @@
+//! Memory and disk alarms block publishers on every node until they clear, and removing messages clears them.
+
+use warren_tests::client::{Event, Session, Tags};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::load::{cluster_with, publish, publisher};
+
+use crate::members::ctl;
+
+const QUEUE: &str = "alarms";
+
+fn next(session: &mut Session) -> Event {
+    session
+        .next(PATIENCE)
+        .expect("the session goes on")
+        .expect("something is said in time")
+}
+
+fn check(limits: (&str, &str), reason: &str) {
+    let mut cluster = Cluster::start_with(&[]);
+    // The publisher and the alarm are on different nodes.
+    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    session
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a whole cluster declares");
+    cluster.kill(2);
+    cluster.spawn_with(2, &[limits]);
+    cluster.await_ready(2);
+    // Publishes are accepted until the alarm reaches this node.
+    loop {
+        session.publish(QUEUE, b"message").expect("the session goes on");
+        match next(&mut session) {
+            Event::Confirmed(_) => {}
+            Event::Blocked(text) => {
+                assert_eq!(text, reason);
+                break;
+            }
+            other => panic!("to a publisher: {other:?}"),
+        }
+    }
+    // The last publish is held back.
+    cluster.kill(2);
+    cluster.start_node(2);
+    assert_eq!(next(&mut session), Event::Unblocked);
+    assert_eq!(next(&mut session), confirmed(session.published()));
+    session.close(PATIENCE).expect("a whole cluster serves");
+    cluster.finish();
+}
+
+fn confirmed(tag: u64) -> Event {
+    Event::Confirmed(Tags { tag, multiple: false })
+}
+
+#[test]
+fn a_node_low_on_memory_holds_publishers_back() {
+    check(("WARREN_LIMITS_MEMORY_HIGH_WATERMARK", "1MB"), "low on memory");
+}
+
+#[test]
+fn a_node_low_on_disk_holds_publishers_back() {
+    check(("WARREN_LIMITS_DISK_FREE_LIMIT", "1000000TB"), "low on disk");
+}
+
+#[test]
+fn a_blocked_client_stores_nothing_and_gives_its_messages_back_when_it_hangs_up() {
+    let cluster = cluster_with(&[(QUEUE, "quorum")]);
+    let mut session = publisher(&cluster, 0);
+    publish(&mut session, QUEUE, [b"job".to_vec()]);
+    session.consume(QUEUE, 1, PATIENCE).expect("a whole cluster serves");
+    assert!(matches!(next(&mut session), Event::Delivered(_)));
+    ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
+    // Messages without a queue are accepted until the alarm reaches the connection.
+    while {
+        session.publish("nowhere", b"").expect("the session goes on");
+        !matches!(next(&mut session), Event::Blocked(_))
+    } {}
+    let mut newcomer = publisher(&cluster, 0);
+    newcomer.publish(QUEUE, b"first").expect("the socket has room");
+    assert!(matches!(next(&mut newcomer), Event::Blocked(_)));
+    drop((session, newcomer));
+    await_some("only the job is ready", PATIENCE, || {
+        let row = cluster.queue(0, QUEUE)?;
+        let is_back = row["messages_ready"] == 1 && row["messages"] == 1;
+        is_back.then_some(()).ok_or_else(|| row.to_string())
+    });
+    cluster.finish();
+}
+
+#[test]
+fn a_purge_gives_the_disk_space_back_without_further_traffic() {
+    let cluster = cluster_with(&[(QUEUE, "quorum")]);
+    let largest_mib = || {
+        let files = |node| std::fs::read_dir(cluster.data(node).join("log")).expect("a store");
+        let size = |node| -> u64 {
+            files(node)
+                .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+                .sum()
+        };
+        (0..NODES).map(size).max().unwrap_or(0) >> 20
+    };
+    let body = |number: u64| {
+        (0..8_192)
+            .flat_map(|at: u64| (at ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes())
+            .collect()
+    };
+    publish(&mut publisher(&cluster, 0), QUEUE, (0..1_000).map(body));
+    assert!(largest_mib() >= 60);
+    ctl(&cluster, 0, &["purge_queue", QUEUE]);
+    await_some("the stores are small", PATIENCE, || match largest_mib() {
+        0..8 => Ok(()),
+        mib => Err(format!("{mib} MiB")),
+    });
+    cluster.finish();
+}

@@ -1,0 +1,223 @@
+//! If a queue's state machine panics on a log entry, only that queue stops, until an operator skips the entry.
+//! If a connection panics, only that connection ends. If the metadata panic, all nodes end until they skip the entry.
+
+use warren_tests::amqp;
+use warren_tests::amqp::method::{ConnectionUpdateSecret, QueueDeclare};
+use warren_tests::client::{End, Event, Session};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::load::{publish, publisher, take_each_once};
+
+use crate::members::ctl;
+use crate::nodes::refused;
+
+const POISON: &str = "a poisoned message";
+
+/// The queue's state and why it has crashed.
+fn state(cluster: &Cluster, node: usize, queue: &str) -> Result<(String, String), String> {
+    let rows = cluster.rows(node, &["list_queues", "name", "state", "crash_reason"])?;
+    let row = rows.iter().find(|row| row["name"] == queue).ok_or("it is not listed")?;
+    let text = |column: &str| row[column].as_str().unwrap_or_default().to_owned();
+    Ok((text("state"), text("crash_reason")))
+}
+
+/// The log entry on which the queue has crashed.
+#[track_caller]
+fn await_crash(cluster: &Cluster, node: usize, queue: &str) -> u64 {
+    await_some("the queue has crashed", PATIENCE, || {
+        let (state, reason) = state(cluster, node, queue)?;
+        let entry = reason
+            .strip_prefix("log entry ")
+            .and_then(|rest| rest.split(':').next());
+        match entry.and_then(|entry| entry.parse().ok()) {
+            Some(entry) if state == "crashed" => Ok(entry),
+            _ => Err(format!("state {state:?}, reason {reason:?}")),
+        }
+    })
+}
+
+#[test]
+fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
+    let mut cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let pids: Vec<u32> = (0..NODES).map(|node| cluster.pid(node)).collect();
+    let mut bystander = publisher(&cluster, 0);
+    for queue in ["sick", "healthy"] {
+        bystander.declare(queue, "quorum", PATIENCE).expect("it serves");
+    }
+    publish(
+        &mut bystander,
+        "sick",
+        (0..3).map(|number| format!("{number}").into_bytes()),
+    );
+
+    // The publisher of the poison message is told why its connection is closed.
+    let mut careless = publisher(&cluster, 1);
+    careless.publish("sick", POISON.as_bytes()).expect("it is written");
+    let end = loop {
+        match careless.next(PATIENCE) {
+            Ok(Some(_)) => {}
+            Ok(None) => panic!("the publish has no outcome"),
+            Err(end) => break end,
+        }
+    };
+    let text = "queue 'sick' in vhost '/' has crashed and failed to restart";
+    assert!(
+        matches!(&end, End::Closed { code: 541, text: found } if found.contains(text)),
+        "{end}"
+    );
+    let entry = await_crash(&cluster, 2, "sick");
+    let status = ctl(&cluster, 0, &["quorum_status", "sick"]);
+    assert!(status.contains("crashed: log entry"), "{status}");
+
+    // Other queues keep working, even on a connection that has used the crashed queue.
+    publish(
+        &mut bystander,
+        "healthy",
+        (0..100).map(|number| format!("{number}").into_bytes()),
+    );
+    assert_eq!(
+        (0..NODES).map(|node| cluster.pid(node)).collect::<Vec<_>>(),
+        pids,
+        "no node ended"
+    );
+
+    // A publish on a new connection is nacked immediately, and the connection stays open.
+    let mut late = publisher(&cluster, 2);
+    late.publish("sick", b"too late").expect("it is written");
+    let event = late.next(PATIENCE).expect("the connection stays open");
+    assert!(matches!(event, Some(Event::Nacked(_))), "{event:?}");
+    let refusal = late.consume("sick", 1, PATIENCE).expect_err("nobody can consume");
+    assert!(
+        matches!(&refusal, End::Closed { code: 404, text: found } if found.contains(text)),
+        "{refusal}"
+    );
+
+    // After a restart, the queue crashes on the same entry.
+    cluster.kill(1);
+    cluster.start_node(1);
+    assert_eq!(await_crash(&cluster, 1, "sick"), entry);
+    refused(&cluster, 0, &["resume_queue", "sick"], "has crashed again: log entry");
+    let other = (entry + 1).to_string();
+    refused(
+        &cluster,
+        0,
+        &["resume_queue", "sick", "--skip-entry", &other],
+        "has crashed on log entry",
+    );
+    ctl(
+        &cluster,
+        0,
+        &["resume_queue", "sick", "--skip-entry", &entry.to_string()],
+    );
+    publish(
+        &mut bystander,
+        "sick",
+        (3..6).map(|number| format!("{number}").into_bytes()),
+    );
+
+    // The entry stays skipped after a full cluster restart, under any leader.
+    cluster.kill_all(&[0, 1, 2]);
+    cluster.start_all();
+    let mut session = Session::open(&cluster.address(1), PATIENCE).expect("it serves");
+    take_each_once(&mut session, "sick", 6, |delivery| {
+        let text = String::from_utf8_lossy(&delivery.body).into_owned();
+        text.parse().expect("they were published as numbers")
+    });
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_crashed_queue_can_be_deleted_and_declared_again() {
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut session = publisher(&cluster, 0);
+    session.declare("sick", "classic", PATIENCE).expect("it serves");
+    session.publish("sick", POISON.as_bytes()).expect("it is written");
+    await_crash(&cluster, 0, "sick");
+    ctl(&cluster, 1, &["delete_queue", "sick"]);
+    let mut session = publisher(&cluster, 0);
+    session.declare("sick", "classic", PATIENCE).expect("it serves");
+    publish(&mut session, "sick", [b"sound".to_vec()]);
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_transient_queue_that_crashes_is_deleted_and_its_publish_nacked() {
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut session = publisher(&cluster, 0);
+    let declare = QueueDeclare {
+        queue: "sick".to_owned(),
+        exclusive: true,
+        ..QueueDeclare::default()
+    };
+    session.call(&declare, PATIENCE).expect("it serves");
+    session.publish("sick", POISON.as_bytes()).expect("it is written");
+    let event = session.next(PATIENCE).expect("the connection stays open");
+    assert!(matches!(event, Some(Event::Nacked(_))), "{event:?}");
+    assert!(cluster.log(0).contains("a transient queue has crashed and is deleted"));
+
+    session.call(&declare, PATIENCE).expect("it can be declared again");
+    publish(&mut session, "sick", [b"sound".to_vec()]);
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_connection_that_crashes_ends_alone_and_returns_its_messages() {
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut bystander = publisher(&cluster, 0);
+    bystander.declare("held", "quorum", PATIENCE).expect("it serves");
+    publish(&mut bystander, "held", [b"unacknowledged".to_vec()]);
+
+    let mut victim = cluster.login(0).connect();
+    let channel = victim.channel();
+    assert!(victim.get(channel, "held", false).is_some());
+    let poison = ConnectionUpdateSecret {
+        secret: POISON.as_bytes().to_vec(),
+        reason: String::new(),
+    };
+    victim.send(0, &poison);
+    assert_eq!(victim.ended(), amqp::End::Dropped);
+
+    bystander.consume("held", 1, PATIENCE).expect("the node lives");
+    let event = bystander.next(PATIENCE).expect("the node lives");
+    let is_returned = matches!(&event, Some(Event::Delivered(delivery)) if delivery.redelivered);
+    assert!(is_returned, "{event:?}");
+    bystander.close(PATIENCE).expect("the node lives");
+    cluster.finish();
+}
+
+#[test]
+fn an_entry_that_breaks_the_metadata_can_be_skipped() {
+    let mut cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
+    let mut session = publisher(&cluster, 0);
+    session.declare("healthy", "quorum", PATIENCE).expect("it serves");
+    publish(&mut session, "healthy", [b"kept".to_vec()]);
+    let leader = await_some("the metadata have a leader", PATIENCE, || {
+        let rows = cluster.rows(0, &["metadata_store_status"])?;
+        let leads = |node: &usize| {
+            rows.iter()
+                .any(|row| row["Raft State"] == "leader" && row["Node Name"] == name(*node))
+        };
+        (0..NODES).find(leads).ok_or_else(|| format!("{rows:?}"))
+    });
+    assert!(cluster.ctl(leader, &["add_vhost", POISON]).is_err());
+    assert_eq!(cluster.await_exit(leader).code(), Some(70));
+    let log = cluster.log(leader);
+    let (_, advice) = log
+        .split_once("cluster.skip_metadata_entries")
+        .expect("the log names the option");
+    let (list, _) = advice.split_once(']').expect("and the entry");
+    for node in 0..NODES {
+        if cluster.runs(node) {
+            cluster.kill(node);
+        }
+        cluster.configure(node, "cluster", &format!("skip_metadata_entries{list}]"));
+    }
+    cluster.start_all();
+    ctl(&cluster, 1, &["add_vhost", "later"]);
+    assert!(!ctl(&cluster, 2, &["list_vhosts"]).contains(POISON));
+    cluster.await_healthy();
+    assert_eq!(cluster.queue(2, "healthy").expect("it is listed")["messages"], 1);
+    cluster.finish();
+}

@@ -1,0 +1,247 @@
+//! A node's store is damaged or outdated. It mends itself, and no confirmed message is lost, whichever node starts
+//! first.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use warren_perf::check::history::{History, Sending};
+use warren_tests::client::{Event, Session};
+use warren_tests::cluster::{Cluster, PATIENCE, await_some, name, pause};
+use warren_tests::load::{assert_kept, body, take_until_empty};
+
+const QUEUE: &str = "damaged";
+const COUNT: u64 = 200;
+/// How long to watch whether the damaged node and a lagging node wrongly form a quorum.
+const ALONE: Duration = Duration::from_secs(5);
+
+fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
+    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a majority serves");
+    session.declare(QUEUE, "quorum", PATIENCE).expect("a majority declares");
+    session.confirm(PATIENCE).expect("a majority serves");
+    for number in numbers {
+        // Publish one at a time, so that each message is a separate write on every disk.
+        session
+            .publish(QUEUE, &body(QUEUE, (0, number)))
+            .expect("a majority serves");
+        match session.next(PATIENCE).expect("a majority serves") {
+            Some(Event::Confirmed(_)) => {}
+            other => panic!("instead of a confirm: {other:?}"),
+        }
+    }
+    session.close(PATIENCE).expect("a majority serves");
+}
+
+/// Drains the queue through a node, and checks that it held exactly the confirmed messages.
+#[track_caller]
+fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
+    let receipts = take_until_empty(cluster, node, QUEUE, 100);
+    let sendings = (0..count)
+        .map(|message| Sending {
+            message,
+            channel: 0,
+            confirmed: true,
+        })
+        .collect();
+    let history = History {
+        sendings: [(0, sendings)].into(),
+        receipts: vec![receipts],
+    };
+    assert_kept(what, &history);
+}
+
+/// The store's newest non-empty file with this extension.
+fn newest(cluster: &Cluster, node: usize, ending: &str) -> Option<PathBuf> {
+    let files = fs::read_dir(cluster.data(node).join("log")).expect("the store is a directory");
+    files
+        .filter_map(|file| {
+            let path = file.ok()?.path();
+            let known = path.extension().is_some_and(|extension| extension == ending);
+            (known && fs::metadata(&path).ok()?.len() > 0).then_some(path)
+        })
+        .max()
+}
+
+/// Corrupts a few bytes at an offset given in thousandths of the file's used length.
+fn damage(path: &Path, thousandths: usize) {
+    let mut bytes = fs::read(path).expect("the store can be read");
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let at = used * thousandths / 1000;
+    for byte in &mut bytes[at..(at + 64).min(used)] {
+        *byte ^= 0xA5;
+    }
+    fs::write(path, bytes).expect("the store can be written");
+    println!("damaged {} at {at} of {used}", path.display());
+}
+
+/// One node of three was damaged while it was down; the two others hold everything.
+fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
+    let mut cluster = Cluster::start();
+    publish(&cluster, 0, 0..COUNT);
+    cluster.kill(2);
+    injure(&mut cluster);
+    // The damaged node must also catch up on messages that it never had.
+    publish(&cluster, 0, COUNT..COUNT + 50);
+    let is_empty = !cluster.data(2).exists();
+    cluster.spawn(2);
+    match is_empty {
+        true => cluster.await_healthy(),
+        false => await_mended(&mut cluster, 2),
+    }
+    // Kill a healthy node, so that the quorum depends on the mended one.
+    cluster.kill(1);
+    publish(&cluster, 0, COUNT + 50..COUNT + 60);
+    cluster.lead(0, QUEUE, 2);
+    all_there(what, &cluster, 2, COUNT + 60);
+    cluster.finish();
+}
+
+/// Waits until the node has set a store aside, has caught up, and has deleted that store.
+#[track_caller]
+fn await_mended(cluster: &mut Cluster, node: usize) {
+    await_some("the set-aside store is deleted", PATIENCE, || {
+        let mut places = fs::read_dir(cluster.data(node).join("set-aside")).map_err(|error| error.to_string())?;
+        places.next().map_or(Ok(()), |place| Err(format!("{place:?}")))
+    });
+    cluster.await_healthy();
+}
+
+fn copy(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(status.expect("cp runs").success());
+}
+
+fn in_file(ending: &'static str, thousandths: usize) -> impl Fn(&mut Cluster) {
+    move |cluster| {
+        if ending == "sst" {
+            // On startup, RocksDB flushes its WAL to SST files.
+            cluster.start_node(2);
+            cluster.kill(2);
+        }
+        let file = newest(cluster, 2, ending).unwrap_or_else(|| panic!("no .{ending} file"));
+        damage(&file, thousandths);
+    }
+}
+
+#[test]
+fn damage_in_the_middle_of_the_log() {
+    one_of_three("log, middle", in_file("log", 500));
+}
+
+#[test]
+fn a_cut_or_missing_log() {
+    let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");
+    one_of_three("log, cut", |cluster| {
+        let bytes = fs::read(log(cluster)).expect("the store can be read");
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        fs::write(log(cluster), &bytes[..used / 2]).expect("the store can be written");
+    });
+    one_of_three("log, missing", |cluster| {
+        fs::remove_file(log(cluster)).expect("it exists")
+    });
+}
+
+#[test]
+fn damage_beside_the_store_or_an_operators_order() {
+    for names in [&["incarnation", "directory"][..], &["rebuild"]] {
+        one_of_three(names[0], |cluster| {
+            for name in names {
+                fs::write(cluster.data(2).join(name), "").expect("the directory can be written");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_node_that_is_restored_from_an_old_copy_catches_up() {
+    let mut cluster = Cluster::start();
+    publish(&cluster, 0, 0..50);
+    let (data, old) = (cluster.data(2), cluster.path(2).join("old"));
+    cluster.kill(2);
+    copy(&data, &old);
+    cluster.start_node(2);
+    publish(&cluster, 0, 50..COUNT);
+    cluster.await_healthy();
+    cluster.kill(2);
+    fs::remove_dir_all(&data).expect("the data can be removed");
+    copy(&old, &data);
+    cluster.spawn(2);
+    await_mended(&mut cluster, 2);
+    cluster.lead(0, QUEUE, 2);
+    all_there("old copy", &cluster, 2, COUNT);
+    cluster.finish();
+}
+
+#[test]
+fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
+    let mut cluster = Cluster::start_with(&[("WARREN_CLUSTER_GROUP_SIZE", "1")]);
+    publish(&cluster, 2, 0..COUNT);
+    cluster.kill(2);
+    fs::remove_file(cluster.data(2).join("log/CURRENT")).expect("a store has this file");
+    cluster.start_node(2);
+    all_there("only replica", &cluster, 0, COUNT);
+    await_some("the old store says why it is kept", PATIENCE, || {
+        let mut places = fs::read_dir(cluster.data(2).join("set-aside")).expect("a store was set aside");
+        let place = places.next().expect("it is kept").expect("it can be read").path();
+        let queues = fs::read_to_string(place.join("KEPT-FOR")).unwrap_or_default();
+        queues.contains(QUEUE).then_some(()).ok_or(queues)
+    });
+    cluster.finish();
+}
+
+#[test]
+fn damage_in_a_table() {
+    one_of_three("table", in_file("sst", 400));
+}
+
+/// A node that has lost its disk catches up from its peers.
+#[test]
+fn a_lost_disk() {
+    one_of_three("lost disk", |cluster| {
+        fs::remove_dir_all(cluster.data(2)).expect("the data can be removed");
+    });
+}
+
+/// Log loss on one node must not lose data in the cluster: node 3 has missed messages that nodes 1 and 2 confirmed,
+/// node 2 is damaged, and starts with node 3 before node 1 does.
+fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
+    let mut cluster = Cluster::start();
+    publish(&cluster, 0, 0..50);
+    cluster.kill(2);
+    publish(&cluster, 0, 50..COUNT);
+    cluster.kill_all(&[0, 1]);
+    injure(&cluster);
+    cluster.spawn(2);
+    cluster.spawn(1);
+    // If the damaged node and the lagging node wrongly form a quorum, they will have done so by this deadline.
+    let deadline = Instant::now() + ALONE;
+    while cluster.runs(1) && Instant::now() < deadline && cluster.is_ready(1).is_err() {
+        pause();
+    }
+    println!(
+        "{what}: without {}: {}",
+        name(0),
+        if cluster.runs(1) { "runs" } else { "refused" }
+    );
+    cluster.start_node(0);
+    cluster.await_ready(2);
+    all_there(what, &cluster, 0, COUNT);
+    cluster.assert_no_panic();
+    cluster.finish();
+}
+
+#[test]
+fn damage_does_not_outvote_what_was_confirmed() {
+    forgetful("damaged majority", |cluster| {
+        let file = newest(cluster, 1, "log").expect("a store has a log");
+        damage(&file, 600);
+    });
+}
+
+#[test]
+fn a_lost_disk_does_not_outvote_what_was_confirmed() {
+    forgetful("majority with a lost disk", |cluster| {
+        fs::remove_dir_all(cluster.data(1)).expect("the data can be removed");
+    });
+}

@@ -1,0 +1,29 @@
+//! Confirmed messages must survive while nodes are killed, frozen, left without a quorum or misconfigured under load.
+//!
+//! Each test runs its own cluster (`warren_tests::cluster`). Use `--nocapture` to see its progress.
+
+#![expect(clippy::print_stdout, reason = "each case says what it did")]
+
+mod addresses;
+mod alarms;
+mod bounds;
+mod consumers;
+mod crashes;
+mod damage;
+mod dead_letters;
+mod delays;
+mod drill;
+mod features;
+mod kills;
+mod members;
+mod minority;
+mod nodes;
+mod operators;
+mod policies;
+mod recovery;
+mod refusals;
+mod starts;
+mod streams;
+mod tls;
+mod transactions;
+mod upgrades;

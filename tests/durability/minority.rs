@@ -1,0 +1,237 @@
+//! A node without a quorum confirms nothing, refuses in bounded time, and keeps its earlier messages.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use warren_perf::check::history::{History, Sending};
+use warren_tests::client::{End, Event, Session, Tags};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::load::{assert_kept, body, publisher, take_until_empty};
+
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
+/// Extra time for a nack to arrive after the publish timeout.
+const SLACK: Duration = Duration::from_secs(4);
+/// Time limit for a node without a quorum to answer a request.
+const ANSWER: Duration = Duration::from_secs(45);
+const QUEUE: &str = "minority";
+const COUNT: u64 = 50;
+
+/// Records the outcome of each publish attempt of one publisher on one session.
+struct Book {
+    publisher: u32,
+    sendings: Vec<Sending>,
+}
+
+/// The acks and nacks for one session's publishes.
+#[derive(Default)]
+struct Answers {
+    open: BTreeSet<u64>,
+    first: usize,
+    confirmed: usize,
+    nacked: usize,
+}
+
+impl Book {
+    fn publish(&mut self, session: &mut Session, count: u64) -> Result<Answers, End> {
+        let mut answers = Answers {
+            first: self.sendings.len(),
+            ..Answers::default()
+        };
+        for _ in 0..count {
+            let number = self.sendings.len() as u64;
+            let sending = Sending {
+                message: number,
+                channel: 0,
+                confirmed: false,
+            };
+            self.sendings.push(sending);
+            answers
+                .open
+                .insert(session.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
+        }
+        Ok(answers)
+    }
+
+    /// Collects acks and nacks until every publish has one or `within` elapses.
+    fn listen(&mut self, session: &mut Session, answers: &mut Answers, within: Duration) -> Result<(), End> {
+        let deadline = Instant::now() + within;
+        let base = answers.open.first().copied().unwrap_or(1) - (answers.confirmed + answers.nacked) as u64;
+        while !answers.open.is_empty() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Some(event) = session.next(left)? else {
+                break;
+            };
+            let (Tags { tag, multiple }, confirmed) = match event {
+                Event::Confirmed(tags) => (tags, true),
+                Event::Nacked(tags) => (tags, false),
+                other => return Err(End::Lost(format!("to a publisher: {other:?}"))),
+            };
+            let answered: Vec<u64> = answers
+                .open
+                .iter()
+                .copied()
+                .filter(|open| *open == tag || multiple && *open < tag)
+                .collect();
+            for one in answered {
+                answers.open.remove(&one);
+                let sending = answers.first + (one - base) as usize;
+                self.sendings[sending].confirmed = confirmed;
+                *(if confirmed {
+                    &mut answers.confirmed
+                } else {
+                    &mut answers.nacked
+                }) += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Tests a node that is left without a quorum. `alone` picks that node, given the queue's leader.
+fn case(what: &str, alone: impl Fn(usize) -> usize) {
+    let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);
+    publisher(&cluster, 0)
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a whole cluster declares");
+    let alone = alone(cluster.leader(0, QUEUE));
+    let dead: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
+    let mut book = Book {
+        publisher: 0,
+        sendings: Vec::new(),
+    };
+    let mut other = Book {
+        publisher: 1,
+        sendings: Vec::new(),
+    };
+
+    let mut session = publisher(&cluster, alone);
+    let mut before = book
+        .publish(&mut session, COUNT)
+        .expect("a whole cluster takes publishes");
+    book.listen(&mut session, &mut before, PATIENCE)
+        .expect("a whole cluster confirms");
+    assert_eq!(
+        (before.confirmed, before.open.len()),
+        (COUNT as usize, 0),
+        "{what}: of a whole cluster"
+    );
+
+    cluster.kill_all(&dead);
+    // Neither the existing channel nor a new one may get an ack.
+    let mut fresh = publisher(&cluster, alone);
+    let at = Instant::now();
+    let mut old = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
+    let mut new = other.publish(&mut fresh, COUNT).expect("a lone node takes publishes");
+    book.listen(&mut session, &mut old, PUBLISH_TIMEOUT + SLACK)
+        .expect("the session stays");
+    other.listen(&mut fresh, &mut new, SLACK).expect("the session stays");
+    println!(
+        "{what}: {} alone: {} + {} of {COUNT} + {COUNT} nacked and {} + {} confirmed within {:.1} s",
+        name(alone),
+        old.nacked,
+        new.nacked,
+        old.confirmed,
+        new.confirmed,
+        at.elapsed().as_secs_f32()
+    );
+    assert_eq!(
+        (old.confirmed, new.confirmed),
+        (0, 0),
+        "{what}: confirmed by a minority"
+    );
+    assert_eq!(
+        (old.nacked, new.nacked),
+        (COUNT as usize, COUNT as usize),
+        "{what}: not nacked in time"
+    );
+
+    // Operations that need a quorum fail in bounded time or wait for it; the node keeps running.
+    let declared = publisher(&cluster, alone).declare("minority.new", "quorum", ANSWER);
+    println!("{what}: a declare meanwhile: {declared:?}");
+    assert!(declared.is_err(), "{what}: a minority declared a queue");
+
+    // These publishes stay unconfirmed until the killed nodes restart, which is before the publish timeout.
+    let mut waiting = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
+    for node in &dead {
+        cluster.spawn(*node);
+    }
+    cluster.await_healthy();
+    book.listen(&mut session, &mut waiting, PATIENCE)
+        .expect("the session stays");
+    assert_eq!(waiting.open.len(), 0, "{what}: without an answer");
+    let mut after = book
+        .publish(&mut session, COUNT)
+        .expect("a whole cluster takes publishes");
+    book.listen(&mut session, &mut after, PATIENCE)
+        .expect("a whole cluster confirms");
+    assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
+
+    let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
+    let history = History {
+        sendings: [(0, book.sendings), (1, other.sendings)].into(),
+        receipts: vec![receipts],
+    };
+    let account = assert_kept(what, &history);
+    println!(
+        "{what}: back again: of {COUNT} waiting {} confirmed and {} nacked",
+        waiting.confirmed, waiting.nacked
+    );
+    assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");
+    drop((session, fresh));
+    cluster.finish();
+}
+
+#[test]
+fn a_leader_alone_confirms_nothing_and_loses_nothing() {
+    case("leader alone", |leader| leader);
+}
+
+#[test]
+fn a_follower_alone_confirms_nothing_and_loses_nothing() {
+    case("follower alone", |leader| (leader + 1) % NODES);
+}
+
+/// The next leader starts the countdown of `x-expires` again, so the outage does not count.
+#[test]
+fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
+    let mut cluster = Cluster::start();
+    cluster
+        .ctl(0, &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#])
+        .expect("a whole cluster serves");
+    warren_tests::load::declare(&cluster, &[(QUEUE, "quorum")]);
+    cluster.lead(0, QUEUE, 0);
+    cluster.kill_all(&[1, 2]);
+    await_some("the leader has stepped down", PATIENCE, || {
+        let row = cluster.queue(0, QUEUE)?;
+        (row["leader"] != name(0)).then_some(()).ok_or_else(|| row.to_string())
+    });
+    for node in [1, 2] {
+        cluster.spawn(node);
+    }
+    cluster.await_healthy();
+    cluster.leader(0, QUEUE);
+    cluster.finish();
+}
+
+/// A leader that is frozen with its followers keeps its term, but the countdown of `x-expires` starts again all the same.
+#[test]
+fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
+    const EXPIRES: Duration = Duration::from_secs(10);
+    let mut cluster = Cluster::start();
+    let policy = format!(r#"{{"expires":{}}}"#, EXPIRES.as_millis());
+    cluster
+        .ctl(0, &["set_policy", "expiry", QUEUE, &policy])
+        .expect("a whole cluster serves");
+    let mut session = publisher(&cluster, 0);
+    session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    warren_tests::load::publish(&mut session, QUEUE, [b"kept".to_vec()]);
+    (0..NODES).for_each(|node| cluster.freeze(node));
+    #[expect(clippy::disallowed_methods, reason = "the length of the freeze is the fault")]
+    std::thread::sleep(EXPIRES);
+    (0..NODES).for_each(|node| cluster.thaw(node));
+    let declared = session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    assert_eq!(declared.messages, 1);
+    session.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}

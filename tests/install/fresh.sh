@@ -1,0 +1,99 @@
+#!/usr/bin/env bash
+# The README's commands on a machine that has nothing: tests/run.sh fresh [all]
+# It makes a minimal Debian tree with debootstrap, with one user who may use sudo. The tree gets the Rust toolchain,
+# this machine's resolver and CA certificates, and the files that git tracks here; no cache and no other package.
+# That user then runs each line of the README's `sh` blocks and each of its `python` blocks, in their order. The line
+# `tests/run.sh all` is left out unless `all` is given.
+# It needs root or sudo, 20 GB, and the ports of a default cluster. It ends with the time of each command.
+# FRESH_DEBIAN (bookworm): the release. FRESH_MIRROR (http://deb.debian.org/debian): its archive.
+# FRESH_DIR (/var/tmp): where the tree is made. It is deleted afterwards, unless a command failed.
+set -euo pipefail
+
+TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+# shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
+. "$TOP/deploy/prepare.sh"
+
+GUEST=/home/stranger
+CERTIFICATES=/etc/ssl/certs/ca-certificates.crt
+
+# furnish TREE TOOLCHAIN: as root, makes the tree, and unpacks the sources on standard input into it.
+furnish() {
+  local tree=$1 release=${FRESH_DEBIAN:-bookworm}
+  say "Making a bare Debian $release in $tree ..."
+  debootstrap --variant=minbase --include=sudo "$release" "$tree" "${FRESH_MIRROR:-http://deb.debian.org/debian}" \
+    >"$tree.log" 2>&1 </dev/null || die "debootstrap failed: $(tail -n 5 "$tree.log")"
+  rm "$tree.log"
+  chmod 755 "$tree"
+  # Like a new machine's image, the tree has no package lists.
+  rm -rf "$tree"/var/lib/apt/lists/*_* "$tree"/var/cache/apt/archives/*.deb
+  # The directory has the machine's own authorities, which must survive the installation of ca-certificates.
+  cp -RL --parents --remove-destination /etc/{resolv.conf,hosts} $CERTIFICATES /usr/local/share/ca-certificates "$tree"
+  tar -C "$2" --exclude=./share -c . | tar -C "$tree/usr/local" -x
+  chroot "$tree" useradd --create-home --shell /bin/bash stranger
+  echo 'stranger ALL=(ALL) NOPASSWD: ALL' >"$tree/etc/sudoers.d/stranger"
+  mkdir "$tree$GUEST/warren"
+  tar -C "$tree$GUEST/warren" -x
+  chroot "$tree" chown -R stranger: $GUEST
+}
+
+# enter TREE [all]: as the first process of new mount and process namespaces, runs the README in the tree.
+enter() {
+  mount --bind "$1" "$1"
+  cd "$1"
+  mount -t proc proc proc
+  mount --rbind /sys sys
+  mount --rbind /dev dev
+  # After chroot the kernel would refuse user namespaces, which some tests need.
+  pivot_root . mnt
+  hash -r
+  umount -l /mnt
+  cd $GUEST/warren
+  setpriv --reuid stranger --regid stranger --init-groups --reset-env \
+    env {SSL_CERT_FILE,NODE_EXTRA_CA_CERTS,PIP_CERT}=$CERTIFICATES tests/install/fresh.sh readme "${2:-}" || exit
+}
+
+# readme [all]: runs the README's commands, up to the first that fails.
+readme() {
+  local line block='' program='' times=()
+  while IFS= read -r line <&3; do
+    case $block:$line in
+      :'```'*) block=${line#'```'}. ;;
+      python.:'```') step 'the Python program' python3 -c "$program"; block='' program='' ;;
+      *:'```') block= ;;
+      python.:*) program+=$line$'\n' ;;
+      sh.:'tests/run.sh all'*) [ -z "$1" ] || step "${line%% #*}" bash -c "$line" ;;
+      sh.:?*) step "${line%% #*}" bash -c "$line" ;;
+    esac
+  done 3<README.md
+  [ ${#times[@]} -gt 0 ] || die "README.md has no commands"
+  printf '%s\n' '' "${times[@]}" "${#times[@]} passed, 0 failed"
+}
+
+# step NAME COMMAND...: runs COMMAND and adds its time to `times`.
+step() {
+  local name=$1 began=$SECONDS
+  shift
+  printf '\n$ %s\n' "$name"
+  "$@" </dev/null 3<&- || die "$(printf '%s\n' '' "${times[@]}" "FAILED with status $?: $name")"
+  times+=("$(printf '%6d s  %s' $((SECONDS - began)) "$name")")
+}
+
+case ${1:-} in
+  furnish | enter | readme) "$@" ;;
+  '' | all)
+    command -v rustc >/dev/null || PATH=$PATH:$HOME/.cargo/bin
+    toolchain=$(rustc --print sysroot) || die "It needs Rust from https://rustup.rs"
+    [ "$toolchain" != /usr ] || die "It needs Rust in a directory of its own, as https://rustup.rs installs it"
+    # shellcheck disable=SC2046 # a list of words
+    install $(missing debootstrap debootstrap; missing git git)
+    need_root "make a Debian tree"
+    as=("${AS_ROOT[@]}" env "PATH=$PATH:/usr/sbin:/sbin" "FRESH_DEBIAN=${FRESH_DEBIAN:-}" "FRESH_MIRROR=${FRESH_MIRROR:-}")
+    tree=$(mktemp -d "${FRESH_DIR:-/var/tmp}/warren-fresh.XXXXXX")
+    trap '[ ! -d "$tree" ] || say "The tree is kept: $tree"' EXIT
+    git -C "$TOP" ls-files -z | tar -C "$TOP" --null -T - -c | "${as[@]}" "$0" furnish "$tree" "$toolchain" || exit
+    # The nodes and the mounts end with the namespaces.
+    "${as[@]}" unshare --mount --pid --fork --kill-child "$0" enter "$tree" "${1:-}" || exit
+    "${as[@]}" rm -rf --one-file-system "$tree" ;;
+  -h | --help) usage ;;
+  *) usage >&2; exit 64 ;;
+esac

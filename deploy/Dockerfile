@@ -11,14 +11,15 @@ ENV WARREN_RABBITMQ_CONFIG_DIR=/etc/rabbitmq
 COPY deploy/image/docker-entrypoint.sh deploy/image/rabbitmq-server /usr/local/bin/
 COPY deploy/image/10-defaults.conf /etc/rabbitmq/conf.d/
 COPY LICENSE /usr/share/doc/warren/
-# The directories are open to all, so that the container can run as any user.
+# The directories are open to all, so that the container can run as any user. Those in PATH stay root's, who runs the
+# entry point and the health checks from them.
 RUN groupadd --system --gid 999 rabbitmq && useradd --system --uid 999 --gid rabbitmq --home-dir $HOME rabbitmq \
  && mkdir -p /etc/warren /opt/rabbitmq/sbin /opt/rabbitmq/plugins /var/log/rabbitmq $HOME \
  && printf '[rabbitmq]\nconfig_dir = "/etc/rabbitmq"\n' >/etc/warren/warren.toml \
  && echo '[rabbitmq_management,rabbitmq_prometheus].' >/etc/rabbitmq/enabled_plugins \
  && echo 'Warren loads no plugins. `rabbitmq-plugins list` shows what is built in.' >/opt/rabbitmq/plugins/README \
  && ln -s /opt/rabbitmq/plugins /plugins \
- && chown -R rabbitmq: /etc/rabbitmq /opt/rabbitmq /var/log/rabbitmq $HOME \
+ && chown -R rabbitmq: /etc/rabbitmq /opt/rabbitmq/plugins /var/log/rabbitmq $HOME \
  && chmod 1777 /etc/rabbitmq /etc/rabbitmq/conf.d /var/log/rabbitmq $HOME \
  && for name in warrenctl warren-perf rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins rabbitmq-queues rabbitmq-streams \
       rabbitmq-upgrade; do ln -s warren /usr/local/bin/$name; done \

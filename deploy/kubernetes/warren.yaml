@@ -1,5 +1,5 @@
 # A cluster of three nodes: see ../guide/install.md. It needs the secret `warren`, and an image that the cluster can pull.
-# These manifests are checked against the API's schemas and played with containers. No real Kubernetes has run them.
+# These manifests are checked against the API's schemas and played with containers. No real Kubernetes has run the pods.
 apiVersion: v1
 kind: Service
 metadata:

@@ -200,6 +200,64 @@ def test_any_user_runs_it_with_a_read_only_root():
     publish_and_consume()
 
 
+def test_the_brokers_user_does_not_become_root():
+    compose({"hare": {}})
+    await_start("hare")
+    # Root runs the entry point at each start, and the health check, and finds their programs by PATH.
+    attack = """for dir in $(echo $PATH | tr : ' '); do
+          while [ "$dir" ]; do [ ! -w $dir ] || echo "may write to $dir"; dir=${dir%/*}; done
+        done
+        ln -s /etc/shadow /usr/local/bin ~"""
+    assert docker("exec", "-u", "rabbitmq", "hare", "sh", "-ec", attack) == ""
+    docker("restart", "hare")
+    inside("hare", "rabbitmqctl await_startup; grep 'NoNewPrivs:.1' /proc/1/status")
+    assert inside("hare", "find /etc/shadow /usr/local/bin -user rabbitmq") == ""
+
+
+def test_other_users_in_the_container_neither_configure_nor_read_the_node():
+    compose({"hare": {}})
+    await_start("hare")
+    attack = """find /etc/rabbitmq /opt/rabbitmq /var/l??/rabbitmq ! -type l -writable 2>/dev/null
+        find /var/lib/rabbitmq -type f ! -name '*.pid' -readable 2>/dev/null
+        ! rabbitmqctl list_users >/dev/null 2>&1"""
+    assert docker("exec", "-u", "nobody", "hare", "sh", "-c", attack) == ""
+
+
+def test_no_secret_is_shown():
+    variables = {"RABBITMQ_DEFAULT_PASS": "hush1", "RABBITMQ_ERLANG_COOKIE": "hush2", "RABBITMQ_URL": "amqp://a:hush3@b"}
+    compose({"hare": {"environment": variables, "volumes": [CONF]}}, {"r.conf": "ssl_options.password = hush4"})
+    await_start("hare")
+    with pytest.raises(pika.exceptions.ProbableAuthenticationError):
+        publish("amqp://guest:hush5@127.0.0.1/%2F")
+    shown = inside("hare", "warren --print-config; rabbitmqctl report; rabbitmqctl environment")
+    assert "hush" not in shown + docker("logs", "hare")
+
+
+def test_only_the_build_for_tests_obeys_their_switches():
+    """Any program but that of `cargo build --release` counts as one to ship."""
+    compose({"hare": {"environment": {"WARREN_TEST_PANICS_ON": "a job"}}})
+    await_start("hare")
+    if PROGRAM.parent.name == "release":
+        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="has crashed"):
+            publish()
+        metrics = "http://%s:15692/metrics" % address("hare")
+        until("the alert's metric counts the crash", lambda: "\nwarren_crashed_replicas 1\n" in get(metrics))
+    else:
+        publish_and_consume()
+
+
+def test_rabbitmqadmin_is_there_if_it_lies_beside_the_program():
+    compose({"hare": {}})
+    await_start("hare")
+    if PROGRAM.with_name("rabbitmqadmin").exists():
+        inside("hare", """rabbitmqadmin declare queue --name jobs --durable true
+            rabbitmqadmin publish message --routing-key jobs --payload 'a job'
+            rabbitmqadmin list queues | grep jobs""")
+        consume()
+    else:
+        assert not succeeds("hare", "command -v rabbitmqadmin")
+
+
 def test_testcontainers_for_python():
     # Its cleaner is an image that cannot be pulled here.
     testcontainers_config.ryuk_disabled = True

@@ -81,7 +81,7 @@ fn cluster() -> (Cluster, Clocks) {
 }
 
 #[test]
-fn clocks_jump_forth_and_back_under_load() {
+fn clocks_jump_forward_and_back_under_load() {
     let (mut cluster, clocks) = cluster();
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);
@@ -108,7 +108,7 @@ fn clocks_jump_forth_and_back_under_load() {
 }
 
 #[test]
-fn a_node_returns_with_its_clock_set_back_or_forth() {
+fn a_node_restarts_with_its_clock_set_back_or_forward() {
     let (mut cluster, clocks) = cluster();
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);

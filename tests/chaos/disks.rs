@@ -247,7 +247,7 @@ fn a_sync_that_fails_stops_its_node() {
 }
 
 #[test]
-fn a_disk_that_cannot_be_written_is_refused_by_name() {
+fn a_node_refuses_an_unwritable_disk_and_names_it() {
     let (mut cluster, disks) = cluster(&[2], &[]);
     assert!(cluster.stop(2).success());
     disks[0].remount("ro");
@@ -352,7 +352,7 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
 }
 
 #[test]
-fn the_whole_cluster_loses_its_power() {
+fn confirmed_messages_survive_a_power_loss_of_the_whole_cluster() {
     let (mut cluster, disks) = cluster(&[0, 1, 2], &[]);
     let load = Load::start(&cluster, &[QUEUE], 3);
     for _ in 0..3 {

@@ -23,7 +23,7 @@ fn as_user(name: &str) -> Properties {
 }
 
 #[test]
-fn a_message_names_nobody_else_as_its_user() {
+fn user_id_must_be_the_publishers_user() {
     let case = Case::new();
     let account = Account::new(&case);
     let name = &account.name;
@@ -48,7 +48,7 @@ fn a_message_names_nobody_else_as_its_user() {
 }
 
 #[test]
-fn connections_end_with_their_user_and_with_their_vhost() {
+fn connections_close_when_their_user_or_vhost_is_deleted() {
     let case = Case::new();
     let account = Account::new(&case);
     let name = &account.name;
@@ -85,7 +85,7 @@ fn connections_end_with_their_user_and_with_their_vhost() {
 }
 
 #[test]
-fn a_new_secret_is_when_rights_are_looked_at_again() {
+fn update_secret_checks_the_permissions_of_consumers_again() {
     let case = Case::new();
     let account = Account::new(&case);
     let name = &account.name;
@@ -126,7 +126,7 @@ fn a_new_secret_is_when_rights_are_looked_at_again() {
 }
 
 #[test]
-fn a_channel_tells_what_its_transaction_holds() {
+fn list_channels_shows_uncommitted_messages_and_acks() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -184,7 +184,7 @@ fn a_protected_vhost_stays_until_the_protection_is_lifted() {
 }
 
 #[test]
-fn a_vhosts_default_type_is_that_of_durable_shared_queues() {
+fn the_default_queue_type_applies_to_durable_non_exclusive_queues() {
     let case = Case::new();
     let account = Account::new(&case);
     let name = &account.name;

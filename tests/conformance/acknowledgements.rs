@@ -76,7 +76,7 @@ fn an_unknown_delivery_tag_is_a_channel_error() {
 }
 
 #[test]
-fn tag_zero_with_multiple_means_all_and_may_mean_none() {
+fn tag_zero_with_multiple_settles_all_deliveries_if_there_are_any() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -144,7 +144,7 @@ fn ack_multiple_settles_everything_up_to_its_tag() {
 }
 
 #[test]
-fn nack_and_reject_give_back_or_throw_away() {
+fn nack_and_reject_requeue_or_discard() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -222,7 +222,7 @@ fn a_requeued_message_goes_back_to_its_place() {
 }
 
 #[test]
-fn a_message_once_handed_out_is_redelivered_ever_after() {
+fn a_message_that_was_delivered_once_keeps_the_redelivered_flag() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -243,7 +243,7 @@ fn a_message_once_handed_out_is_redelivered_ever_after() {
 }
 
 #[test]
-fn recover_gives_back_everything_of_the_channel() {
+fn recover_requeues_all_unacked_messages_of_the_channel() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -269,7 +269,7 @@ fn recover_gives_back_everything_of_the_channel() {
 }
 
 #[test]
-fn closing_a_channel_gives_back_what_it_held() {
+fn closing_a_channel_requeues_its_unacked_messages() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (holding, waiting) = (client.channel(), client.channel());
@@ -295,7 +295,7 @@ fn closing_a_channel_gives_back_what_it_held() {
 }
 
 #[test]
-fn acknowledgements_are_taken_after_cancel() {
+fn acknowledgements_are_accepted_after_cancel() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -176,7 +176,7 @@ fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
 }
 
 #[test]
-fn every_argument_is_of_its_type_and_within_its_bounds() {
+fn every_argument_is_checked_for_type_and_range() {
     let case = Case::new();
     let mut client = Client::connect(0);
     for (letter, kind) in [("c", "classic"), ("q", "quorum"), ("s", "stream")] {

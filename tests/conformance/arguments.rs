@@ -60,7 +60,7 @@ pub(crate) fn check(case: &Case, client: &mut Client, kind: &str, key: &str, val
 const TOO_LONG: i64 = 315_360_000_001;
 
 #[test]
-fn integers_are_bounded_and_of_any_width() {
+fn integer_arguments_are_range_checked_and_may_have_any_width() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let widths = |n: u8| {
@@ -126,7 +126,7 @@ fn integers_are_bounded_and_of_any_width() {
 }
 
 #[test]
-fn words_are_words_that_are_known() {
+fn enumerated_arguments_accept_only_known_values() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let both = ["classic", "quorum"];
@@ -222,7 +222,7 @@ fn words_are_words_that_are_known() {
 }
 
 #[test]
-fn types_of_queues_are_known_and_know_their_arguments() {
+fn unknown_queue_types_and_arguments_of_other_types_are_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("typed");
@@ -278,7 +278,7 @@ fn types_of_queues_are_known_and_know_their_arguments() {
 }
 
 #[test]
-fn a_quorum_queue_is_durable_and_shared_and_stays() {
+fn a_quorum_queue_cannot_be_transient_exclusive_or_auto_delete() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("shape");
@@ -319,7 +319,7 @@ fn a_quorum_queue_is_durable_and_shared_and_stays() {
 }
 
 #[test]
-fn another_width_is_the_same_declaration_and_another_number_is_not() {
+fn redeclaration_compares_integers_by_value_not_by_width() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("widths");
@@ -349,7 +349,7 @@ fn another_width_is_the_same_declaration_and_another_number_is_not() {
 }
 
 #[test]
-fn consumers_and_exchanges_have_theirs() {
+fn consumer_and_exchange_arguments_are_checked() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -399,7 +399,7 @@ fn consumers_and_exchanges_have_theirs() {
 }
 
 #[test]
-fn copies_are_for_lists_of_names() {
+fn cc_and_bcc_headers_must_be_arrays() {
     let case = Case::new();
     let mut client = Client::connect(0);
     for key in ["CC", "BCC"] {

@@ -33,7 +33,7 @@ fn fill_numbered(client: &mut Client, queue: &str, count: usize) {
 }
 
 #[test]
-fn another_limit_holds_at_once_for_the_consumer_that_is_there() {
+fn a_new_global_prefetch_applies_to_an_existing_consumer_at_once() {
     let case = Case::new();
     let (mut worker, mut other) = (Client::connect(1), Client::connect(0));
     let setup = other.channel();
@@ -71,7 +71,7 @@ fn another_limit_holds_at_once_for_the_consumer_that_is_there() {
 }
 
 #[test]
-fn a_limit_that_is_set_after_subscribing_leaves_the_rest_to_others() {
+fn a_global_prefetch_set_after_consume_leaves_the_other_messages_to_other_consumers() {
     let case = Case::new();
     let (mut busy, mut quick) = (Client::connect(1), Client::connect(0));
     let setup = quick.channel();
@@ -96,7 +96,7 @@ fn a_limit_that_is_set_after_subscribing_leaves_the_rest_to_others() {
 }
 
 #[test]
-fn nothing_waits_behind_a_worker_that_is_busy_with_another_queue() {
+fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
     let case = Case::new();
     let (mut busy, mut idle) = (Client::connect(1), Client::connect(0));
     let setup = idle.channel();
@@ -137,7 +137,7 @@ fn nothing_waits_behind_a_worker_that_is_busy_with_another_queue() {
 }
 
 #[test]
-fn queues_take_turns_where_a_channel_may_hold_one_message() {
+fn queues_take_turns_with_a_global_prefetch_of_one() {
     let case = Case::new();
     let (mut worker, mut other) = (Client::connect(1), Client::connect(0));
     let (channel, setup) = (worker.channel(), other.channel());

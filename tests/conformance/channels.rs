@@ -38,7 +38,7 @@ fn a_channel_method_on_channel_0_ends_the_connection() {
 }
 
 #[test]
-fn what_a_channel_may_not_say_is_unimplemented() {
+fn connection_close_or_an_unexpected_close_ok_on_a_channel_is_refused_with_503() {
     let text = "COMMAND_INVALID - unimplemented method";
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -67,7 +67,7 @@ fn a_handshake_method_after_the_handshake_ends_the_connection() {
 }
 
 #[test]
-fn flow_and_access_are_answered() {
+fn channel_flow_and_access_request_are_answered() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     assert_eq!(
@@ -105,7 +105,7 @@ fn a_channel_error_leaves_the_other_channels_alone() {
 }
 
 #[test]
-fn after_an_error_a_channel_is_deaf_until_close_ok() {
+fn after_an_error_a_channel_ignores_methods_until_close_ok() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, other) = (client.channel(), client.channel());
@@ -125,7 +125,7 @@ fn after_an_error_a_channel_is_deaf_until_close_ok() {
 }
 
 #[test]
-fn closes_that_cross_are_both_answered() {
+fn simultaneous_closes_are_both_answered() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.send(channel, &passive("no such queue"));
@@ -145,7 +145,7 @@ fn closes_that_cross_are_both_answered() {
 }
 
 #[test]
-fn a_closed_channel_can_be_opened_again_with_a_clean_slate() {
+fn a_reopened_channel_has_none_of_its_earlier_state() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -38,7 +38,7 @@ fn is_left_open(client: &mut Client) {
 }
 
 #[test]
-fn the_client_ends_the_tcp_connection() {
+fn the_broker_leaves_the_socket_open_after_close_ok() {
     let mut client = Client::connect(0);
     client.channel();
     client.call(0, &close());
@@ -50,7 +50,7 @@ fn the_client_ends_the_tcp_connection() {
 }
 
 #[test]
-fn frames_that_follow_a_close_do_not_take_the_answer_away() {
+fn close_ok_arrives_even_if_frames_follow_the_close() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let mut message = Frame::method(
@@ -80,7 +80,7 @@ fn frames_that_follow_a_close_do_not_take_the_answer_away() {
 }
 
 #[test]
-fn many_that_close_at_once_are_all_answered_and_leave_nothing_behind() {
+fn connections_that_close_at_once_all_get_close_ok_and_leave_nothing_behind() {
     const CLIENTS: usize = 200;
     let case = Case::new();
     let mut clients: Vec<(Client, String)> = (0..CLIENTS)

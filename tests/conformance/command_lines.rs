@@ -52,7 +52,7 @@ fn command_lines_have_rabbitmqs_exit_statuses() {
 
 /// Command lines that RabbitMQ 4 refuses, but that scripts for older versions still use.
 #[test]
-fn lines_for_older_versions_succeed() {
+fn command_lines_for_older_rabbitmq_versions_succeed() {
     let case = Case::new();
     let mut client = Login::default().connect();
     let channel = client.channel();

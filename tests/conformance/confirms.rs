@@ -27,7 +27,7 @@ fn publishes_are_numbered_from_one_and_select_may_be_repeated() {
 }
 
 #[test]
-fn every_one_of_many_publishes_is_confirmed_and_there() {
+fn many_publishes_are_all_confirmed_and_enqueued() {
     const COUNT: usize = 5000;
     let case = Case::new();
     for kind in ["classic", "quorum", "transient"] {

@@ -58,7 +58,7 @@ fn consume_ok_comes_before_the_first_delivery_and_messages_in_order() {
 }
 
 #[test]
-fn a_consumer_without_a_name_gets_one() {
+fn an_empty_consumer_tag_is_replaced_by_a_generated_one() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -74,7 +74,7 @@ fn a_consumer_without_a_name_gets_one() {
 }
 
 #[test]
-fn a_consumer_tag_is_used_once_per_channel() {
+fn consumer_tags_must_be_unique_in_a_channel() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, other) = (client.channel(), client.channel());
@@ -116,7 +116,7 @@ fn consumers_take_turns() {
 }
 
 #[test]
-fn prefetch_bounds_what_is_unacknowledged() {
+fn prefetch_limits_unacked_deliveries() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, counting) = (client.channel(), client.channel());
@@ -165,7 +165,7 @@ fn prefetch_bounds_what_is_unacknowledged() {
 }
 
 #[test]
-fn prefetch_is_each_consumers_own_and_fixed_when_it_starts() {
+fn prefetch_is_per_consumer_and_fixed_when_it_starts() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, counting) = (client.channel(), client.channel());
@@ -198,7 +198,7 @@ fn prefetch_is_each_consumers_own_and_fixed_when_it_starts() {
 }
 
 #[test]
-fn a_consumer_without_acknowledgements_is_not_bounded() {
+fn prefetch_does_not_limit_a_no_ack_consumer() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -225,7 +225,7 @@ fn a_consumer_without_acknowledgements_is_not_bounded() {
 }
 
 #[test]
-fn cancel_ends_deliveries_and_keeps_what_is_unacknowledged() {
+fn cancel_stops_deliveries_and_does_not_requeue() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -263,7 +263,7 @@ fn cancel_ends_deliveries_and_keeps_what_is_unacknowledged() {
 }
 
 #[test]
-fn an_exclusive_consumer_is_the_only_one() {
+fn an_exclusive_consumer_excludes_other_consumers() {
     let case = Case::new();
     let (mut client, mut other) = (Client::connect(0), Client::connect(1));
     let channel = client.channel();
@@ -371,7 +371,7 @@ fn no_local_is_accepted_and_without_effect() {
 }
 
 #[test]
-fn messages_go_to_who_has_room_for_them() {
+fn messages_go_to_consumers_below_their_prefetch_limit() {
     let case = Case::new();
     let (mut idle, mut busy) = (Client::connect(0), Client::connect(1));
     let (free, full) = (idle.channel(), busy.channel());
@@ -423,7 +423,7 @@ fn a_consumer_of_higher_priority_comes_first() {
 }
 
 #[test]
-fn a_lost_connection_hands_its_messages_to_the_others() {
+fn unacked_messages_of_a_lost_connection_go_to_other_consumers() {
     let case = Case::new();
     let (mut lost, mut other) = (Client::connect(0), Client::connect(1));
     let (first, second) = (lost.channel(), other.channel());
@@ -508,7 +508,7 @@ fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
 }
 
 #[test]
-fn what_waits_for_room_in_a_channel_goes_to_others_when_its_consumer_ends() {
+fn messages_waiting_for_global_prefetch_go_to_others_when_their_consumer_ends() {
     let case = Case::new();
     let (mut client, mut other) = (Client::connect(1), Client::connect(0));
     let (channel, setup) = (client.channel(), other.channel());

@@ -52,7 +52,7 @@ fn bodies_of_every_size_around_the_frame_limit_arrive_whole() {
 }
 
 #[test]
-fn an_empty_body_needs_no_body_frame_and_may_not_have_a_full_one() {
+fn an_empty_body_has_no_body_frame_and_an_extra_one_is_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -192,7 +192,7 @@ fn every_property_and_every_table_type_arrives_as_sent() {
 }
 
 #[test]
-fn the_two_letters_for_64_bit_integers_mean_the_same() {
+fn both_field_types_for_64_bit_integers_are_equivalent() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -219,7 +219,7 @@ fn the_two_letters_for_64_bit_integers_mean_the_same() {
 }
 
 #[test]
-fn a_returned_message_is_the_message_sent() {
+fn a_returned_message_is_unchanged() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let body = pattern(300_000);

@@ -59,7 +59,7 @@ fn deaths(properties: &Properties) -> Vec<(String, String, i64, String, Value)> 
 }
 
 #[test]
-fn a_rejected_message_goes_to_the_exchange_with_its_history() {
+fn a_rejected_message_is_dead_lettered_with_x_death_headers() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -136,7 +136,7 @@ fn a_rejected_message_goes_to_the_exchange_with_its_history() {
 }
 
 #[test]
-fn every_way_to_die_has_its_reason() {
+fn x_death_has_the_reason_for_each_cause_of_dead_lettering() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -187,7 +187,7 @@ fn every_way_to_die_has_its_reason() {
 
 /// Closing a channel or connection counts as a failed delivery of its unacked messages, also those from basic.get.
 #[test]
-fn a_channel_that_closes_with_a_message_fails_it() {
+fn closing_a_channel_counts_as_a_failed_delivery() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -231,7 +231,7 @@ fn a_channel_that_closes_with_a_message_fails_it() {
 }
 
 #[test]
-fn purge_and_delete_are_no_deaths() {
+fn purge_and_delete_do_not_dead_letter() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -258,7 +258,7 @@ fn purge_and_delete_are_no_deaths() {
 }
 
 #[test]
-fn the_exchange_may_be_missing() {
+fn the_dead_letter_exchange_may_be_missing() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -272,7 +272,7 @@ fn the_exchange_may_be_missing() {
 }
 
 #[test]
-fn copies_travel_along_and_hidden_ones_stay_hidden() {
+fn dead_letters_are_routed_by_cc_and_bcc_and_bcc_stays_hidden() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -301,7 +301,7 @@ fn copies_travel_along_and_hidden_ones_stay_hidden() {
 }
 
 #[test]
-fn a_message_that_dies_again_counts_and_comes_to_the_front() {
+fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -353,7 +353,7 @@ fn a_message_that_dies_again_counts_and_comes_to_the_front() {
 }
 
 #[test]
-fn a_circle_without_a_rejection_ends() {
+fn a_dead_letter_cycle_without_a_rejection_ends() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -379,7 +379,7 @@ fn a_circle_without_a_rejection_ends() {
 }
 
 #[test]
-fn at_least_once_waits_for_a_target() {
+fn at_least_once_dead_lettering_waits_for_a_target_queue() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -64,7 +64,7 @@ impl Drop for File {
 }
 
 #[test]
-fn what_one_vhost_holds_comes_to_life_in_another() {
+fn definitions_of_one_vhost_can_be_imported_into_another() {
     if is_elsewhere() {
         return;
     }
@@ -185,7 +185,7 @@ fn files_of_old_brokers_are_read() {
 }
 
 #[test]
-fn a_bad_entry_is_named_and_nothing_is_changed() {
+fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
     if is_elsewhere() {
         return;
     }

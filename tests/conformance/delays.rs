@@ -49,7 +49,7 @@ fn held(name: &str) -> String {
 }
 
 #[test]
-fn a_message_comes_when_its_time_is_over_and_not_before() {
+fn a_delayed_message_arrives_after_its_delay_and_not_before() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
@@ -83,7 +83,7 @@ fn a_message_comes_when_its_time_is_over_and_not_before() {
 }
 
 #[test]
-fn without_a_delay_it_routes_at_once() {
+fn a_message_without_a_delay_is_routed_at_once() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "topic") else {
         return;
@@ -100,7 +100,7 @@ fn without_a_delay_it_routes_at_once() {
 }
 
 #[test]
-fn the_exchange_tells_how_many_it_holds() {
+fn the_exchange_reports_its_number_of_delayed_messages() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "fanout") else {
         return;
@@ -136,7 +136,7 @@ fn the_exchange_tells_how_many_it_holds() {
 }
 
 #[test]
-fn it_routes_by_the_bindings_of_that_moment() {
+fn a_delayed_message_is_routed_by_the_bindings_at_the_end_of_its_delay() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
@@ -154,7 +154,7 @@ fn it_routes_by_the_bindings_of_that_moment() {
 }
 
 #[test]
-fn other_exchanges_dead_letters_and_copies_come_to_it() {
+fn delays_work_with_exchange_bindings_dead_letters_and_cc() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
@@ -203,7 +203,7 @@ fn other_exchanges_dead_letters_and_copies_come_to_it() {
 }
 
 #[test]
-fn its_own_expiration_begins_where_it_arrives() {
+fn the_ttl_of_a_delayed_message_starts_in_the_target_queue() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
@@ -222,7 +222,7 @@ fn its_own_expiration_begins_where_it_arrives() {
 }
 
 #[test]
-fn a_mandatory_message_that_is_held_back_counts_as_routed() {
+fn a_delayed_mandatory_message_counts_as_routed() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
@@ -245,7 +245,7 @@ fn a_mandatory_message_that_is_held_back_counts_as_routed() {
 }
 
 #[test]
-fn its_type_and_bindings_are_checked() {
+fn the_delayed_type_and_bindings_are_checked() {
     if differs("delayed-exchange") {
         return;
     }
@@ -281,7 +281,7 @@ fn its_type_and_bindings_are_checked() {
 }
 
 #[test]
-fn a_transaction_holds_back_too() {
+fn messages_published_in_a_transaction_are_delayed_too() {
     let case = Case::new();
     let Some((mut client, _, name)) = begin(&case, "direct") else {
         return;

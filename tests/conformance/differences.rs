@@ -43,7 +43,7 @@ fn every_row_is_named_by_a_case_and_every_name_is_a_row() {
 }
 
 #[test]
-fn every_row_is_listed_once_in_order_and_says_all_there_is_to_say() {
+fn rows_are_unique_sorted_and_have_no_empty_cell() {
     let rows = rows();
     assert!(rows.is_sorted_by(|one, next| one < next), "{rows:?}");
     for line in LIST.lines().filter(|line| line.starts_with("| `")) {

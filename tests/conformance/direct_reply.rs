@@ -167,7 +167,7 @@ fn many_replies_come_in_order() {
 }
 
 #[test]
-fn only_one_consumer_without_acknowledgements() {
+fn a_channel_may_have_one_reply_consumer_and_it_must_be_no_ack() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client
@@ -192,7 +192,7 @@ fn only_one_consumer_without_acknowledgements() {
 }
 
 #[test]
-fn tags_are_shared_with_other_consumers() {
+fn the_reply_consumers_tag_must_be_unique_in_its_channel() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -230,7 +230,7 @@ fn a_request_needs_a_consumer_of_replies() {
 }
 
 #[test]
-fn the_names_can_be_declared_while_the_consumer_is_there() {
+fn reply_queue_names_can_be_declared_while_their_consumer_exists() {
     let case = Case::new();
     for answering in [0, 1] {
         let (mut requester, mut replier) = (Client::connect(0), Client::connect(answering));
@@ -261,7 +261,7 @@ fn the_names_can_be_declared_while_the_consumer_is_there() {
 }
 
 #[test]
-fn a_name_ends_with_its_channel_and_its_connection() {
+fn a_reply_queue_name_ends_with_its_channel_or_connection() {
     let case = Case::new();
     for answering in [0, 1] {
         for closes_connection in [false, true] {
@@ -299,7 +299,7 @@ fn a_name_ends_with_its_channel_and_its_connection() {
 }
 
 #[test]
-fn a_mandatory_reply_to_nobody_is_returned() {
+fn a_mandatory_reply_without_a_requester_is_returned() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -324,7 +324,7 @@ fn a_mandatory_reply_to_nobody_is_returned() {
 }
 
 #[test]
-fn replies_may_be_copies() {
+fn a_reply_can_be_addressed_by_cc() {
     let Asked {
         mut requester,
         channel,
@@ -376,7 +376,7 @@ fn a_transaction_holds_replies_until_its_commit() {
 }
 
 #[test]
-fn the_names_cannot_be_bound() {
+fn reply_queue_names_cannot_be_bound() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

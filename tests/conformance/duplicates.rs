@@ -30,7 +30,7 @@ fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
 }
 
 #[test]
-fn what_is_in_the_queue_is_not_taken_again() {
+fn a_duplicate_of_a_queued_message_is_not_enqueued() {
     let case = Case::new();
     for kind in ["classic", "quorum"] {
         let Some((mut client, channel, queue)) = begin(&case, kind) else {
@@ -62,7 +62,7 @@ fn what_is_in_the_queue_is_not_taken_again() {
 }
 
 #[test]
-fn it_may_come_again_once_it_is_gone() {
+fn a_deduplication_key_can_be_used_again_once_its_message_is_gone() {
     let case = Case::new();
     for kind in ["classic", "quorum"] {
         let Some((mut client, channel, queue)) = begin(&case, kind) else {

@@ -61,7 +61,7 @@ fn every_vhost_has_the_standard_exchanges() {
 }
 
 #[test]
-fn declaring_the_same_again_is_fine_and_anything_else_is_406() {
+fn an_equivalent_redeclaration_succeeds_and_any_other_is_406() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -155,7 +155,7 @@ fn names_starting_with_amq_are_reserved() {
 }
 
 #[test]
-fn the_default_exchange_cannot_be_touched() {
+fn the_default_exchange_cannot_be_changed() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -201,7 +201,7 @@ fn a_missing_exchange_is_404_except_for_delete() {
 }
 
 #[test]
-fn unbinding_what_is_not_bound_is_fine() {
+fn unbinding_a_missing_binding_succeeds() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -229,7 +229,7 @@ fn unbinding_what_is_not_bound_is_fine() {
 }
 
 #[test]
-fn deleting_takes_the_bindings_along() {
+fn deleting_also_removes_the_bindings() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -279,7 +279,7 @@ fn delete_if_unused_spares_an_exchange_with_bindings() {
 }
 
 #[test]
-fn an_auto_delete_exchange_goes_with_its_last_binding_and_not_before() {
+fn an_auto_delete_exchange_is_deleted_with_its_last_binding_and_not_before() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -353,7 +353,7 @@ fn an_internal_exchange_takes_messages_from_exchanges_only() {
 }
 
 #[test]
-fn what_one_node_declares_the_others_know_at_once() {
+fn a_declaration_is_visible_on_all_nodes_at_once() {
     let case = Case::new();
     let (mut one, mut two, mut three) = (Client::connect(0), Client::connect(1), Client::connect(2));
     let (first, second, third) = (one.channel(), two.channel(), three.channel());

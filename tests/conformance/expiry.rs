@@ -22,7 +22,7 @@ fn put(client: &mut Client, channel: u16, queue: &str, properties: &Properties, 
 }
 
 #[test]
-fn a_message_expires_by_its_own_time() {
+fn a_message_expires_by_its_expiration_property() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -38,7 +38,7 @@ fn a_message_expires_by_its_own_time() {
 }
 
 #[test]
-fn a_message_expires_where_it_stands() {
+fn a_message_expires_in_the_middle_of_the_queue() {
     if differs("expiry-in-the-middle") {
         return;
     }
@@ -55,7 +55,7 @@ fn a_message_expires_where_it_stands() {
 }
 
 #[test]
-fn the_shorter_of_the_queues_and_the_messages_time_holds() {
+fn the_shorter_of_queue_ttl_and_message_ttl_applies() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -77,7 +77,7 @@ fn the_shorter_of_the_queues_and_the_messages_time_holds() {
 }
 
 #[test]
-fn without_time_a_message_is_for_whoever_waits() {
+fn a_message_with_ttl_zero_only_reaches_a_waiting_consumer() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, consuming) = (client.channel(), client.channel());
@@ -95,7 +95,7 @@ fn without_time_a_message_is_for_whoever_waits() {
 }
 
 #[test]
-fn a_held_message_does_not_expire_until_it_is_given_back() {
+fn an_unacked_message_does_not_expire_until_it_is_requeued() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -139,7 +139,7 @@ fn a_bad_expiration_is_refused() {
 }
 
 #[test]
-fn a_queue_ends_some_time_after_its_last_use() {
+fn a_queue_expires_after_its_last_use() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let kinds: &[&str] = if differs("queue-expiry-tick") {
@@ -180,7 +180,7 @@ fn a_queue_ends_some_time_after_its_last_use() {
 }
 
 #[test]
-fn a_queue_that_nobody_ever_used_ends_as_well() {
+fn a_queue_that_was_never_used_expires_too() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -148,7 +148,7 @@ fn names_must_be_utf8() {
 }
 
 #[test]
-fn arguments_that_do_not_add_up_are_refused() {
+fn truncated_method_arguments_are_refused() {
     answer(&method_bytes(QueueDeclare::ID, b"\0\0")).connection_error_like(501, &["FRAME_ERROR - cannot decode"]);
     answer(&method_bytes(BasicAck::ID, b"\0\0\0")).connection_error_like(501, &["FRAME_ERROR - cannot decode"]);
     // A table whose length points past the frame.
@@ -204,7 +204,7 @@ fn methods_only_a_broker_sends_are_refused() {
 }
 
 #[test]
-fn what_amqp_has_and_rabbitmq_never_had_is_not_implemented() {
+fn features_that_rabbitmq_never_had_are_not_implemented() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.publish_with(

@@ -123,7 +123,7 @@ fn a_consistent_hash_of_a_header_or_a_property_ignores_the_key() {
 }
 
 #[test]
-fn what_a_consistent_hash_cannot_be_is_406() {
+fn an_invalid_consistent_hash_configuration_is_406() {
     if is_plugin("x-consistent-hash") {
         return;
     }
@@ -231,7 +231,7 @@ fn a_random_exchange_takes_one_target_each_time() {
 }
 
 #[test]
-fn what_chooses_one_target_works_between_exchanges_and_without_targets() {
+fn single_target_exchanges_work_with_exchange_bindings_and_without_targets() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -270,7 +270,7 @@ fn what_chooses_one_target_works_between_exchanges_and_without_targets() {
 }
 
 #[test]
-fn further_keys_do_not_make_further_copies() {
+fn cc_keys_do_not_select_more_targets() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

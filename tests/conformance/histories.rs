@@ -69,7 +69,7 @@ fn a_new_binding_brings_the_last_messages_in_their_order() {
 }
 
 #[test]
-fn without_a_length_it_keeps_twenty() {
+fn the_default_history_length_is_twenty() {
     let case = Case::new();
     let Some((mut client, channel, _)) = begin(&case, 1) else {
         return;
@@ -89,7 +89,7 @@ fn without_a_length_it_keeps_twenty() {
 }
 
 #[test]
-fn a_message_can_be_kept_out_and_what_nobody_wants_comes_back() {
+fn no_store_skips_the_history_and_an_unroutable_message_is_returned() {
     let case = Case::new();
     let Some((mut client, channel, name)) = begin(&case, 5) else {
         return;
@@ -143,7 +143,7 @@ fn a_bound_exchange_gets_the_history_too() {
 }
 
 #[test]
-fn its_length_is_checked() {
+fn the_history_length_is_checked() {
     if differs("exchange-plugins") {
         return;
     }

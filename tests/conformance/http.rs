@@ -154,7 +154,7 @@ fn check(line: &str) -> Result<(), String> {
 }
 
 #[test]
-fn requests_have_the_answers_that_tools_expect() {
+fn requests_get_the_responses_listed_in_the_table() {
     let is_rabbitmq = std::env::var("WARREN_TEST_PEER").is_ok_and(|peer| peer == "rabbitmq");
     let case = Case::new();
     let mut wrong = Vec::new();
@@ -190,7 +190,7 @@ fn requests_have_the_answers_that_tools_expect() {
 }
 
 #[test]
-fn credentials_are_asked_for_and_tags_decide() {
+fn requests_need_credentials_and_user_tags_decide_access() {
     let none = send("GET", "/api/overview", "", "");
     assert_eq!(none.status, 401);
     assert!(
@@ -273,7 +273,7 @@ fn base64(text: &str) -> String {
 }
 
 #[test]
-fn clients_show_with_their_channels_and_consumers() {
+fn connections_are_listed_with_their_channels_and_consumers() {
     let case = Case::new();
     let account = Account::new(&case);
     let vhost = &account.name;

@@ -22,7 +22,7 @@ fn a_full_queue_drops_its_oldest_messages() {
 }
 
 #[test]
-fn a_queue_of_no_length_keeps_nothing() {
+fn a_queue_with_max_length_zero_keeps_nothing() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -38,7 +38,7 @@ fn a_queue_of_no_length_keeps_nothing() {
 }
 
 #[test]
-fn bytes_of_bodies_count() {
+fn max_length_bytes_counts_body_sizes() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -53,7 +53,7 @@ fn bytes_of_bodies_count() {
 }
 
 #[test]
-fn what_consumers_hold_does_not_count() {
+fn unacked_messages_do_not_count_towards_the_length_limit() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, consuming) = (client.channel(), client.channel());
@@ -71,7 +71,7 @@ fn what_consumers_hold_does_not_count() {
 }
 
 #[test]
-fn a_full_queue_that_rejects_nacks() {
+fn a_full_queue_with_reject_publish_nacks() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -119,7 +119,7 @@ fn without_confirms_a_rejected_publish_is_dropped_silently() {
 }
 
 #[test]
-fn a_rejected_publish_may_go_to_the_dead_letters() {
+fn reject_publish_dlx_dead_letters_the_rejected_message() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

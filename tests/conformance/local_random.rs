@@ -59,7 +59,7 @@ fn queues_of_other_nodes_get_nothing() {
 }
 
 #[test]
-fn it_takes_classic_queues_without_a_key() {
+fn only_classic_queues_can_be_bound_and_only_with_an_empty_key() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -45,7 +45,7 @@ fn the_legacy_header_of_the_same_version_is_understood() {
 }
 
 #[test]
-fn a_header_in_pieces_is_a_header() {
+fn the_protocol_header_may_arrive_in_pieces() {
     let mut socket = Socket::dial(0);
     for byte in b"AMQP\x00\x00\x09\x01" {
         socket.send(&[*byte]);
@@ -54,7 +54,7 @@ fn a_header_in_pieces_is_a_header() {
 }
 
 #[test]
-fn the_start_method_names_what_client_libraries_look_for() {
+fn connection_start_has_the_properties_that_client_libraries_read() {
     let client = Client::connect(0);
     let start = &client.start;
     assert_eq!((start.major, start.minor), (0, 9));
@@ -123,7 +123,7 @@ fn plain_and_amqplain_log_in() {
 }
 
 #[test]
-fn anonymous_clients_are_guests() {
+fn anonymous_logs_in_as_guest() {
     let case = Case::new();
     let mut client = Login {
         mechanism: "ANONYMOUS".into(),
@@ -241,7 +241,7 @@ fn a_big_start_ok_is_accepted() {
 }
 
 #[test]
-fn who_does_not_finish_the_handshake_is_dropped_after_ten_seconds() {
+fn an_unfinished_handshake_is_dropped_after_ten_seconds() {
     let began = Instant::now();
     let login = Login::default();
     let silent = Socket::dial(0);
@@ -318,7 +318,7 @@ fn from_elsewhere(endpoint: usize) -> Socket {
 }
 
 #[test]
-fn guest_comes_from_this_machine_only() {
+fn guest_may_log_in_only_from_loopback() {
     for endpoint in 0..endpoints().len() {
         let (user, password) = credentials();
         let amqplain = Table::from([("LOGIN", user.as_str()), ("PASSWORD", password.as_str())]).body();
@@ -576,7 +576,7 @@ fn a_heartbeat_on_a_channel_is_an_unexpected_frame() {
 }
 
 #[test]
-fn a_heartbeat_carries_nothing() {
+fn a_heartbeat_with_a_payload_is_refused() {
     let mut client = Client::connect(0);
     client.socket.send(&Frame::new(HEARTBEAT, 0, "abc").bytes());
     client
@@ -600,7 +600,7 @@ fn a_secret_can_be_updated() {
 }
 
 #[test]
-fn close_is_answered_after_everything_of_the_connection_is_gone() {
+fn close_ok_comes_after_the_connections_resources_are_released() {
     let case = Case::new();
     let (mut client, mut other) = (Client::connect(0), Client::connect(1));
     let (channel, watching) = (client.channel(), other.channel());

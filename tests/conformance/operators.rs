@@ -19,7 +19,7 @@ fn queue_row(vhost: &str, queue: &str, columns: &[&str]) -> Vec<(String, String)
 }
 
 #[test]
-fn a_queue_has_all_of_its_columns() {
+fn list_queues_has_all_columns() {
     let case = Case::new();
     let account = Account::new(&case);
     let vhost = &account.name;
@@ -112,7 +112,7 @@ fn a_queue_has_all_of_its_columns() {
 }
 
 #[test]
-fn queues_are_listed_by_where_they_are() {
+fn list_queues_filters_by_online_offline_and_local() {
     let case = Case::new();
     let account = Account::new(&case);
     let vhost = &account.name;

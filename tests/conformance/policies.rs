@@ -46,7 +46,7 @@ impl Drop for Policy {
 const BODIES: [&str; 5] = ["1", "2", "3", "4", "5"];
 
 #[test]
-fn a_lower_limit_drops_the_heads_at_once() {
+fn a_lower_length_limit_drops_the_oldest_messages_at_once() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let (channel, other) = (near.channel(), far.channel());
@@ -80,7 +80,7 @@ fn a_lower_limit_drops_the_heads_at_once() {
 }
 
 #[test]
-fn queues_that_live_on_one_node_obey_too() {
+fn policies_apply_to_unreplicated_queues_too() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(2));
     let (channel, other) = (near.channel(), far.channel());
@@ -108,7 +108,7 @@ fn queues_that_live_on_one_node_obey_too() {
 }
 
 #[test]
-fn what_a_lower_limit_drops_goes_to_the_dead_letters() {
+fn messages_dropped_by_a_lower_limit_are_dead_lettered() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let (channel, other) = (near.channel(), far.channel());
@@ -153,7 +153,7 @@ fn what_a_lower_limit_drops_goes_to_the_dead_letters() {
 }
 
 #[test]
-fn an_alternate_exchange_by_policy() {
+fn a_policy_sets_an_alternate_exchange() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let mut far = Client::connect(1);
@@ -193,7 +193,7 @@ fn an_alternate_exchange_by_policy() {
 }
 
 #[test]
-fn an_unused_queue_ends_by_policy() {
+fn a_policy_expires_an_unused_queue() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let channel = client.channel();
@@ -214,7 +214,7 @@ fn an_unused_queue_ends_by_policy() {
 }
 
 #[test]
-fn a_time_to_live_holds_for_messages_that_come() {
+fn a_policys_ttl_applies_to_new_messages() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let channel = client.channel();
@@ -239,7 +239,7 @@ fn a_time_to_live_holds_for_messages_that_come() {
 }
 
 #[test]
-fn a_delivery_limit_by_policy() {
+fn a_policy_sets_a_delivery_limit() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let (channel, consuming) = (client.channel(), client.channel());
@@ -267,7 +267,7 @@ fn a_delivery_limit_by_policy() {
 }
 
 #[test]
-fn overflow_by_policy_nacks_what_does_not_fit() {
+fn a_policys_reject_publish_nacks_when_the_queue_is_full() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let channel = client.channel();
@@ -349,7 +349,7 @@ fn listings_say_which_policies_apply() {
 }
 
 #[test]
-fn delayed_retry_by_policy_holds_for_what_comes_back_later() {
+fn a_policys_delayed_retry_applies_to_later_requeues() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let (channel, other) = (near.channel(), far.channel());

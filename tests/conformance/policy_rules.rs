@@ -18,7 +18,7 @@ fn kept(case: &Case, client: &mut Client, label: &str, kind: &str, arguments: Ta
 }
 
 #[test]
-fn the_least_limit_holds() {
+fn the_lowest_limit_applies() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let name = format!("{}.least", case.prefix());
@@ -52,7 +52,7 @@ fn the_least_limit_holds() {
 }
 
 #[test]
-fn of_overflow_a_quorum_queues_policy_wins_and_a_classic_queues_argument() {
+fn for_overflow_the_policy_wins_on_quorum_queues_and_the_argument_on_classic_ones() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let name = format!("{}.overflow", case.prefix());
@@ -86,7 +86,7 @@ fn of_overflow_a_quorum_queues_policy_wins_and_a_classic_queues_argument() {
 }
 
 #[test]
-fn the_highest_priority_applies_and_those_for_other_types_are_passed_over() {
+fn the_policy_with_the_highest_priority_for_the_queues_type_applies() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let prefix = case.prefix();
@@ -122,7 +122,7 @@ fn refused(command: &str, options: &str, name: &str, definition: &str, reason: &
 }
 
 #[test]
-fn every_setting_of_a_policy_is_of_its_type_and_within_its_bounds() {
+fn every_policy_setting_is_checked_for_type_and_range() {
     let case = Case::new();
     let name = format!("{}.typed", case.prefix());
     let natural = [("-1", "-1"), (r#""7""#, r#"<<"7">>"#), ("7.5", "7.5"), ("true", "true")];

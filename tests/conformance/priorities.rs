@@ -56,7 +56,7 @@ fn a_classic_queue_without_priorities_keeps_the_order() {
 }
 
 #[test]
-fn a_quorum_queue_has_32_priorities_and_no_say_is_4() {
+fn a_quorum_queue_has_32_priorities_and_the_default_is_4() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -78,7 +78,7 @@ fn a_quorum_queue_has_32_priorities_and_no_say_is_4() {
 }
 
 #[test]
-fn a_message_given_back_comes_before_those_of_its_priority() {
+fn a_requeued_message_comes_first_within_its_priority() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -116,7 +116,7 @@ fn a_message_given_back_comes_before_those_of_its_priority() {
 }
 
 #[test]
-fn bad_levels_are_refused() {
+fn an_invalid_max_priority_is_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("bad");

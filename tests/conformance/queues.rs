@@ -60,7 +60,7 @@ fn queues_with_a_single_replica_can_be_used_at_once() {
 }
 
 #[test]
-fn declare_ok_tells_the_name_and_what_is_in_it() {
+fn declare_ok_has_the_queues_name_and_counts() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -159,7 +159,7 @@ fn names_starting_with_amq_are_reserved() {
 }
 
 #[test]
-fn declaring_the_same_again_is_fine_and_anything_else_is_406() {
+fn an_equivalent_redeclaration_succeeds_and_any_other_is_406() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -278,7 +278,7 @@ fn a_passive_declare_only_asks_whether_the_queue_is_there() {
 }
 
 #[test]
-fn an_exclusive_queue_is_its_connections_alone() {
+fn only_its_connection_may_use_an_exclusive_queue() {
     let case = Case::new();
     let mut owner = Client::connect(0);
     let (channel, second_channel) = (owner.channel(), owner.channel());
@@ -367,7 +367,7 @@ fn the_exclusive_flag_of_a_queue_cannot_change() {
 }
 
 #[test]
-fn an_exclusive_queue_goes_with_its_connection_however_that_ends() {
+fn an_exclusive_queue_is_deleted_however_its_connection_ends() {
     let case = Case::new();
     let mut watcher = Client::connect(1);
     for durable in [false, true] {
@@ -400,7 +400,7 @@ fn an_exclusive_queue_goes_with_its_connection_however_that_ends() {
 }
 
 #[test]
-fn an_auto_delete_queue_goes_with_its_last_consumer() {
+fn an_auto_delete_queue_is_deleted_with_its_last_consumer() {
     let case = Case::new();
     let (mut client, mut watcher) = (Client::connect(0), Client::connect(1));
     let channel = client.channel();
@@ -489,7 +489,7 @@ fn a_transient_shared_queue_outlives_its_connection() {
 }
 
 #[test]
-fn delete_tells_how_many_messages_went_along() {
+fn delete_ok_has_the_number_of_deleted_messages() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -511,7 +511,7 @@ fn delete_tells_how_many_messages_went_along() {
 }
 
 #[test]
-fn delete_may_spare_a_queue_in_use_or_not_empty() {
+fn delete_honours_if_unused_and_if_empty() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -562,7 +562,7 @@ fn delete_may_spare_a_queue_in_use_or_not_empty() {
 }
 
 #[test]
-fn purge_removes_what_is_ready_and_nothing_else() {
+fn purge_removes_only_ready_messages() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -631,7 +631,7 @@ fn get_takes_one_message_and_tells_how_many_are_left() {
 }
 
 #[test]
-fn who_looks_at_a_queue_finds_what_reached_it_before() {
+fn a_read_of_a_queue_sees_earlier_publishes_of_other_connections() {
     let case = Case::new();
     let (mut publisher, mut client) = (Client::connect(0), Client::connect(0));
     let (publishing, channel) = (publisher.channel(), client.channel());

@@ -52,7 +52,7 @@ impl Drop for Tenant {
 }
 
 #[test]
-fn a_vhost_has_so_many_connections() {
+fn max_connections_limits_a_vhost() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
@@ -78,7 +78,7 @@ fn a_vhost_has_so_many_connections() {
 }
 
 #[test]
-fn a_vhost_has_so_many_queues() {
+fn max_queues_limits_a_vhost() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
@@ -106,7 +106,7 @@ fn a_vhost_has_so_many_queues() {
 }
 
 #[test]
-fn a_user_has_so_many_connections() {
+fn max_connections_limits_a_user() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
@@ -125,7 +125,7 @@ fn a_user_has_so_many_connections() {
 }
 
 #[test]
-fn a_user_has_so_many_channels() {
+fn max_channels_limits_a_user() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;

@@ -51,7 +51,7 @@ fn next(client: &mut Client, channel: u16, queue: &str) -> (Delivery, Duration) 
 }
 
 #[test]
-fn what_comes_back_rests_longer_each_time_up_to_a_limit() {
+fn the_retry_delay_grows_with_each_requeue_up_to_the_maximum() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -92,7 +92,7 @@ fn what_comes_back_rests_longer_each_time_up_to_a_limit() {
 }
 
 #[test]
-fn it_returns_to_its_place_and_counts_towards_the_limit() {
+fn a_retried_message_keeps_its_position_and_counts_towards_the_delivery_limit() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -117,7 +117,7 @@ fn it_returns_to_its_place_and_counts_towards_the_limit() {
 }
 
 #[test]
-fn what_rests_is_not_ready_and_goes_with_a_purge() {
+fn a_message_awaiting_its_retry_is_not_ready_and_can_be_purged() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -136,7 +136,7 @@ fn what_rests_is_not_ready_and_goes_with_a_purge() {
 }
 
 #[test]
-fn what_a_lost_connection_held_rests_too() {
+fn unacked_messages_of_a_lost_connection_are_delayed_too() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -158,7 +158,7 @@ fn what_a_lost_connection_held_rests_too() {
 }
 
 #[test]
-fn a_message_that_expires_does_not_rest_longer() {
+fn a_message_expires_during_its_retry_delay() {
     if differs("expiry-at-rest") {
         return;
     }

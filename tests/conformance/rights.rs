@@ -43,7 +43,7 @@ fn refusal(access: &str, key: &str, exchange: &str, user: &str) -> String {
 }
 
 #[test]
-fn topic_permissions_bound_the_keys_of_topic_exchanges() {
+fn topic_permissions_restrict_the_routing_keys_of_topic_exchanges() {
     let case = Case::new();
     let user = User::new(&case);
     let mut client = user.login(1, "secret").connect();
@@ -116,7 +116,7 @@ fn topic_permissions_bound_the_keys_of_topic_exchanges() {
 }
 
 #[test]
-fn a_pattern_that_is_none_is_refused() {
+fn an_invalid_permission_pattern_is_refused() {
     let case = Case::new();
     let user = User::new(&case);
     ctl_refused(&format!("set_topic_permissions {} amq.topic '(' '.*'", user.name));
@@ -124,7 +124,7 @@ fn a_pattern_that_is_none_is_refused() {
 }
 
 #[test]
-fn rights_that_change_hold_for_open_connections() {
+fn changed_permissions_apply_to_open_connections() {
     let case = Case::new();
     let user = User::new(&case);
     let name = &user.name;
@@ -191,7 +191,7 @@ fn asks<C: Call>(client: &mut Client, user: &User, asked: &Asked, method: &C) {
 }
 
 #[test]
-fn every_operation_asks_for_its_rights() {
+fn every_operation_checks_its_permissions() {
     let case = Case::new();
     let user = User::new(&case);
     let name = &user.name;
@@ -310,7 +310,7 @@ fn every_operation_asks_for_its_rights() {
 }
 
 #[test]
-fn passwords_may_come_as_hashes() {
+fn a_password_can_be_set_as_a_hash() {
     let case = Case::new();
     let user = User::new(&case);
     let name = &user.name;

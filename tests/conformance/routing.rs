@@ -321,7 +321,7 @@ fn a_headers_binding_with_a_wrong_mode_is_refused() {
 }
 
 #[test]
-fn exchanges_bound_to_exchanges_are_walked_once_each() {
+fn routing_visits_each_bound_exchange_once() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -357,7 +357,7 @@ fn exchanges_bound_to_exchanges_are_walked_once_each() {
 }
 
 #[test]
-fn what_no_queue_takes_goes_to_the_alternate_exchange() {
+fn an_unroutable_message_goes_to_the_alternate_exchange() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

@@ -42,7 +42,7 @@ fn the_next_consumer_is_served_when_the_active_one_ends() {
 }
 
 #[test]
-fn the_end_of_a_connection_hands_over_what_it_held() {
+fn the_next_consumer_gets_the_unacked_messages_of_a_closed_connection() {
     let case = Case::new();
     let (mut first, mut second) = (Client::connect(0), Client::connect(1));
     let (active, waiting) = (first.channel(), second.channel());
@@ -83,7 +83,7 @@ fn a_higher_priority_takes_over_from_an_idle_consumer() {
 }
 
 #[test]
-fn get_is_not_for_such_quorum_queues() {
+fn basic_get_is_refused_on_a_quorum_queue_with_single_active_consumer() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -108,7 +108,7 @@ fn get_is_not_for_such_quorum_queues() {
 }
 
 #[test]
-fn the_argument_is_a_bool() {
+fn the_argument_must_be_a_boolean() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();

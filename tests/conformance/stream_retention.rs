@@ -29,7 +29,7 @@ fn first_offset(client: &mut Client, queue: &str) -> i64 {
 }
 
 #[test]
-fn what_is_more_than_the_stream_may_hold_goes_by_segments() {
+fn a_stream_over_its_size_limit_drops_whole_segments() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -59,7 +59,7 @@ fn what_is_more_than_the_stream_may_hold_goes_by_segments() {
 }
 
 #[test]
-fn a_segment_that_is_written_stays_whatever_the_limits() {
+fn retention_never_drops_the_current_segment() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -74,7 +74,7 @@ fn a_segment_that_is_written_stays_whatever_the_limits() {
 }
 
 #[test]
-fn what_is_too_old_goes_once_a_policy_says_so() {
+fn a_policys_max_age_drops_old_segments() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -138,7 +138,7 @@ fn a_policy_bounds_a_stream_whatever_its_arguments_say() {
 }
 
 #[test]
-fn policies_that_are_not_for_streams_pass_them_by() {
+fn policies_for_other_queue_types_do_not_apply_to_streams() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "passed", 1);

@@ -84,7 +84,7 @@ fn nothing_more(client: &mut Client, channel: u16) {
 }
 
 #[test]
-fn what_a_stream_can_be() {
+fn a_stream_cannot_be_transient_exclusive_auto_delete_or_server_named() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("shaped");
@@ -132,7 +132,7 @@ fn what_a_stream_can_be() {
 }
 
 #[test]
-fn what_a_stream_is_told() {
+fn stream_arguments_are_checked() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("told");
@@ -233,7 +233,7 @@ fn what_a_stream_is_told() {
 }
 
 #[test]
-fn what_a_stream_does_not_do() {
+fn operations_that_streams_do_not_support_are_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "limited", 1);
@@ -292,7 +292,7 @@ fn what_a_stream_does_not_do() {
 }
 
 #[test]
-fn what_a_reader_may_ask_for() {
+fn reader_arguments_are_checked() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "asked", 0);
@@ -345,7 +345,7 @@ fn what_a_reader_may_ask_for() {
 }
 
 #[test]
-fn a_reader_begins_where_it_asks_to() {
+fn a_reader_starts_at_the_requested_offset() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let queue = filled(&case, &mut near, "positions", 10);
@@ -402,7 +402,7 @@ fn a_reader_that_begins_ahead_waits_for_its_offset() {
 }
 
 #[test]
-fn what_is_read_stays() {
+fn reading_does_not_remove_messages() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(2));
     let queue = filled(&case, &mut near, "stays", 20);
@@ -473,7 +473,7 @@ fn settling_only_gives_credit() {
 }
 
 #[test]
-fn a_cancelled_reader_gets_nothing_more_and_takes_nothing_along() {
+fn a_cancelled_reader_gets_nothing_more_and_its_tag_can_be_reused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "cancelled", 6);
@@ -529,7 +529,7 @@ fn readers_of_one_channel_are_independent_and_none_is_exclusive() {
 }
 
 #[test]
-fn a_stream_keeps_a_message_as_it_was_but_for_the_offset() {
+fn a_stream_adds_only_the_offset_to_a_message() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "kept", 0);
@@ -569,7 +569,7 @@ fn a_stream_keeps_a_message_as_it_was_but_for_the_offset() {
 }
 
 #[test]
-fn a_reader_gets_what_matches_its_filter() {
+fn a_reader_gets_the_messages_that_match_its_filter() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let queue = filled(&case, &mut near, "filtered", 0);
@@ -622,7 +622,7 @@ fn a_reader_gets_what_matches_its_filter() {
 }
 
 #[test]
-fn a_stream_is_deleted_with_all_that_is_in_it() {
+fn deleting_a_stream_deletes_its_messages() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "deleted", 5);
@@ -650,7 +650,7 @@ fn a_stream_is_deleted_with_all_that_is_in_it() {
 }
 
 #[test]
-fn the_last_message_is_one() {
+fn offset_last_starts_at_the_last_message() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "last", 0);
@@ -667,7 +667,7 @@ fn the_last_message_is_one() {
 }
 
 #[test]
-fn what_is_no_position_at_all_is_refused_as_one() {
+fn an_offset_of_the_wrong_type_is_refused() {
     if differs("stream-offset-types") {
         return;
     }
@@ -692,7 +692,7 @@ fn what_is_no_position_at_all_is_refused_as_one() {
 }
 
 #[test]
-fn a_stream_shows_what_it_holds() {
+fn list_queues_shows_a_streams_messages_and_readers() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "listed", 3);
@@ -711,7 +711,7 @@ fn a_stream_shows_what_it_holds() {
 }
 
 #[test]
-fn a_deep_stream_is_read_from_any_place() {
+fn a_long_stream_can_be_read_from_any_offset() {
     const MESSAGES: usize = 20_000;
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));

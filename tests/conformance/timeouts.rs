@@ -7,7 +7,7 @@ use warren_tests::amqp::{Client, Login};
 use crate::case::{Case, ack, consume, differs, fill, in_queue, prefetch, with};
 
 #[test]
-fn the_message_goes_back_and_the_consumer_is_cancelled() {
+fn a_consumer_timeout_requeues_the_message_and_cancels_the_consumer() {
     if differs("consumer-timeout-tick") {
         return;
     }
@@ -40,7 +40,7 @@ fn the_message_goes_back_and_the_consumer_is_cancelled() {
 }
 
 #[test]
-fn a_client_that_cannot_be_told_loses_its_channel() {
+fn a_timeout_closes_the_channel_of_a_client_without_cancel_notifications() {
     if differs("consumer-timeout-tick") {
         return;
     }

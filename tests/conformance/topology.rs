@@ -7,7 +7,7 @@ use warren_tests::brokers::is_apart;
 use crate::case::{Case, ctl, quorum};
 
 #[test]
-fn queues_are_led_where_the_runner_says() {
+fn queue_leaders_are_on_the_nodes_that_the_suite_asks_for() {
     let case = Case::new();
     let mut clients: Vec<Client> = (0..endpoints().len()).map(Client::connect).collect();
     let leaders: Vec<String> = clients

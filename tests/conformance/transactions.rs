@@ -28,7 +28,7 @@ fn confirms_and_transactions_exclude_each_other() {
 }
 
 #[test]
-fn without_a_select_nothing_is_committed() {
+fn commit_and_rollback_need_tx_select() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client
@@ -42,7 +42,7 @@ fn without_a_select_nothing_is_committed() {
 }
 
 #[test]
-fn what_is_published_shows_at_commit_and_not_before() {
+fn publishes_take_effect_at_commit_and_not_before() {
     let case = Case::new();
     for kind in ["classic", "quorum"] {
         let mut client = Client::connect(0);
@@ -69,7 +69,7 @@ fn what_is_published_shows_at_commit_and_not_before() {
 }
 
 #[test]
-fn what_is_settled_is_settled_at_commit() {
+fn settlements_take_effect_at_commit() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());
@@ -118,7 +118,7 @@ fn what_is_settled_is_settled_at_commit() {
 }
 
 #[test]
-fn a_rollback_gives_settlements_back_to_the_channel() {
+fn a_rollback_leaves_deliveries_unacked() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());
@@ -192,7 +192,7 @@ fn a_channel_that_closes_commits_nothing() {
 }
 
 #[test]
-fn messages_are_routed_when_they_come_and_returned_at_commit() {
+fn messages_are_routed_at_publish_and_returned_at_commit() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());

@@ -62,7 +62,7 @@ fn a_node_low_on_disk_holds_publishers_back() {
 }
 
 #[test]
-fn a_blocked_client_stores_nothing_and_gives_its_messages_back_when_it_hangs_up() {
+fn a_blocked_client_stores_nothing_and_its_deliveries_are_requeued_when_it_disconnects() {
     let cluster = cluster_with(&[(QUEUE, "quorum")]);
     let mut session = publisher(&cluster, 0);
     publish(&mut session, QUEUE, [b"job".to_vec()]);

@@ -17,7 +17,7 @@ fn with_channels(cluster: &Cluster, node: usize, channels: usize) -> Client {
 }
 
 #[test]
-fn a_node_keeps_to_the_limits_that_it_was_given() {
+fn a_node_enforces_its_configured_limits() {
     let cluster = Cluster::start_with(&[
         ("WARREN_AMQP_CHANNELS_MAX", "3"),
         ("WARREN_AMQP_CONSUMERS_MAX", "1"),

@@ -118,12 +118,12 @@ fn consumer_dies(what: &str, kind: &str, at: impl Fn(usize) -> usize) {
 }
 
 #[test]
-fn what_a_dead_consumer_held_reaches_another_one() {
+fn unacked_messages_of_a_consumer_on_a_killed_node_are_redelivered() {
     consumer_dies("consumer at a follower", "classic", |leader| (leader + 1) % NODES);
 }
 
 #[test]
-fn what_a_consumer_at_the_dead_leader_held_reaches_another_one() {
+fn unacked_messages_of_a_consumer_on_the_killed_leaders_node_are_redelivered() {
     consumer_dies("consumer at the leader", "quorum", |leader| leader);
 }
 
@@ -255,13 +255,13 @@ fn a_consumer_does_not_notice_that_the_leader_was_killed() {
 }
 
 #[test]
-fn a_consumer_does_not_notice_that_the_leader_stood_still() {
+fn a_consumer_does_not_notice_that_the_leader_was_frozen() {
     leader_changes("leader frozen", "quorum", Cluster::freeze, Cluster::thaw);
 }
 
 /// A frozen node is presumed dead after a minute; a queue can set a shorter timeout.
 #[test]
-fn what_a_silent_consumer_held_reaches_another_one_after_the_queues_patience() {
+fn unacked_messages_of_a_consumer_on_an_unreachable_node_are_redelivered_after_the_timeout() {
     let mut cluster = Cluster::start();
     let declare = QueueDeclare {
         queue: QUEUE.into(),

@@ -125,12 +125,12 @@ fn in_file(ending: &'static str, thousandths: usize) -> impl Fn(&mut Cluster) {
 }
 
 #[test]
-fn damage_in_the_middle_of_the_log() {
+fn a_node_recovers_from_corruption_in_the_middle_of_its_log() {
     one_of_three("log, middle", in_file("log", 500));
 }
 
 #[test]
-fn a_cut_or_missing_log() {
+fn a_node_recovers_from_a_truncated_or_missing_log() {
     let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");
     one_of_three("log, cut", |cluster| {
         let bytes = fs::read(log(cluster)).expect("the store can be read");
@@ -143,7 +143,7 @@ fn a_cut_or_missing_log() {
 }
 
 #[test]
-fn damage_beside_the_store_or_an_operators_order() {
+fn a_node_recovers_from_emptied_identity_files_and_from_a_requested_rebuild() {
     for names in [&["incarnation", "directory"][..], &["rebuild"]] {
         one_of_three(names[0], |cluster| {
             for name in names {
@@ -191,13 +191,13 @@ fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
 }
 
 #[test]
-fn damage_in_a_table() {
+fn a_node_recovers_from_a_corrupt_table_file() {
     one_of_three("table", in_file("sst", 400));
 }
 
 /// A node that has lost its disk catches up from its peers.
 #[test]
-fn a_lost_disk() {
+fn a_node_recovers_from_a_lost_disk() {
     one_of_three("lost disk", |cluster| {
         fs::remove_dir_all(cluster.data(2)).expect("the data can be removed");
     });
@@ -232,7 +232,7 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
 }
 
 #[test]
-fn damage_does_not_outvote_what_was_confirmed() {
+fn a_node_with_a_damaged_store_does_not_help_elect_a_leader_that_lacks_confirmed_messages() {
     forgetful("damaged majority", |cluster| {
         let file = newest(cluster, 1, "log").expect("a store has a log");
         damage(&file, 600);
@@ -240,7 +240,7 @@ fn damage_does_not_outvote_what_was_confirmed() {
 }
 
 #[test]
-fn a_lost_disk_does_not_outvote_what_was_confirmed() {
+fn a_node_with_a_lost_disk_does_not_help_elect_a_leader_that_lacks_confirmed_messages() {
     forgetful("majority with a lost disk", |cluster| {
         fs::remove_dir_all(cluster.data(1)).expect("the data can be removed");
     });

@@ -25,7 +25,7 @@ fn publish(session: &mut Session, messages: u64) {
 }
 
 #[test]
-fn each_arrives_once_whoever_leads() {
+fn each_dead_letter_arrives_once_across_leader_changes() {
     let mut cluster = Cluster::start();
     let began = Instant::now();
     // Clients use only the first node; the leaders are on the others.

@@ -37,7 +37,7 @@ fn declare(cluster: &Cluster, node: usize, exchange: &str) {
 }
 
 #[test]
-fn each_comes_once_and_in_time_whoever_leads() {
+fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
     let mut cluster = Cluster::start();
     let began = Instant::now();
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");

@@ -117,7 +117,7 @@ fn letters_to(target: &str) -> [(&'static str, Value); 2] {
 }
 
 #[test]
-fn times_that_run_come_to_their_end() {
+fn pending_ttls_timeouts_and_delays_survive_the_leaders_death() {
     // No other test cluster may run meanwhile: the setup has to finish within `PENDING_MS`.
     let mut world = World::start(Cluster::prepare_alone(&[]));
     let millis = || Value::I32(PENDING_MS);
@@ -179,7 +179,7 @@ fn times_that_run_come_to_their_end() {
 }
 
 #[test]
-fn what_a_queue_knows_of_its_messages_is_kept() {
+fn delivery_counts_priorities_and_deduplication_keys_survive_the_leaders_death() {
     let mut world = World::new();
     let target = world.queue("failed", &[]);
     let [exchange, key] = letters_to(&target);
@@ -269,7 +269,7 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
 }
 
 #[test]
-fn consumers_take_over_and_replies_arrive() {
+fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
     let mut world = World::new();
     let single = world.queue("single", &[("x-single-active-consumer", Value::from(true))]);
     let requests = world.queue("requests", &[]);

@@ -56,7 +56,7 @@ fn all_nodes_are_killed_together() {
 }
 
 #[test]
-fn a_killed_node_misses_much_and_catches_up() {
+fn a_killed_node_catches_up_from_far_behind() {
     // The restarted node needs a snapshot, because its peers have compacted their logs meanwhile.
     let mut cluster = cluster_with(&QUEUES);
     let queues = QUEUES.map(|(queue, _)| queue);
@@ -76,7 +76,7 @@ fn a_killed_node_misses_much_and_catches_up() {
 }
 
 #[test]
-fn a_node_stops_in_good_order_under_load() {
+fn a_node_stops_gracefully_under_load() {
     let mut cluster = cluster_with(&QUEUES);
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);
@@ -104,7 +104,7 @@ fn a_node_stops_in_good_order_under_load() {
 }
 
 #[test]
-fn a_frozen_node_is_passed_over_and_comes_back() {
+fn a_frozen_leader_is_replaced_and_its_node_rejoins() {
     let mut cluster = cluster_with(&QUEUES);
     let queues = QUEUES.map(|(queue, _)| queue);
     let leader = cluster.leader(0, queues[0]);

@@ -79,7 +79,7 @@ fn queues_leave_each_node_and_return_under_load() {
 }
 
 #[test]
-fn a_replica_takes_the_place_of_another_that_is_gone() {
+fn a_new_replica_replaces_a_lost_one() {
     let mut cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
     ctl(&cluster, 0, &["delete_member", queue, &name(2)]);
@@ -108,7 +108,7 @@ fn a_replica_takes_the_place_of_another_that_is_gone() {
 }
 
 #[test]
-fn leaders_go_where_they_are_sent_and_return_after_a_restart() {
+fn leaders_can_be_transferred_and_return_after_a_restart() {
     let mut cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
     let load = Load::start(&cluster, &[queue], 2);
@@ -207,7 +207,7 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
 }
 
 #[test]
-fn a_node_is_critical_while_another_is_away() {
+fn a_node_is_quorum_critical_while_another_is_down() {
     let mut cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
     // Wait until the queue's replicas are online: they have only just started.
@@ -232,7 +232,7 @@ fn a_node_is_critical_while_another_is_away() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_the_reason() {
+fn impossible_replica_changes_are_refused_with_the_reason() {
     let cluster = cluster_with(&QUEUES[1..]);
     let queue = QUEUES[1].0;
     let refused = |arguments: &[&str], reason: &str| {

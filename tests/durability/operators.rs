@@ -87,7 +87,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
 }
 
 #[test]
-fn a_stopped_node_answers_the_tool_and_serves_nobody() {
+fn a_stopped_node_answers_ctl_and_serves_no_clients() {
     let mut cluster = Cluster::start();
     let pid = cluster.pid(2);
     refused(&cluster, 2, &["reset"], "requires the 'rabbit' app to be stopped");
@@ -149,7 +149,7 @@ fn a_stopped_node_answers_the_tool_and_serves_nobody() {
 }
 
 #[test]
-fn what_an_operator_sets_holds_at_once() {
+fn settings_changed_with_ctl_apply_at_once() {
     let mut cluster = apart(1);
     let mut session = Session::open(&cluster.address(0), PATIENCE).expect("it serves clients");
     session.confirm(PATIENCE).expect("a channel takes confirm.select");

@@ -40,7 +40,7 @@ fn set(cluster: &Cluster, limit: u64) {
 }
 
 #[test]
-fn a_policy_set_while_the_leader_is_killed_holds() -> Result<(), End> {
+fn a_policy_set_while_the_leader_is_killed_takes_effect() -> Result<(), End> {
     let mut cluster = Cluster::start();
     // Clients and the operator use only the first node; the leader is on another.
     for (queue, kind) in QUEUES {

@@ -57,7 +57,7 @@ fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
 }
 
 #[test]
-fn the_only_survivor_of_three_goes_on_with_what_it_held() {
+fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
     let mut cluster = cluster_with(&[("left", "quorum"), ("left.classic", "classic"), ("gone", "quorum")]);
     place(&cluster, "gone", &[0, 1, 2], &[1]);
     for queue in ["left", "left.classic", "gone"] {
@@ -149,7 +149,7 @@ fn the_only_survivor_of_three_goes_on_with_what_it_held() {
 }
 
 #[test]
-fn two_survivors_of_five_go_on_together() {
+fn forced_recovery_works_with_two_survivors_of_five() {
     const ALL: [usize; 5] = [0, 1, 2, 3, 4];
     let mut cluster = cluster_with(&[("one", "quorum"), ("two", "quorum"), ("most", "quorum")]);
     cluster.join(3);

@@ -50,7 +50,7 @@ fn answered(session: &mut Session, from: u64) -> BTreeSet<u64> {
 }
 
 #[test]
-fn a_nack_stays_a_nack_whoever_leads() {
+fn a_nacked_publish_stays_refused_across_leader_changes() {
     let mut cluster = Cluster::start();
     let mut elsewhere = Session::open(&cluster.address(1), PATIENCE).expect("a whole cluster serves");
     let declare = QueueDeclare {

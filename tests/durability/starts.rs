@@ -52,7 +52,7 @@ fn names(what: &str, failed: &Failed, parts: &[&str]) {
 }
 
 #[test]
-fn bad_starts_are_refused_by_name_and_the_others_go_on() {
+fn a_misconfigured_node_says_why_it_cannot_start_and_the_others_keep_running() {
     // No other test cluster may run meanwhile: a child process that another test forks would hold this test's listening
     // sockets until its exec.
     let mut cluster = Cluster::prepare_alone(&[]);
@@ -203,7 +203,7 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
 }
 
 #[test]
-fn definitions_are_there_when_clients_are_let_in() {
+fn definitions_are_imported_before_clients_are_accepted() {
     let file = std::env::temp_dir().join(format!("warren-definitions.{}.json", std::process::id()));
     let definitions = r#"{"vhosts": [{"name": "/"}],
         "users": [{"name": "guest", "password": "guest", "tags": ["administrator"]}],

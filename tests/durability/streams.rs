@@ -77,7 +77,7 @@ fn nothing_more(session: &mut Session) {
 }
 
 #[test]
-fn a_reader_goes_on_where_it_was_when_the_leader_dies() {
+fn a_reader_resumes_at_its_offset_when_the_leader_dies() {
     let mut cluster = Cluster::start();
     declare(&cluster, Table::default());
     let leader = cluster.leader(0, QUEUE);
@@ -128,7 +128,7 @@ fn a_reader_goes_on_where_it_was_when_the_leader_dies() {
 }
 
 #[test]
-fn what_is_confirmed_is_read_after_all_nodes_died() {
+fn confirmed_messages_can_be_read_after_all_nodes_were_killed() {
     let mut cluster = Cluster::start();
     declare(&cluster, Table::default());
     let mut before = publisher(&cluster, 0);
@@ -175,7 +175,7 @@ fn a_node_that_missed_most_of_a_stream_serves_all_of_it() {
 }
 
 #[test]
-fn what_retention_drops_is_given_back_and_stays_gone() {
+fn retention_frees_disk_space_and_dropped_messages_stay_gone() {
     let mut cluster = Cluster::start();
     let arguments = Table::from([
         ("x-max-length-bytes", 2_000_000),

@@ -167,7 +167,7 @@ impl Client {
 }
 
 #[test]
-fn certificates_let_in_are_renewed_and_bad_ones_named() {
+fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() {
     let mut cluster = Cluster::prepare(&[]);
     let authority = Authority::new(cluster.path(0).join("tls"));
     authority.issue("node", "node");
@@ -299,7 +299,7 @@ fn certificates_let_in_are_renewed_and_bad_ones_named() {
 }
 
 #[test]
-fn all_listeners_share_the_limit_and_an_alternative_name_logs_in() {
+fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_in() {
     let mut cluster = Cluster::prepare(&[("WARREN_AMQP_CONNECTIONS_MAX", "2")]);
     let authority = Authority::new(cluster.path(0).join("tls"));
     authority.issue("node", "node");

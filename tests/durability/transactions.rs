@@ -49,7 +49,7 @@ fn transactional(cluster: &Cluster, node: usize) -> Session {
 }
 
 #[test]
-fn a_commit_is_whole_and_happens_once_whoever_leads() {
+fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let mut cluster = Cluster::start();
     let mut session = transactional(&cluster, 0);
     session

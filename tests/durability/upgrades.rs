@@ -85,7 +85,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
 }
 
 #[test]
-fn one_node_that_holds_back_holds_all_back() {
+fn one_pinned_node_keeps_the_whole_cluster_at_the_old_version() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.spawn_with(0, &[NEXT_BUILD, PINNED]);
     cluster.spawn_with(1, &[NEXT_BUILD]);

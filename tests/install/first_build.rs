@@ -102,14 +102,14 @@ fn expect(command: &mut Command, status: i32, texts: &[&str]) {
 }
 
 #[test]
-fn it_installs_builds_and_starts() {
+fn the_script_installs_builds_and_starts_a_cluster() {
     let machine = Machine::new(SUCCEEDS);
     expect(&mut machine.up(), 0, &["Installing clang", "Built in", "is ready"]);
     assert!(machine.read("installed").contains("protobuf-compiler"));
 }
 
 #[test]
-fn it_shows_its_progress_on_a_terminal_before_the_build_has_made_a_directory() {
+fn progress_is_shown_on_a_terminal_before_the_build_has_made_a_directory() {
     let machine = Machine::new(SUCCEEDS);
     let mut terminal = machine.command(Path::new("script"));
     terminal.args(["-qec", r#""$UP" up"#, "/dev/null"]).env("UP", script());
@@ -118,7 +118,7 @@ fn it_shows_its_progress_on_a_terminal_before_the_build_has_made_a_directory() {
 }
 
 #[test]
-fn a_user_installs_through_sudo_or_hears_why_not() {
+fn a_user_installs_through_sudo_or_is_told_why_not() {
     let machine = Machine::new(SUCCEEDS);
     let mut up = machine.up();
     up.env("USER_ID", "1000");

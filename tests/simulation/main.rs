@@ -6,7 +6,7 @@
 //! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
-//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_known_mistake --nocapture   # one bug
+//! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
 //! ```
 
 #![expect(clippy::print_stdout, reason = "it says what it found")]
@@ -134,7 +134,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
 }
 
 #[test]
-fn seeds_find_nothing() {
+fn random_seeds_violate_no_invariant() {
     let first = number("SIMULATION_FIRST").unwrap_or(1);
     let (count, limit) = match (number("SIMULATION_SEEDS"), number("SIMULATION_S")) {
         (Some(count), limit_s) => (count, limit_s.map_or(Duration::MAX, Duration::from_secs)),
@@ -210,7 +210,7 @@ fn one_seed() {
 }
 
 #[test]
-fn kept_seeds_find_nothing_any_more() {
+fn regression_seeds_violate_no_invariant() {
     for seed in KEPT.iter().chain(KEPT_AS_DRAWN).chain(KEPT_UNCHANGED) {
         let result = simulate(*seed, None, false);
         assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
@@ -218,7 +218,7 @@ fn kept_seeds_find_nothing_any_more() {
 }
 
 #[test]
-fn a_seed_means_the_same_run_every_time() {
+fn a_seed_gives_the_same_run_every_time() {
     for seed in 1..=5 {
         let first = simulate(seed, None, false);
         assert_eq!(first, simulate(seed, None, false), "seed {seed}");
@@ -226,7 +226,7 @@ fn a_seed_means_the_same_run_every_time() {
 }
 
 #[test]
-fn every_known_mistake_is_caught() {
+fn every_injected_bug_is_caught() {
     let within = number("SIMULATION_SEEDS").unwrap_or(CAUGHT_WITHIN);
     let only = mistake();
     let mut missed = Vec::new();

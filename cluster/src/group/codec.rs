@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn truncated_or_inconsistent_messages_are_refused() {
         let whole = encoded();
         for len in (0..200).chain(whole.len() - 3..whole.len()) {
             assert_eq!(decode(whole.slice(..len)), None, "cut to {len} bytes");

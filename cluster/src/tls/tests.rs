@@ -166,7 +166,7 @@ fn changed_files_are_reloaded_if_valid() {
 }
 
 #[test]
-fn keys_do_not_show() {
+fn private_keys_are_not_printed() {
     let authority = Authority::new("debug");
     let credentials = Credentials::read(authority.issue("a"), ClientAuth::Verified).expect("they fit");
     assert!(!format!("{credentials:?}").contains("PRIVATE"));

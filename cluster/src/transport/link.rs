@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_bound() {
+    fn the_reconnect_backoff_doubles_up_to_its_maximum() {
         let mut backoff = Backoff::default();
         let longest: Vec<u128> = (0..7).map(|_| backoff.next(20, 500, 0).as_millis()).collect();
         assert_eq!(longest, [10, 20, 40, 80, 160, 250, 250]);

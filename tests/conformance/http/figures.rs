@@ -77,7 +77,7 @@ fn messages_are_counted_wherever_they_pass() {
 }
 
 #[test]
-fn rates_follow_what_happens_and_samples_tell_what_happened() {
+fn rates_and_samples_follow_the_traffic() {
     let case = Case::new();
     let account = Account::new(&case);
     let mut client = account.login(0).connect();

@@ -37,7 +37,7 @@ fn replay(vhost: &str, queue: &str, plan: &str) -> (String, u64) {
 }
 
 #[test]
-fn a_replayed_message_is_the_one_that_was_published() {
+fn a_replayed_message_is_unchanged() {
     let case = Case::new();
     let Some((mut client, vhost)) = begin(&case) else {
         return;
@@ -75,7 +75,7 @@ fn a_replayed_message_is_the_one_that_was_published() {
 }
 
 #[test]
-fn a_replay_is_no_consumer_and_a_refusal_doubles_nothing() {
+fn a_replay_does_not_count_as_a_consumer_and_a_refusal_duplicates_nothing() {
     let case = Case::new();
     let Some((mut client, vhost)) = begin(&case) else {
         return;
@@ -163,7 +163,7 @@ fn an_extreme_limit_breaks_no_listing() {
 }
 
 #[test]
-fn a_body_is_never_escaped_like_a_request_line() {
+fn a_body_that_looks_like_a_request_line_is_not_escaped() {
     let case = Case::new();
     let Some((_client, vhost)) = begin(&case) else { return };
     let mut stream = next();
@@ -185,7 +185,7 @@ fn a_body_is_never_escaped_like_a_request_line() {
 }
 
 #[test]
-fn no_client_hides_and_only_an_administrator_closes_it() {
+fn every_connection_is_listed_and_only_an_administrator_closes_it() {
     let case = Case::new();
     if lacks_tenant_rules() {
         return;

@@ -145,7 +145,7 @@ fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
 }
 
 #[test]
-fn an_operator_gets_past_an_entry_that_breaks_the_metadata() {
+fn an_operator_can_skip_an_entry_that_breaks_the_metadata() {
     hide_intended_panics();
     let outcomes = |seeds, left_out| -> Vec<(u64, bool)> {
         let run = |seed| Some((seed, gets_past_broken_metadata(seed, left_out)?));

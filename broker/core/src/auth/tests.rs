@@ -86,7 +86,7 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
 }
 
 #[test]
-fn plain_responses() {
+fn plain_responses_are_parsed() {
     let parse = |response: &'static [u8]| {
         let credentials = Credentials::parse(Mechanism::Plain, &Bytes::from_static(response)).ok()?;
         Some((credentials.user, credentials.password))
@@ -105,7 +105,7 @@ fn plain_responses() {
 }
 
 #[test]
-fn amqplain_responses() {
+fn amqplain_responses_are_parsed() {
     let response = |fields: Vec<(&'static str, Value)>| {
         let mut out = BytesMut::new();
         Table(fields.into_iter().map(|(name, value)| (name.into(), value)).collect()).encode(&mut out);
@@ -131,7 +131,7 @@ fn amqplain_responses() {
 }
 
 #[test]
-fn guests_stay_on_this_machine() {
+fn guest_may_log_in_only_from_loopback() {
     let loopback = ["guest"];
     let check = |user, peer: IpAddr, allowed| assert_eq!(may_connect_from(user, peer, &loopback), allowed);
     check("guest", Ipv4Addr::LOCALHOST.into(), true);

@@ -30,7 +30,7 @@ pub(crate) fn table<'a>(fields: impl IntoIterator<Item = &'a str>) -> Table {
 /// The commands are `new KIND [FIELD]...`, `bind QUEUE KEY [FIELD]...`, `unbind QUEUE KEY [FIELD]...` and `route KEY
 /// [FIELD]...`. The key `-` is the empty key.
 #[test]
-fn matchers() {
+fn matchers_route_as_the_table_says() {
     let mut kind = Kind::Direct;
     let mut matcher = Matcher::new(kind, &Table::new());
     cases::check("exchange/tests/matchers.txt", |command| {

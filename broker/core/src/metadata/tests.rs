@@ -344,7 +344,7 @@ fn a_protected_vhost_cannot_be_deleted() {
 }
 
 #[test]
-fn users_and_vhosts() {
+fn users_vhosts_and_permissions_are_added_and_deleted() {
     let mut node = Node::bootstrapped();
     let add = Change::AddUser(AddUser {
         name: "u".into(),
@@ -636,7 +636,7 @@ fn routing_version_changes_with_routes() {
 }
 
 #[test]
-fn replicas_that_were_restored_are_told_what_they_missed() {
+fn a_restored_replica_gets_the_effects_that_it_missed() {
     let mut node = Node::bootstrapped();
     node.apply(&Change::DeclareQueue(declare("gone")));
     node.apply(&Change::DeclareQueue(declare("stays")));
@@ -671,7 +671,7 @@ fn replicas_that_were_restored_are_told_what_they_missed() {
 }
 
 #[test]
-fn sessions_that_ended_before_a_run_came_back_are_remembered_as_long_as_it_lasts() {
+fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_next_one() {
     let mut node = Node::bootstrapped();
     let mut up = |incarnation, sessions_from| {
         let effects = node.apply(&Change::NodeUp {
@@ -721,7 +721,7 @@ fn readers_keep_the_catalog_they_took() {
 }
 
 #[test]
-fn several_keys_name_a_queue_once() {
+fn a_queue_matched_by_several_keys_is_routed_to_once() {
     let mut node = Node::bootstrapped();
     for name in ["a", "b"] {
         node.apply(&Change::DeclareQueue(declare(name)));

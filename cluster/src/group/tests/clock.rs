@@ -46,7 +46,7 @@ proptest! {
 }
 
 #[test]
-fn a_group_that_was_ahead_is_caught_up_with() {
+fn a_group_clock_that_is_ahead_converges_to_the_nodes_clock() {
     let mut clock = Clock::new(0, HOUR);
     for minute in 1..=100 * 60 {
         assert!(clock.ahead_ms() > 0, "after {minute} minutes");

@@ -71,7 +71,7 @@ fn a_new_group_begins_once_all_replicas_are_there() {
 }
 
 #[test]
-fn the_only_replica_has_nobody_to_wait_for() {
+fn a_sole_replica_bootstraps_without_waiting() {
     let mut effects = Vec::new();
     let options = Options {
         may_have_lost_log: true,
@@ -483,7 +483,7 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
 }
 
 #[test]
-fn a_heartbeat_for_the_replica_that_was_here_before_commits_nothing() {
+fn a_heartbeat_for_a_replicas_lost_log_commits_nothing() {
     let mut world = new_group(6);
     world.lead(1);
     world.propose_on(1, 4);

@@ -23,7 +23,7 @@ fn entry_keys_sort_as_their_numbers_do() {
 }
 
 #[test]
-fn bounds_hold_exactly_what_they_name() {
+fn key_ranges_contain_exactly_their_group_or_generation() {
     let cases = [(7, 3), (7, u32::MAX), (u64::MAX, u32::MAX), (255, 255), (0, 0)];
     for (group, generation) in cases {
         let within = |bounds: &Range<Vec<u8>>, key: &[u8]| *bounds.start <= *key && *key < *bounds.end;

@@ -2,7 +2,7 @@ use super::super::suite::{self, append, state};
 use super::*;
 
 #[test]
-fn keeps_the_contract() {
+fn passes_the_store_contract_suite() {
     suite::run(&|| Box::new(MemoryStore::new()));
 }
 
@@ -43,7 +43,7 @@ fn a_crash_undoes_what_was_not_synced() {
 }
 
 #[test]
-fn a_crash_may_keep_whole_lists() {
+fn a_crash_keeps_or_loses_each_unsynced_write_as_a_whole() {
     let store = MemoryStore::new();
     store
         .write(&[append(1, 1..2, 1, 0), append(1, 2..3, 1, 1)], false)

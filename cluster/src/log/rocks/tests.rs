@@ -56,7 +56,7 @@ fn killed(directory: &Directory) -> Directory {
 }
 
 #[test]
-fn keeps_the_contract() {
+fn passes_the_store_contract_suite() {
     let directories = RefCell::new(Vec::new());
     suite::run(&|| {
         let directory = Directory::new();
@@ -67,7 +67,7 @@ fn keeps_the_contract() {
 }
 
 #[test]
-fn keeps_the_contract_when_memory_is_flushed_at_every_write() {
+fn passes_the_store_contract_suite_when_memory_is_flushed_at_every_write() {
     struct Flushing(RocksStore);
     impl LogStore for Flushing {
         fn groups(&self) -> Result<Vec<GroupId>, Error> {
@@ -112,7 +112,7 @@ fn keeps_the_contract_when_memory_is_flushed_at_every_write() {
 }
 
 #[test]
-fn a_killed_process_leaves_every_write() {
+fn every_write_survives_a_killed_process() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store
@@ -383,7 +383,7 @@ fn a_corrupt_identity_is_refused() {
 }
 
 #[test]
-fn something_else_than_a_store_is_refused() {
+fn a_directory_that_is_not_a_store_is_refused() {
     let directory = Directory::new();
     directory.file("notes.txt", b"mine");
     let error = refusal(&directory);

@@ -66,7 +66,7 @@ fn changed(hello: &Bytes, change: impl FnOnce(&mut Hello)) -> Bytes {
 }
 
 #[test]
-fn both_ends_learn_who_is_there() {
+fn both_ends_learn_the_others_identity() {
     let (caller, callee) = both(&identity("n1", 1, "s"), &identity("n2", 2, "s")).expect("same secret");
     assert_eq!((caller.name.as_str(), caller.node, caller.incarnation), ("n1", 1, 7));
     assert_eq!((callee.name.as_str(), callee.node, callee.incarnation), ("n2", 2, 7));
@@ -223,7 +223,7 @@ fn a_callee_in_the_middle_is_refused() {
 }
 
 #[test]
-fn a_tool_may_call_but_open_nothing_else() {
+fn a_tool_may_make_admin_calls_but_open_no_other_stream() {
     let n2 = identity("n2", 2, "s");
     let tool = Caller::tool("burrow", Secret::new(&b"s"[..]));
     let (at, answer) = Callee::new(&n2, Purpose::Admin, tool.hello(), &Three).expect("a tool");

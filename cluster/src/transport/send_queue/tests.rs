@@ -18,7 +18,7 @@ fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
 }
 
 #[test]
-fn full_by_count_and_by_bytes_hands_the_envelope_back() {
+fn a_queue_that_is_full_by_count_or_bytes_returns_the_envelope() {
     let queue = Queue::new(10_000, 3);
     queue.open();
     for to in 0..3 {
@@ -36,7 +36,7 @@ fn full_by_count_and_by_bytes_hands_the_envelope_back() {
 }
 
 #[test]
-fn one_that_is_larger_than_the_bound_fits_into_an_empty_queue() {
+fn an_envelope_larger_than_the_limit_fits_into_an_empty_queue() {
     let queue = Queue::new(1_000, 10);
     queue.open();
     queue.push(envelope(1, 5_000)).expect("empty");
@@ -115,7 +115,7 @@ async fn waits<T>(future: &mut (impl Future<Output = T> + Unpin)) -> bool {
 }
 
 #[tokio::test]
-async fn a_stream_left_behind_steals_no_wake_up() {
+async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
     let queue = Arc::new(Queue::new(1_000, 10));
     let old = queue.open();
     let mut left_behind = Box::pin(queue.take(&old));
@@ -239,7 +239,7 @@ fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
 }
 
 #[test]
-fn pieces_that_do_not_fit_are_refused() {
+fn inconsistent_fragments_are_refused() {
     let piece = |to: u64, len: usize, rest: u64| wire::Envelope {
         port: 1,
         to,

@@ -160,7 +160,7 @@ fn an_unwanted_snapshot_is_refused() {
 }
 
 #[test]
-fn a_snapshot_to_nobody_fails() {
+fn a_snapshot_to_an_unknown_or_absent_peer_fails() {
     let (h1, _) = start(identity(1, 1, "s"), free(), vec![peer(2, free())], patient());
     assert!(matches!(send(&h1, 3, "news", Vec::new()), Err(SnapshotError::NoPeer)));
     assert!(matches!(

@@ -43,7 +43,7 @@ proptest! {
     }
 
     #[test]
-    fn nonsense_is_refused_by_both_or_neither(
+    fn peeking_and_decoding_agree_on_random_bytes(
         flags in any::<u16>(), values in proptest::collection::vec(any::<u8>(), 0..60),
     ) {
         let bytes = Bytes::from([&flags.to_be_bytes()[..], &values].concat());
@@ -51,7 +51,7 @@ proptest! {
     }
 
     #[test]
-    fn one_changed_byte_is_refused_by_both_or_neither(
+    fn peeking_and_decoding_agree_after_one_byte_is_changed(
         properties in Properties::strategy(), at in any::<proptest::sample::Index>(), byte in any::<u8>(),
     ) {
         let mut bytes = properties.to_bytes().to_vec();
@@ -122,7 +122,7 @@ fn a_second_word_of_flags_is_refused() {
 }
 
 #[test]
-fn the_unused_flag_means_nothing() {
+fn the_unused_flag_is_ignored() {
     assert_eq!(
         peek_properties(&Bytes::from_static(b"\0\x02")),
         Ok(PropertySummary::default())

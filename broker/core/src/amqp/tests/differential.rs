@@ -280,7 +280,7 @@ fn our_frame(bytes: &[u8]) -> Frame {
 }
 
 #[test]
-fn every_method_is_read_alike() {
+fn methods_decode_as_in_the_reference_codec() {
     for (_, strategy) in strategies() {
         proptest!(ProptestConfig::with_cases(64), |(method in strategy, channel in any::<u16>())| {
             let method = plain_method(method);
@@ -316,7 +316,7 @@ fn their_properties(ours: &Properties) -> basic::AMQPProperties {
 
 proptest! {
     #[test]
-    fn content_headers_are_read_alike(
+    fn content_headers_decode_as_in_the_reference_codec(
         properties in Properties::strategy(), channel in any::<u16>(), body_size in any::<u64>(),
     ) {
         let mut properties = properties;
@@ -338,7 +338,7 @@ proptest! {
     }
 
     #[test]
-    fn bodies_are_read_alike(body in Bytes::strategy(), channel in any::<u16>()) {
+    fn bodies_decode_as_in_the_reference_codec(body in Bytes::strategy(), channel in any::<u16>()) {
         let theirs = AMQPFrame::Body(channel, body.to_vec());
         let ours = Frame { kind: Kind::Body, channel, payload: body };
         let mut bytes = BytesMut::new();
@@ -349,7 +349,7 @@ proptest! {
 }
 
 #[test]
-fn heartbeats_are_read_alike() {
+fn heartbeats_decode_as_in_the_reference_codec() {
     let mut bytes = BytesMut::new();
     frame::put_heartbeat(&mut bytes);
     assert_eq!(their_frame(&bytes), AMQPFrame::Heartbeat);

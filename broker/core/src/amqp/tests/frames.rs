@@ -97,7 +97,7 @@ fn payloads_are_slices_of_the_buffer() {
 }
 
 #[test]
-fn size_is_judged_before_the_payload_comes() {
+fn the_size_is_checked_before_the_payload_arrives() {
     // A payload of exactly `frame_max` is accepted, eight bytes more than specified.
     check_decode(b"\x03\x00\x01\x00\x00\x10\x00", Ok(None));
     check_decode(
@@ -123,7 +123,7 @@ fn size_is_judged_before_the_payload_comes() {
 }
 
 #[test]
-fn kind_is_judged_by_the_first_byte() {
+fn the_frame_type_is_checked_at_the_first_byte() {
     for octet in (0..=u8::MAX).filter(|octet| ![1, 2, 3, 8].contains(octet)) {
         check_decode(&[octet], Err(Error::UnknownKind(octet)));
     }
@@ -145,7 +145,7 @@ fn a_wrong_end_octet_is_refused() {
 }
 
 #[test]
-fn errors_read_as_rabbitmq_words_them() {
+fn errors_have_rabbitmqs_texts() {
     assert_eq!(
         Error::TooLarge { size: 9000, max: 4088 }.to_string(),
         "{frame_too_large,9000,4088}"
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn nonsense_is_refused_and_never_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), max in any::<u32>()) {
+    fn random_bytes_never_cause_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), max in any::<u32>()) {
         let mut buffer = BytesMut::from(&bytes[..]);
         while let Ok(Some(frame)) = decode(&mut buffer, max) {
             prop_assert!(frame.payload.len() as u64 <= u64::from(max));

@@ -70,7 +70,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn nonsense_is_refused_and_never_a_panic(
+    fn random_bytes_never_cause_a_panic(
         id in proptest::sample::select(ALL),
         arguments in proptest::collection::vec(any::<u8>(), 0..80),
     ) {

@@ -169,7 +169,7 @@ proptest! {
 }
 
 #[test]
-fn big_bodies_are_shared_and_small_ones_run_together() {
+fn big_bodies_are_shared_and_small_ones_are_coalesced() {
     let mut output = Output::new();
     let (small, big) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; SHARE_MIN]));
     for body in [&small, &small, &big, &small] {
@@ -243,7 +243,7 @@ fn names_that_do_not_fit_are_cut_and_the_stream_stays_whole() {
 }
 
 #[test]
-fn emptied_output_takes_more() {
+fn a_drained_output_can_be_used_again() {
     let mut output = Output::new();
     for round in 0..100 {
         output.put_heartbeat();

@@ -41,7 +41,7 @@ fn codes_are_those_of_the_specification() {
 }
 
 #[test]
-fn a_fault_says_its_name_and_why() {
+fn a_reply_text_has_the_codes_name_and_the_reason() {
     let fault = Fault::new(ReplyCode::NotFound, "no queue 'q' in vhost '/'").of((60, 20));
     assert_eq!(fault.to_string(), "NOT_FOUND - no queue 'q' in vhost '/'");
     let expected = Method::ChannelClose {

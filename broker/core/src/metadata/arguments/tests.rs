@@ -29,7 +29,7 @@ const CLASSIC_ONLY: [&str; 2] = ["x-queue-version", "x-queue-mode"];
 
 /// The expected texts are from RabbitMQ 4.3.6.
 #[test]
-fn values() {
+fn argument_values_are_checked_with_rabbitmqs_error_texts() {
     check_term("x-message-ttl", "0", "");
     check_term("x-message-ttl", "-1", "{value_negative,-1}");
     check_term("x-message-ttl", "a", "\"expected integer, got longstr\"");
@@ -69,7 +69,7 @@ fn values() {
 
 /// The expected texts are from RabbitMQ 4.3.6.
 #[test]
-fn values_of_streams() {
+fn stream_argument_values_are_checked_with_rabbitmqs_error_texts() {
     let term = |key: &str, value: &str, term: &str| {
         let text = format!("invalid arg '{key}' for queue 'q' in vhost '/': {term}");
         let field = format!("{key}={value}");
@@ -115,7 +115,7 @@ fn values_of_streams() {
 }
 
 #[test]
-fn largest_expiry() {
+fn a_ttl_may_be_at_most_ten_years() {
     let check = |ms, expected: &str| {
         let table = Table(vec![("x-message-ttl".into(), Value::I64(ms))]);
         let refused = validate(Kind::Classic, "q", "/", &table)
@@ -131,7 +131,7 @@ fn largest_expiry() {
 }
 
 #[test]
-fn special_error_texts() {
+fn wrong_types_and_unsupported_arguments_have_their_own_error_texts() {
     check(
         Kind::Classic,
         ["x-dead-letter-exchange=1", "x-expires=0"],
@@ -161,7 +161,7 @@ fn special_error_texts() {
 }
 
 #[test]
-fn any_integer_will_do() {
+fn integers_of_any_width_are_accepted() {
     for value in [
         Value::I8(1),
         Value::U8(1),
@@ -183,7 +183,7 @@ fn any_integer_will_do() {
 }
 
 #[test]
-fn meanings() {
+fn valid_arguments_are_parsed_into_settings() {
     let read = |kind, fields: &[&str]| validate(kind, "q", "/", &table(fields.iter().copied())).expect("valid");
     assert_eq!(read(Kind::Classic, &[]), Arguments::default());
     let quorum = Arguments {
@@ -224,7 +224,7 @@ fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) 
 
 /// The expected texts are from RabbitMQ 4.3.6.
 #[test]
-fn equivalence() {
+fn redeclaration_with_other_arguments_is_refused_with_rabbitmqs_error_texts() {
     let ttl = ["x-message-ttl=100"];
     check_again(
         Kind::Classic,
@@ -283,7 +283,7 @@ fn equivalence() {
 }
 
 #[test]
-fn equivalence_is_of_values() {
+fn redeclaration_compares_numbers_by_value_not_by_width() {
     let check = |one: Value, other: Value, equal: bool| {
         let table = |value| Table(vec![("x-message-ttl".into(), value)]);
         let resource = || Resource::queue("/", "q");
@@ -298,7 +298,7 @@ fn equivalence_is_of_values() {
 }
 
 #[test]
-fn quorum_queues_have_one_shape() {
+fn a_quorum_queue_cannot_be_transient_exclusive_or_auto_delete() {
     let check = |durable, exclusive: bool, auto_delete, field: &'static str, expected: &str| {
         let declare = DeclareQueue {
             vhost: "/".into(),
@@ -347,7 +347,7 @@ fn quorum_queues_have_one_shape() {
 
 /// An overlong key must not crash the queue's leader. Messages are dead-lettered with their original keys instead.
 #[test]
-fn a_routing_key_of_dead_letters_is_one_that_messages_can_have() {
+fn the_dead_letter_routing_key_must_be_a_valid_routing_key() {
     let field = |len: usize| format!("x-dead-letter-routing-key={}", "k".repeat(len));
     let with = |len| [field(len), "x-dead-letter-exchange=x".to_owned()];
     let read = |len| {

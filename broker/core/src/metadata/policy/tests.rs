@@ -37,7 +37,7 @@ fn merged(user: Value, operator: Value, expected: Value) {
 }
 
 #[test]
-fn operators_are_stricter() {
+fn the_stricter_of_policy_and_operator_policy_applies() {
     let none = Value::Null;
     merged(none.clone(), none.clone(), json!({}));
     merged(json!({"max-length": 3}), none.clone(), json!({"max-length": 3}));
@@ -125,7 +125,7 @@ fn the_policy_wins_for_stream_limits() {
 }
 
 #[test]
-fn each_part_of_the_delayed_retry_is_the_queues_own_or_the_policys() {
+fn each_delayed_retry_setting_comes_from_the_argument_or_the_policy() {
     let policy = json!({"delayed-retry-type": "failed", "delayed-retry-min": 5, "delayed-retry-max": 50});
     let retry = |kind, arguments: &[&'static str]| settings(kind, arguments, policy.clone()).delayed_retry;
     let of = |failed, returned, min_ms, max_ms| {

@@ -7,7 +7,7 @@ use crate::exchange::tests::cases;
 /// Runs the scripts in `metadata/tests/*.txt` against the metadata machine. In their commands, names come first, then
 /// flags and `name=value` arguments in any order. Sessions are numbers: 21 is the first session of node 2.
 #[test]
-fn machine() {
+fn the_machine_answers_as_the_scripts_say() {
     let mut node = Node::default();
     for file in ["exchanges", "queues", "bindings", "nodes", "policies"] {
         cases::check(&format!("metadata/tests/{file}.txt"), |command| {

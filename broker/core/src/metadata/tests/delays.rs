@@ -29,7 +29,7 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
 }
 
 #[test]
-fn a_delayed_exchange_holds_back_what_has_a_delay() {
+fn a_delayed_exchange_holds_back_messages_with_a_delay() {
     let mut node = Node::bootstrapped();
     node.apply(&delayed("later"));
     node.apply(&Change::DeclareQueue(declare("q")));

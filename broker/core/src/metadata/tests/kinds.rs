@@ -75,7 +75,7 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
 }
 
 #[test]
-fn an_exchange_with_a_history_keeps_what_it_takes() {
+fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
     let mut node = Node::bootstrapped();
     let declare_history = |len: Option<Value>| {
         let len = len.map(|len| ("x-recent-history-length".into(), len));

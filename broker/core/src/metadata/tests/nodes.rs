@@ -215,7 +215,7 @@ fn the_cluster_id_counts_forced_recoveries() {
 }
 
 #[test]
-fn survivors_go_on_with_the_queues_that_are_left() {
+fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     let mut node = cluster(5);
     for replicas in [&[1, 4, 5][..], &[1, 2, 3], &[2, 3, 4], &[4], &[1], &[4, 5]] {
         node.apply(&Change::DeclareQueue(on(replicas)));

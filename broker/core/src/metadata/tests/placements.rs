@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn placement() {
+fn new_queues_are_placed_on_live_nodes_with_the_declaring_node_first() {
     let mut node = Node::bootstrapped();
     let check = |node: &Node, live: &[u64], size, expected: &[u64]| {
         assert_eq!(place(node.catalog(), 2, live, &[], size), expected);
@@ -38,7 +38,7 @@ fn placement() {
 }
 
 #[test]
-fn a_queue_moves_without_becoming_another() {
+fn a_moved_queue_keeps_its_identity() {
     let mut node = Node::bootstrapped();
     let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {
         panic!("not declared")
@@ -97,7 +97,7 @@ fn a_queue_moves_without_becoming_another() {
 }
 
 #[test]
-fn a_node_drains_until_its_next_run() {
+fn a_node_stays_drained_until_it_restarts() {
     let mut node = Node::bootstrapped();
     let up = |incarnation| Change::NodeUp {
         process: process(2, incarnation),

@@ -438,7 +438,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 120, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn catalogs_stay_whole(
+    fn random_changes_keep_the_catalogs_invariants(
         changes in prop::collection::vec(any_change(), 1..80),
         split in any::<prop::sample::Index>(),
     ) {
@@ -493,7 +493,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_accepted(payload in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn random_bytes_never_cause_a_panic(payload in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut node = Node::bootstrapped();
         node.apply_payload(&payload);
         check_invariants(&node);

@@ -82,7 +82,7 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
 }
 
 #[test]
-fn what_older_nodes_would_not_know_is_refused() {
+fn changes_that_older_nodes_do_not_know_are_refused() {
     let mut node = Node::bootstrapped();
     let change = declare("q");
     let payload = Change::DeclareQueue(change).encode(Request::default());

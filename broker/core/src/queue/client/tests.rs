@@ -441,7 +441,7 @@ fn a_timeout_is_reported_once() {
 }
 
 #[test]
-fn what_waits_for_a_queue_that_ends_gets_an_answer() {
+fn pending_requests_are_answered_when_their_queue_ends() {
     let lost = [
         QueueNotice::Lost(CHANNEL, range(1, 1)),
         QueueNotice::Ended(CHANNEL, RequestKind::Delete),

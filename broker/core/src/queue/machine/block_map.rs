@@ -176,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_block_map_is_a_map(
+        fn a_block_map_behaves_like_a_btree_map(
             operations in proptest::collection::vec((0..4u8, prop_oneof![0..200u64, Just(u64::MAX)], 0..90u64), 1..200)
         ) {
             let mut block_map = BlockMap::new();

@@ -487,7 +487,7 @@ proptest! {
     }
 
     #[test]
-    fn no_entry_breaks_it(
+    fn a_corrupt_entry_does_not_break_the_machine(
         config in config(), steps in steps(40), flips in proptest::collection::vec((any::<usize>(), any::<u8>()), 0..6)
     ) {
         let mut world = machine_after(config, &steps);
@@ -514,7 +514,7 @@ proptest! {
     }
 
     #[test]
-    fn no_snapshot_breaks_it(
+    fn a_corrupt_snapshot_does_not_break_the_machine(
         config in config(), steps in steps(60), flips in proptest::collection::vec((any::<usize>(), any::<u8>()), 1..4), cut in any::<usize>()
     ) {
         let mut world = machine_after(config.clone(), &steps);

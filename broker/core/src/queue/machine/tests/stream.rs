@@ -472,7 +472,7 @@ proptest! {
     }
 
     #[test]
-    fn no_snapshot_of_a_stream_breaks_it(
+    fn a_corrupt_snapshot_does_not_break_a_stream(
         config in config(), steps in proptest::collection::vec(step(), 1..60),
         flips in proptest::collection::vec((any::<usize>(), any::<u8>()), 1..4), cut in any::<usize>()
     ) {

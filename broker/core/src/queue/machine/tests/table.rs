@@ -43,7 +43,7 @@ use warren_proto::record::{BatchWriter, Origin, Publish};
 use super::*;
 
 #[test]
-fn cases() {
+fn the_machine_answers_as_the_scripts_say() {
     check_file("deliver.txt", include_str!("cases/deliver.txt"));
     check_file("settle.txt", include_str!("cases/settle.txt"));
     check_file("sessions.txt", include_str!("cases/sessions.txt"));

@@ -153,8 +153,8 @@ durability() { test_binary durability; }
 single() { WARREN_NODES=1 conformance; }
 
 seeds() {
-  SIMULATION_SEEDS=${SIMULATION_SEEDS:-5000} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- random_seeds_violate_no_invariant \
-    --exact --nocapture
+  SIMULATION_SEEDS=${SIMULATION_SEEDS:-5000} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- \
+    random_seeds_violate_no_invariant --exact --nocapture
 }
 
 fuzz() {

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::amqp::wire::Properties;
-use warren_tests::client::{Event, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
 
@@ -148,20 +148,20 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     let (mut cluster, clocks) = cluster();
     let queue = "clocks.hour";
     declare(&cluster, &[(queue, "quorum")]);
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
-    let publish = |session: &mut Session| {
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let publish = |connection: &mut Connection| {
         let hour = Properties {
             expiration: Some("3600000".into()),
             ..Properties::persistent()
         };
-        session
+        connection
             .publish_to("", queue, &hour, b"keep")
             .expect("a whole cluster serves");
-        let event = session.next(PATIENCE).expect("a whole cluster serves");
+        let event = connection.next(PATIENCE).expect("a whole cluster serves");
         assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
     };
-    publish(&mut session);
+    publish(&mut connection);
     cluster.kill(2);
     clocks.set(2, DAYS);
     clocks.spawn(&mut cluster, 2);
@@ -175,7 +175,7 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
         "{refused:?}"
     );
     // A queue's first leader is the node through which it is declared.
-    let mut skewed = Session::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+    let mut skewed = Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
     skewed
         .declare("clocks.new", "quorum", PATIENCE)
         .expect("a whole cluster serves");
@@ -192,10 +192,10 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
             .unwrap_or_else(|error| panic!("{error}"));
     }
     // This message's entry carries the new leader's timestamp.
-    publish(&mut session);
+    publish(&mut connection);
     let row = cluster.queue(0, queue).expect("a whole cluster serves");
     assert_eq!(row["messages"], 2, "{row}");
-    session.close(PATIENCE).expect("a whole cluster serves");
+    connection.close(PATIENCE).expect("a whole cluster serves");
     cluster.finish();
 }
 
@@ -204,12 +204,12 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
 fn expires(cluster: &Cluster, node: usize) {
     let (queue, letters) = (format!("clocks.short.{node}"), format!("clocks.letters.{node}"));
     declare(cluster, &[(&letters, "quorum")]);
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
     let policy = format!(r#"{{"message-ttl":2000,"dead-letter-exchange":"","dead-letter-routing-key":"{letters}"}}"#);
     cluster
         .ctl(node, &["set_policy", &queue, &format!("^{queue}$"), &policy])
         .expect("a whole cluster serves");
-    session
+    connection
         .declare(&queue, "quorum", PATIENCE)
         .expect("a whole cluster serves");
     for leader in [(node + 1) % NODES, node] {
@@ -217,9 +217,11 @@ fn expires(cluster: &Cluster, node: usize) {
             .ctl(0, &["transfer_leadership", &queue, &name(leader)])
             .unwrap_or_else(|error| panic!("{queue} to {}: {error}", name(leader)));
         if leader != node {
-            session.confirm(PATIENCE).expect("a channel takes confirm.select");
-            session.publish(&queue, b"soon over").expect("a whole cluster serves");
-            let event = session.next(PATIENCE).expect("a whole cluster serves");
+            connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+            connection
+                .publish(&queue, b"soon over")
+                .expect("a whole cluster serves");
+            let event = connection.next(PATIENCE).expect("a whole cluster serves");
             assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
         }
     }
@@ -231,5 +233,5 @@ fn expires(cluster: &Cluster, node: usize) {
             _ => Err(row.to_string()),
         }
     });
-    session.close(PATIENCE).expect("a whole cluster serves");
+    connection.close(PATIENCE).expect("a whole cluster serves");
 }

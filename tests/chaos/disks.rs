@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use warren_tests::client::{Event, Session, Tags};
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::Load;
 
@@ -121,11 +121,11 @@ fn cluster(nodes: &[usize], options: &[(&str, &str)]) -> (Cluster, Vec<Disk>) {
 fn start_with_disks(mut cluster: Cluster, nodes: &[usize], size_mib: u64) -> (Cluster, Vec<Disk>) {
     let disks = nodes.iter().map(|node| Disk::new(&cluster, *node, size_mib)).collect();
     cluster.start_all();
-    let mut session = Session::open(&cluster.address(nodes[0]), PATIENCE).expect("a whole cluster serves");
-    session
+    let mut connection = Connection::open(&cluster.address(nodes[0]), PATIENCE).expect("a whole cluster serves");
+    connection
         .declare(QUEUE, "quorum", PATIENCE)
         .expect("a whole cluster declares");
-    session.close(PATIENCE).expect("a whole cluster serves");
+    connection.close(PATIENCE).expect("a whole cluster serves");
     (cluster, disks)
 }
 
@@ -145,18 +145,18 @@ fn end(mut cluster: Cluster, disks: Vec<Disk>) {
 
 /// Writes more data than each node's store has preallocated.
 fn write_much(cluster: &Cluster) {
-    let mut session = Session::open(&cluster.address(1), PATIENCE).expect("a majority serves");
-    session
+    let mut connection = Connection::open(&cluster.address(1), PATIENCE).expect("a majority serves");
+    connection
         .declare("bulk", "quorum", PATIENCE)
         .expect("a majority declares");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     let body = vec![0; 1 << 20];
     for _ in 0..64 {
-        session.publish("bulk", &body).expect("a majority serves");
-        let event = session.next(PATIENCE).expect("a majority serves");
+        connection.publish("bulk", &body).expect("a majority serves");
+        let event = connection.next(PATIENCE).expect("a majority serves");
         assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
     }
-    session.close(PATIENCE).expect("a majority serves");
+    connection.close(PATIENCE).expect("a majority serves");
 }
 
 /// Fails one node's disk under load. The other nodes keep serving, and the node recovers once its disk is repaired.
@@ -267,16 +267,16 @@ fn a_node_refuses_an_unwritable_disk_and_names_it() {
 #[test]
 fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
     let (cluster, disks) = cluster(&[2], &[]);
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     disks[0].fill(20);
-    let next = |session: &mut Session| {
-        let event = session.next(PATIENCE).expect("the session goes on");
+    let next = |connection: &mut Connection| {
+        let event = connection.next(PATIENCE).expect("the connection goes on");
         event.expect("something is said in time")
     };
     loop {
-        session.publish(QUEUE, b"message").expect("the session goes on");
-        match next(&mut session) {
+        connection.publish(QUEUE, b"message").expect("the connection goes on");
+        match next(&mut connection) {
             Event::Confirmed(_) => {}
             Event::Blocked(reason) => {
                 assert_eq!(reason, "low on disk");
@@ -286,17 +286,17 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
         }
     }
     // The last publish is held back.
-    let (tag, multiple) = (session.published(), false);
+    let (tag, multiple) = (connection.published(), false);
     disks[0].give_back();
-    assert_eq!(next(&mut session), Event::Unblocked);
-    assert_eq!(next(&mut session), Event::Confirmed(Tags { tag, multiple }));
-    session.close(PATIENCE).expect("a whole cluster serves");
+    assert_eq!(next(&mut connection), Event::Unblocked);
+    assert_eq!(next(&mut connection), Event::Confirmed(Tags { tag, multiple }));
+    connection.close(PATIENCE).expect("a whole cluster serves");
     end(cluster, disks);
 }
 
 /// A publisher that sends as fast as the broker allows.
 struct Flood {
-    session: Session,
+    connection: Connection,
     confirmed: u64,
     is_blocked: bool,
     /// How often the broker has blocked the publisher.
@@ -305,7 +305,7 @@ struct Flood {
 
 impl Flood {
     fn hear(&mut self) {
-        match self.session.next(PATIENCE).expect("the session goes on") {
+        match self.connection.next(PATIENCE).expect("the connection goes on") {
             Some(Event::Confirmed(tags)) if tags.multiple => self.confirmed = tags.tag,
             Some(Event::Confirmed(_)) => self.confirmed += 1,
             Some(Event::Blocked(_)) => (self.is_blocked, self.alarms) = (true, self.alarms + 1),
@@ -321,10 +321,10 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     // No other test cluster may run meanwhile: the test needs the disk's whole write rate.
     let (mut cluster, disks) = start_with_disks(Cluster::prepare_alone(&[]), &[2], LARGE_MIB);
     disks[0].fill(800);
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     let mut flood = Flood {
-        session,
+        connection,
         confirmed: 0,
         is_blocked: false,
         alarms: 0,
@@ -333,8 +333,8 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     // A high write rate raises the alarm early. It clears once the pending writes finish, and this repeats until the
     // disk reaches its limit. On a slow machine the first alarm is close to the limit already, and may never clear.
     while flood.alarms < 2 && !(flood.is_blocked && disks[0].free_mib() < 256) {
-        if !flood.is_blocked && flood.session.published() < flood.confirmed + WINDOW {
-            flood.session.publish(QUEUE, &body).expect("the session goes on");
+        if !flood.is_blocked && flood.connection.published() < flood.confirmed + WINDOW {
+            flood.connection.publish(QUEUE, &body).expect("the connection goes on");
         } else {
             flood.hear();
         }
@@ -343,11 +343,14 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     assert!(!cluster.log(2).contains("its disk is full"), "{}", cluster.tail(2));
     // An alarm only blocks publishers. They resume once space is freed.
     cluster.ctl(0, &["purge_queue", QUEUE]).expect("a whole cluster serves");
-    flood.session.publish(QUEUE, b"message").expect("the session goes on");
-    while flood.confirmed < flood.session.published() {
+    flood
+        .connection
+        .publish(QUEUE, b"message")
+        .expect("the connection goes on");
+    while flood.confirmed < flood.connection.published() {
         flood.hear();
     }
-    flood.session.close(PATIENCE).expect("a whole cluster serves");
+    flood.connection.close(PATIENCE).expect("a whole cluster serves");
     end(cluster, disks);
 }
 

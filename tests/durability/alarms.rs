@@ -1,6 +1,6 @@
 //! Memory and disk alarms block publishers on every node until they clear, and removing messages clears them.
 
-use warren_tests::client::{Event, Session, Tags};
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::load::{cluster_with, publish, publisher};
 
@@ -8,19 +8,19 @@ use crate::members::ctl;
 
 const QUEUE: &str = "alarms";
 
-fn next(session: &mut Session) -> Event {
-    session
+fn next(connection: &mut Connection) -> Event {
+    connection
         .next(PATIENCE)
-        .expect("the session goes on")
+        .expect("the connection goes on")
         .expect("something is said in time")
 }
 
 fn check(limits: (&str, &str), reason: &str) {
     let mut cluster = Cluster::start_with(&[]);
     // The publisher and the alarm are on different nodes.
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
-    session
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection
         .declare(QUEUE, "quorum", PATIENCE)
         .expect("a whole cluster declares");
     cluster.kill(2);
@@ -28,8 +28,8 @@ fn check(limits: (&str, &str), reason: &str) {
     cluster.await_ready(2);
     // Publishes are accepted until the alarm reaches this node.
     loop {
-        session.publish(QUEUE, b"message").expect("the session goes on");
-        match next(&mut session) {
+        connection.publish(QUEUE, b"message").expect("the connection goes on");
+        match next(&mut connection) {
             Event::Confirmed(_) => {}
             Event::Blocked(text) => {
                 assert_eq!(text, reason);
@@ -41,9 +41,9 @@ fn check(limits: (&str, &str), reason: &str) {
     // The last publish is held back.
     cluster.kill(2);
     cluster.start_node(2);
-    assert_eq!(next(&mut session), Event::Unblocked);
-    assert_eq!(next(&mut session), confirmed(session.published()));
-    session.close(PATIENCE).expect("a whole cluster serves");
+    assert_eq!(next(&mut connection), Event::Unblocked);
+    assert_eq!(next(&mut connection), confirmed(connection.published()));
+    connection.close(PATIENCE).expect("a whole cluster serves");
     cluster.finish();
 }
 
@@ -64,20 +64,20 @@ fn a_node_low_on_disk_holds_publishers_back() {
 #[test]
 fn a_blocked_client_stores_nothing_and_its_deliveries_are_requeued_when_it_disconnects() {
     let cluster = cluster_with(&[(QUEUE, "quorum")]);
-    let mut session = publisher(&cluster, 0);
-    publish(&mut session, QUEUE, [b"job".to_vec()]);
-    session.consume(QUEUE, 1, PATIENCE).expect("a whole cluster serves");
-    assert!(matches!(next(&mut session), Event::Delivered(_)));
+    let mut connection = publisher(&cluster, 0);
+    publish(&mut connection, QUEUE, [b"job".to_vec()]);
+    connection.consume(QUEUE, 1, PATIENCE).expect("a whole cluster serves");
+    assert!(matches!(next(&mut connection), Event::Delivered(_)));
     ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
     // Messages without a queue are accepted until the alarm reaches the connection.
     while {
-        session.publish("nowhere", b"").expect("the session goes on");
-        !matches!(next(&mut session), Event::Blocked(_))
+        connection.publish("nowhere", b"").expect("the connection goes on");
+        !matches!(next(&mut connection), Event::Blocked(_))
     } {}
     let mut newcomer = publisher(&cluster, 0);
     newcomer.publish(QUEUE, b"first").expect("the socket has room");
     assert!(matches!(next(&mut newcomer), Event::Blocked(_)));
-    drop((session, newcomer));
+    drop((connection, newcomer));
     await_some("only the job is ready", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
         let is_back = row["messages_ready"] == 1 && row["messages"] == 1;

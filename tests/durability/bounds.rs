@@ -1,10 +1,10 @@
 //! Configured limits on channels, consumers, queues, exchanges and virtual hosts.
 
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::shorthand::{consume, durable, exchange};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, End};
-use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 
 /// Opens a connection with `channels` channels.
@@ -103,12 +103,12 @@ fn list_connections_shows_the_memory_of_an_open_transaction() {
             fits.then_some(()).ok_or_else(|| format!("{rows:?}"))
         });
     };
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("it serves");
-    session.call(&TxSelect::default(), PATIENCE).expect("it serves");
-    session.publish("nowhere", &vec![0; LEN]).expect("it is written");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves");
+    connection.call(&TxSelect::default(), PATIENCE).expect("it serves");
+    connection.publish("nowhere", &vec![0; LEN]).expect("it is written");
     await_memory("the message is counted", true);
-    session.call(&TxRollback::default(), PATIENCE).expect("it serves");
+    connection.call(&TxRollback::default(), PATIENCE).expect("it serves");
     await_memory("the message is no longer counted", false);
-    session.close(PATIENCE).expect("it serves");
+    connection.close(PATIENCE).expect("it serves");
     cluster.finish();
 }

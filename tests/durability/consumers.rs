@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, Sending};
+use warren_tests::amqp::fallible::{Connection, Delivery, Event, Tags};
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::client::{Delivery, Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{assert_kept, body, open, publish, publisher, receipt};
 
@@ -16,17 +16,17 @@ const SOON: Duration = Duration::from_secs(20);
 /// How long to watch for unexpected extra deliveries.
 const QUIET: Duration = Duration::from_millis(300);
 
-fn publish_these(session: &mut Session, numbers: std::ops::Range<u64>) {
-    publish(session, QUEUE, numbers.map(|number| body(QUEUE, (0, number))));
+fn publish_these(connection: &mut Connection, numbers: std::ops::Range<u64>) {
+    publish(connection, QUEUE, numbers.map(|number| body(QUEUE, (0, number))));
 }
 
 #[track_caller]
-fn deliveries(session: &mut Session, count: usize) -> Vec<Delivery> {
+fn deliveries(connection: &mut Connection, count: usize) -> Vec<Delivery> {
     let deadline = Instant::now() + SOON;
     let mut found = Vec::new();
     while found.len() < count {
         let left = deadline.saturating_duration_since(Instant::now());
-        match session.next(left).expect("the consumer's node lives") {
+        match connection.next(left).expect("the consumer's node lives") {
             Some(Event::Delivered(delivery)) => found.push(delivery),
             Some(other) => panic!("to a consumer: {other:?}"),
             None => panic!("{} of {count} deliveries within {SOON:?}", found.len()),

@@ -2,8 +2,8 @@
 //! If a connection panics, only that connection ends. If the metadata panic, all nodes end until they skip the entry.
 
 use warren_tests::amqp;
+use warren_tests::amqp::fallible::{Connection, End, Event};
 use warren_tests::amqp::method::{ConnectionUpdateSecret, QueueDeclare};
-use warren_tests::client::{End, Event, Session};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{publish, publisher, take_each_once};
 
@@ -117,48 +117,48 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
     // The entry stays skipped after a full cluster restart, under any leader.
     cluster.kill_all(&[0, 1, 2]);
     cluster.start_all();
-    let mut session = Session::open(&cluster.address(1), PATIENCE).expect("it serves");
-    take_each_once(&mut session, "sick", 6, |delivery| {
+    let mut connection = Connection::open(&cluster.address(1), PATIENCE).expect("it serves");
+    take_each_once(&mut connection, "sick", 6, |delivery| {
         let text = String::from_utf8_lossy(&delivery.body).into_owned();
         text.parse().expect("they were published as numbers")
     });
-    session.close(PATIENCE).expect("it serves");
+    connection.close(PATIENCE).expect("it serves");
     cluster.finish();
 }
 
 #[test]
 fn a_crashed_queue_can_be_deleted_and_declared_again() {
     let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
-    let mut session = publisher(&cluster, 0);
-    session.declare("sick", "classic", PATIENCE).expect("it serves");
-    session.publish("sick", POISON.as_bytes()).expect("it is written");
+    let mut connection = publisher(&cluster, 0);
+    connection.declare("sick", "classic", PATIENCE).expect("it serves");
+    connection.publish("sick", POISON.as_bytes()).expect("it is written");
     await_crash(&cluster, 0, "sick");
     ctl(&cluster, 1, &["delete_queue", "sick"]);
-    let mut session = publisher(&cluster, 0);
-    session.declare("sick", "classic", PATIENCE).expect("it serves");
-    publish(&mut session, "sick", [b"sound".to_vec()]);
-    session.close(PATIENCE).expect("it serves");
+    let mut connection = publisher(&cluster, 0);
+    connection.declare("sick", "classic", PATIENCE).expect("it serves");
+    publish(&mut connection, "sick", [b"sound".to_vec()]);
+    connection.close(PATIENCE).expect("it serves");
     cluster.finish();
 }
 
 #[test]
 fn a_transient_queue_that_crashes_is_deleted_and_its_publish_nacked() {
     let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
-    let mut session = publisher(&cluster, 0);
+    let mut connection = publisher(&cluster, 0);
     let declare = QueueDeclare {
         queue: "sick".to_owned(),
         exclusive: true,
         ..QueueDeclare::default()
     };
-    session.call(&declare, PATIENCE).expect("it serves");
-    session.publish("sick", POISON.as_bytes()).expect("it is written");
-    let event = session.next(PATIENCE).expect("the connection stays open");
+    connection.call(&declare, PATIENCE).expect("it serves");
+    connection.publish("sick", POISON.as_bytes()).expect("it is written");
+    let event = connection.next(PATIENCE).expect("the connection stays open");
     assert!(matches!(event, Some(Event::Nacked(_))), "{event:?}");
     assert!(cluster.log(0).contains("a transient queue has crashed and is deleted"));
 
-    session.call(&declare, PATIENCE).expect("it can be declared again");
-    publish(&mut session, "sick", [b"sound".to_vec()]);
-    session.close(PATIENCE).expect("it serves");
+    connection.call(&declare, PATIENCE).expect("it can be declared again");
+    publish(&mut connection, "sick", [b"sound".to_vec()]);
+    connection.close(PATIENCE).expect("it serves");
     cluster.finish();
 }
 
@@ -190,9 +190,9 @@ fn a_connection_that_crashes_ends_alone_and_returns_its_messages() {
 #[test]
 fn an_entry_that_breaks_the_metadata_can_be_skipped() {
     let mut cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
-    let mut session = publisher(&cluster, 0);
-    session.declare("healthy", "quorum", PATIENCE).expect("it serves");
-    publish(&mut session, "healthy", [b"kept".to_vec()]);
+    let mut connection = publisher(&cluster, 0);
+    connection.declare("healthy", "quorum", PATIENCE).expect("it serves");
+    publish(&mut connection, "healthy", [b"kept".to_vec()]);
     let leader = await_some("the metadata have a leader", PATIENCE, || {
         let rows = cluster.rows(0, &["metadata_store_status"])?;
         let leads = |node: &usize| {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, Sending};
-use warren_tests::client::{Event, Session};
+use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name, pause};
 use warren_tests::load::{assert_kept, body, take_until_empty};
 
@@ -17,20 +17,22 @@ const COUNT: u64 = 200;
 const ALONE: Duration = Duration::from_secs(5);
 
 fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a majority serves");
-    session.declare(QUEUE, "quorum", PATIENCE).expect("a majority declares");
-    session.confirm(PATIENCE).expect("a majority serves");
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
+    connection
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a majority declares");
+    connection.confirm(PATIENCE).expect("a majority serves");
     for number in numbers {
         // Publish one at a time, so that each message is a separate write on every disk.
-        session
+        connection
             .publish(QUEUE, &body(QUEUE, (0, number)))
             .expect("a majority serves");
-        match session.next(PATIENCE).expect("a majority serves") {
+        match connection.next(PATIENCE).expect("a majority serves") {
             Some(Event::Confirmed(_)) => {}
             other => panic!("instead of a confirm: {other:?}"),
         }
     }
-    session.close(PATIENCE).expect("a majority serves");
+    connection.close(PATIENCE).expect("a majority serves");
 }
 
 /// Drains the queue through a node, and checks that it held exactly the confirmed messages.

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::amqp::shorthand::with;
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{await_confirms, take_each_once};
 
@@ -15,10 +15,10 @@ const ROUNDS: usize = 4;
 /// Messages per leader kill. Some are published before the kill, and some right after.
 const EACH: u64 = 400;
 
-fn publish(session: &mut Session, messages: u64) {
+fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
-        let body = (session.published() + 1).to_string();
-        session
+        let body = (connection.published() + 1).to_string();
+        connection
             .publish(SOURCE, body.as_bytes())
             .expect("its node is not killed");
     }
@@ -43,33 +43,33 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
             ],
         ),
     ] {
-        let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+        let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
         let arguments = arguments.into_iter().map(|(key, value)| (key.to_owned(), value));
         let declare = with(queue, "quorum", Table(arguments.collect()));
-        session.call(&declare, PATIENCE).expect("a whole cluster declares");
-        session.close(PATIENCE).expect("a whole cluster closes");
+        connection.call(&declare, PATIENCE).expect("a whole cluster declares");
+        connection.close(PATIENCE).expect("a whole cluster closes");
     }
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("confirms");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
-        let before = session.published();
-        publish(&mut session, EACH / 2);
+        let before = connection.published();
+        publish(&mut connection, EACH / 2);
         let leader = cluster.leader(0, if round % 2 == 0 { SOURCE } else { TARGET });
         // Never kill the clients' node, even if leadership has moved there.
         let node = if leader == 0 { 1 + round % 2 } else { leader };
         cluster.kill(node);
-        publish(&mut session, EACH / 2);
-        await_confirms(&mut session, before);
+        publish(&mut connection, EACH / 2);
+        await_confirms(&mut connection, before);
         println!(
             "round {round}: {} killed, {} confirmed",
             name(node),
-            session.published()
+            connection.published()
         );
         cluster.start_node(node);
         cluster.await_healthy();
     }
-    let total = session.published();
-    take_each_once(&mut session, TARGET, total, |delivery| {
+    let total = connection.published();
+    take_each_once(&mut connection, TARGET, total, |delivery| {
         let text = std::str::from_utf8(&delivery.body).expect("a number was published");
         text.parse().expect("a number was published")
     });
@@ -84,6 +84,6 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
         });
     }
     println!("{total} dead letters in {:.1} s", began.elapsed().as_secs_f32());
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.close(PATIENCE).expect("a whole cluster closes");
     cluster.finish();
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::amqp::method::{ExchangeDeclare, QueueBind};
 use warren_tests::amqp::wire::{Properties, Table, Value};
-use warren_tests::client::Session;
 use warren_tests::cluster::{Cluster, PATIENCE, name};
 use warren_tests::load::{await_confirms, take_each_once};
 
@@ -17,7 +17,7 @@ const DELAY_MS: u64 = 300;
 
 /// Declares a delayed exchange through `node`, which then leads its hidden queue, and binds the target queue.
 fn declare(cluster: &Cluster, node: usize, exchange: &str) {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
     let declare = ExchangeDeclare {
         exchange: exchange.into(),
         kind: "x-delayed-message".into(),
@@ -25,32 +25,32 @@ fn declare(cluster: &Cluster, node: usize, exchange: &str) {
         arguments: Table::from([("x-delayed-type", "direct")]),
         ..Default::default()
     };
-    session.call(&declare, PATIENCE).expect("a whole cluster declares");
+    connection.call(&declare, PATIENCE).expect("a whole cluster declares");
     let bind = QueueBind {
         queue: TARGET.into(),
         exchange: exchange.into(),
         routing_key: "k".into(),
         ..Default::default()
     };
-    session.call(&bind, PATIENCE).expect("a whole cluster binds");
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.call(&bind, PATIENCE).expect("a whole cluster binds");
+    connection.close(PATIENCE).expect("a whole cluster closes");
 }
 
 #[test]
 fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
     let mut cluster = Cluster::start();
     let began = Instant::now();
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection
         .declare(TARGET, "quorum", PATIENCE)
         .expect("a whole cluster declares");
-    session.confirm(PATIENCE).expect("confirms");
+    connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
         // Clients use only the first node. The others lead in turn, and are killed while they hold delayed messages.
         let victim = 1 + round % 2;
         let exchange = format!("delays.{round}");
         declare(&cluster, victim, &exchange);
-        let before = session.published();
+        let before = connection.published();
         for number in 0..EACH {
             let delay = DELAY_MS + 2 * number;
             let properties = Properties {
@@ -61,12 +61,12 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
                 ..Properties::persistent()
             };
             let due_ms = u64::try_from(began.elapsed().as_millis()).expect("a short test") + delay;
-            let body = format!("{} {due_ms}", session.published() + 1);
-            session
+            let body = format!("{} {due_ms}", connection.published() + 1);
+            connection
                 .publish_to(&exchange, "k", &properties, body.as_bytes())
                 .expect("its node is not killed");
         }
-        await_confirms(&mut session, before);
+        await_confirms(&mut connection, before);
         cluster.kill(victim);
         println!("round {round}: {} killed with all confirmed", name(victim));
         if round + 1 == ROUNDS {
@@ -76,8 +76,8 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
         cluster.start_node(victim);
         cluster.await_healthy();
     }
-    let total = session.published();
-    take_each_once(&mut session, TARGET, total, |delivery| {
+    let total = connection.published();
+    take_each_once(&mut connection, TARGET, total, |delivery| {
         let text = String::from_utf8_lossy(&delivery.body).into_owned();
         let mut numbers = text
             .split(' ')
@@ -90,6 +90,6 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
         number
     });
     println!("{total} delayed messages in {:.1} s", began.elapsed().as_secs_f32());
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.close(PATIENCE).expect("a whole cluster closes");
     cluster.finish();
 }

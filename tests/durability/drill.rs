@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use warren_tests::client::{Event, Session, Tags};
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, send};
 use warren_tests::program::{own, warren};
 use warren_tests::script::{Scripted, script};
@@ -94,7 +94,7 @@ fn the_check_fails_when_a_message_is_lost() {
     assert!(check.lines.next().is_some(), "its clients work");
 
     // A consumer that the check does not know takes one message for good. The next one goes back to the queue.
-    let mut thief = Session::open(&cluster.address(1), PATIENCE).expect("the cluster serves");
+    let mut thief = Connection::open(&cluster.address(1), PATIENCE).expect("the cluster serves");
     thief.consume("perf-1", 1, PATIENCE).expect("the check has declared it");
     let Ok(Some(Event::Delivered(delivery))) = thief.next(PATIENCE) else {
         panic!("a second consumer gets a share of the messages")

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::Value;
-use warren_tests::client::Session;
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, cluster_with};
 
@@ -136,9 +136,9 @@ fn leaders_can_be_transferred_and_return_after_a_restart() {
 fn leaders_are_spread_evenly() {
     let cluster = Cluster::start();
     let names: Vec<String> = (0..6).map(|number| format!("spread.{number}")).collect();
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     for queue in &names {
-        session
+        connection
             .declare(queue, "quorum", PATIENCE)
             .expect("a whole cluster declares");
         cluster.lead(0, queue, 0);
@@ -194,7 +194,7 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
     ctl(&cluster, 0, &["revive"]);
     assert_eq!(status(1).expect("it answers")[name(0)], "not under maintenance");
     await_some("it serves again", PATIENCE, || {
-        Session::open(&cluster.address(0), PATIENCE).map_err(|end| format!("{end:?}"))
+        Connection::open(&cluster.address(0), PATIENCE).map_err(|end| format!("{end:?}"))
     });
     await_some("and leads again", PATIENCE, || match cluster.leader(1, queues[0]) {
         0 => Ok(()),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, Sending};
-use warren_tests::client::{End, Event, Session, Tags};
+use warren_tests::amqp::fallible::{Connection, End, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{assert_kept, body, publisher, take_until_empty};
 
@@ -16,13 +16,13 @@ const ANSWER: Duration = Duration::from_secs(45);
 const QUEUE: &str = "minority";
 const COUNT: u64 = 50;
 
-/// Records the outcome of each publish attempt of one publisher on one session.
+/// Records the outcome of each publish attempt of one publisher on one connection.
 struct Book {
     publisher: u32,
     sendings: Vec<Sending>,
 }
 
-/// The acks and nacks for one session's publishes.
+/// The acks and nacks for one connection's publishes.
 #[derive(Default)]
 struct Answers {
     open: BTreeSet<u64>,
@@ -32,7 +32,7 @@ struct Answers {
 }
 
 impl Book {
-    fn publish(&mut self, session: &mut Session, count: u64) -> Result<Answers, End> {
+    fn publish(&mut self, connection: &mut Connection, count: u64) -> Result<Answers, End> {
         let mut answers = Answers {
             first: self.sendings.len(),
             ..Answers::default()
@@ -47,18 +47,18 @@ impl Book {
             self.sendings.push(sending);
             answers
                 .open
-                .insert(session.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
+                .insert(connection.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
         }
         Ok(answers)
     }
 
     /// Collects acks and nacks until every publish has one or `within` elapses.
-    fn listen(&mut self, session: &mut Session, answers: &mut Answers, within: Duration) -> Result<(), End> {
+    fn listen(&mut self, connection: &mut Connection, answers: &mut Answers, within: Duration) -> Result<(), End> {
         let deadline = Instant::now() + within;
         let base = answers.open.first().copied().unwrap_or(1) - (answers.confirmed + answers.nacked) as u64;
         while !answers.open.is_empty() {
             let left = deadline.saturating_duration_since(Instant::now());
-            let Some(event) = session.next(left)? else {
+            let Some(event) = connection.next(left)? else {
                 break;
             };
             let (Tags { tag, multiple }, confirmed) = match event {
@@ -105,11 +105,11 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         sendings: Vec::new(),
     };
 
-    let mut session = publisher(&cluster, alone);
+    let mut connection = publisher(&cluster, alone);
     let mut before = book
-        .publish(&mut session, COUNT)
+        .publish(&mut connection, COUNT)
         .expect("a whole cluster takes publishes");
-    book.listen(&mut session, &mut before, PATIENCE)
+    book.listen(&mut connection, &mut before, PATIENCE)
         .expect("a whole cluster confirms");
     assert_eq!(
         (before.confirmed, before.open.len()),
@@ -121,11 +121,13 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
-    let mut old = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
+    let mut old = book
+        .publish(&mut connection, COUNT)
+        .expect("a lone node takes publishes");
     let mut new = other.publish(&mut fresh, COUNT).expect("a lone node takes publishes");
-    book.listen(&mut session, &mut old, PUBLISH_TIMEOUT + SLACK)
-        .expect("the session stays");
-    other.listen(&mut fresh, &mut new, SLACK).expect("the session stays");
+    book.listen(&mut connection, &mut old, PUBLISH_TIMEOUT + SLACK)
+        .expect("the connection stays");
+    other.listen(&mut fresh, &mut new, SLACK).expect("the connection stays");
     println!(
         "{what}: {} alone: {} + {} of {COUNT} + {COUNT} nacked and {} + {} confirmed within {:.1} s",
         name(alone),
@@ -152,18 +154,20 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     assert!(declared.is_err(), "{what}: a minority declared a queue");
 
     // These publishes stay unconfirmed until the killed nodes restart, which is before the publish timeout.
-    let mut waiting = book.publish(&mut session, COUNT).expect("a lone node takes publishes");
+    let mut waiting = book
+        .publish(&mut connection, COUNT)
+        .expect("a lone node takes publishes");
     for node in &dead {
         cluster.spawn(*node);
     }
     cluster.await_healthy();
-    book.listen(&mut session, &mut waiting, PATIENCE)
-        .expect("the session stays");
+    book.listen(&mut connection, &mut waiting, PATIENCE)
+        .expect("the connection stays");
     assert_eq!(waiting.open.len(), 0, "{what}: without an answer");
     let mut after = book
-        .publish(&mut session, COUNT)
+        .publish(&mut connection, COUNT)
         .expect("a whole cluster takes publishes");
-    book.listen(&mut session, &mut after, PATIENCE)
+    book.listen(&mut connection, &mut after, PATIENCE)
         .expect("a whole cluster confirms");
     assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
 
@@ -178,7 +182,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         waiting.confirmed, waiting.nacked
     );
     assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");
-    drop((session, fresh));
+    drop((connection, fresh));
     cluster.finish();
 }
 
@@ -223,15 +227,15 @@ fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
     cluster
         .ctl(0, &["set_policy", "expiry", QUEUE, &policy])
         .expect("a whole cluster serves");
-    let mut session = publisher(&cluster, 0);
-    session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
-    warren_tests::load::publish(&mut session, QUEUE, [b"kept".to_vec()]);
+    let mut connection = publisher(&cluster, 0);
+    connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    warren_tests::load::publish(&mut connection, QUEUE, [b"kept".to_vec()]);
     (0..NODES).for_each(|node| cluster.freeze(node));
     #[expect(clippy::disallowed_methods, reason = "the length of the freeze is the fault")]
     std::thread::sleep(EXPIRES);
     (0..NODES).for_each(|node| cluster.thaw(node));
-    let declared = session.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    let declared = connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
     assert_eq!(declared.messages, 1);
-    session.close(PATIENCE).expect("it serves");
+    connection.close(PATIENCE).expect("it serves");
     cluster.finish();
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use warren_tests::client::Session;
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{Load, cluster_with};
 
@@ -60,8 +60,8 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     load.await_confirms(PROGRESS, PATIENCE);
     load.await_deliveries(PROGRESS, PATIENCE);
     // A queue declared through the new node gets a replica there, and node 0 sees the new node lead it.
-    let mut session = Session::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    session
+    let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
+    connection
         .declare("nodes.new", "quorum", PATIENCE)
         .expect("a whole cluster declares");
     cluster.lead(0, "nodes.new", NEW);
@@ -183,8 +183,8 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     cluster.has_members(&[0, 1, 2, NEW]);
     await_members(&cluster);
     // A stopped node cannot be forgotten while it holds a queue's only replica.
-    let mut session = Session::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    session
+    let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
+    connection
         .declare("nodes.only", "quorum", PATIENCE)
         .expect("a whole cluster declares");
     for other in cluster.rows(0, &["quorum_status", "nodes.only"]).expect("it answers") {
@@ -194,7 +194,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
         }
     }
     await_voters(&cluster, 0, "nodes.only", &[NEW]);
-    session.close(PATIENCE).expect("the new node serves");
+    connection.close(PATIENCE).expect("the new node serves");
     assert!(cluster.stop(NEW).success());
     let reason = "1 queue(s) have their only replica on node warren4";
     await_some("it is down", PATIENCE, || {

@@ -4,7 +4,7 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use warren_tests::client::{Event, Session};
+use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 
 use crate::members::ctl;
@@ -55,14 +55,14 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     for node in 0..3 {
         assert_eq!(vhosts(&cluster, node), "/\nof warren1\n");
     }
-    let mut session = Session::open(&cluster.address(2), PATIENCE).expect("it serves clients");
-    session
+    let mut connection = Connection::open(&cluster.address(2), PATIENCE).expect("it serves clients");
+    connection
         .declare("kept", "quorum", PATIENCE)
         .expect("a whole cluster declares");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
-    session.publish("kept", b"message").expect("the session goes on");
-    assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
-    session.close(PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection.publish("kept", b"message").expect("the connection goes on");
+    assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+    connection.close(PATIENCE).expect("a whole cluster serves");
 
     // Two nodes leave in turn. The second removal can only be committed with the leaving node's own vote.
     for (node, left) in [(2, &[0, 1][..]), (0, &[1])] {
@@ -107,11 +107,11 @@ fn a_stopped_node_answers_ctl_and_serves_no_clients() {
             _ => Err(rows[0].to_string()),
         }
     });
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("the others serve");
-    session
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("the others serve");
+    connection
         .declare("meanwhile", "quorum", PATIENCE)
         .expect("the others declare");
-    session.close(PATIENCE).expect("the others serve");
+    connection.close(PATIENCE).expect("the others serve");
     ctl(&cluster, 2, &["start_app"]);
     assert_eq!(cluster.pid(2), pid, "the process went on");
     cluster.await_healthy();
@@ -151,9 +151,9 @@ fn a_stopped_node_answers_ctl_and_serves_no_clients() {
 #[test]
 fn settings_changed_with_ctl_apply_at_once() {
     let mut cluster = apart(1);
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("it serves clients");
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
-    session
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection
         .declare("alarms", "quorum", PATIENCE)
         .expect("a whole cluster declares");
     for (tight, wide, reason) in [
@@ -170,8 +170,10 @@ fn settings_changed_with_ctl_apply_at_once() {
     ] {
         ctl(&cluster, 0, tight);
         loop {
-            session.publish("alarms", b"message").expect("the session goes on");
-            match session.next(PATIENCE) {
+            connection
+                .publish("alarms", b"message")
+                .expect("the connection goes on");
+            match connection.next(PATIENCE) {
                 Ok(Some(Event::Confirmed(_))) => {}
                 Ok(Some(Event::Blocked(text))) => {
                     assert_eq!(text, reason);
@@ -181,35 +183,37 @@ fn settings_changed_with_ctl_apply_at_once() {
             }
         }
         ctl(&cluster, 0, wide);
-        await_some("publishers go on", PATIENCE, || match session.next(PATIENCE) {
+        await_some("publishers go on", PATIENCE, || match connection.next(PATIENCE) {
             Ok(Some(Event::Unblocked)) => Ok(()),
             other => Err(format!("{other:?}")),
         });
-        assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+        assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     }
 
     ctl(&cluster, 0, &["suspend_listeners"]);
     assert!(TcpStream::connect(cluster.address(0)).is_err());
     // Existing connections stay open.
-    session.publish("alarms", b"message").expect("the session goes on");
-    assert!(matches!(session.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+    connection
+        .publish("alarms", b"message")
+        .expect("the connection goes on");
+    assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     ctl(&cluster, 0, &["resume_listeners"]);
-    let another = Session::open(&cluster.address(0), PATIENCE).expect("it serves clients again");
+    let another = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients again");
     another.close(PATIENCE).expect("it serves clients");
-    session.close(PATIENCE).expect("it serves clients");
+    connection.close(PATIENCE).expect("it serves clients");
 
     let debugs = |cluster: &Cluster| cluster.log(0).matches(" DEBUG ").count();
     assert_eq!(debugs(&cluster), 0);
     ctl(&cluster, 0, &["set_log_level", "debug"]);
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("it serves clients");
-    session
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
+    connection
         .declare("told", "quorum", PATIENCE)
         .expect("a whole cluster declares");
     await_some("the node logs more", PATIENCE, || match debugs(&cluster) {
         0 => Err("nothing yet".to_owned()),
         _ => Ok(()),
     });
-    session.close(PATIENCE).expect("it serves clients");
+    connection.close(PATIENCE).expect("it serves clients");
 
     ctl(&cluster, 0, &["set_cluster_name", "prod-mq"]);
     ctl(

@@ -1,6 +1,6 @@
 //! A policy set while a queue's leader dies still applies under the next leader, and after a full cluster restart.
 
-use warren_tests::client::{End, Session};
+use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::load::publish;
 
@@ -8,8 +8,8 @@ const QUEUES: [(&str, &str); 2] = [("policies.classic", "classic"), ("policies.q
 const ROUNDS: u64 = 4;
 
 #[track_caller]
-fn fill(session: &mut Session, queue: &str, messages: u64) {
-    publish(session, queue, (0..messages).map(|_| b"message".to_vec()));
+fn fill(connection: &mut Connection, queue: &str, messages: u64) {
+    publish(connection, queue, (0..messages).map(|_| b"message".to_vec()));
 }
 
 /// Ready messages as the operator sees them.
@@ -44,15 +44,15 @@ fn a_policy_set_while_the_leader_is_killed_takes_effect() -> Result<(), End> {
     let mut cluster = Cluster::start();
     // Clients and the operator use only the first node; the leader is on another.
     for (queue, kind) in QUEUES {
-        let mut session = Session::open(&cluster.address(1), PATIENCE)?;
-        session.declare(queue, kind, PATIENCE)?;
-        session.close(PATIENCE)?;
+        let mut connection = Connection::open(&cluster.address(1), PATIENCE)?;
+        connection.declare(queue, kind, PATIENCE)?;
+        connection.close(PATIENCE)?;
     }
-    let mut session = Session::open(&cluster.address(0), PATIENCE)?;
-    session.confirm(PATIENCE)?;
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE)?;
+    connection.confirm(PATIENCE)?;
     let mut limit = 40;
     for (queue, _) in QUEUES {
-        fill(&mut session, queue, limit);
+        fill(&mut connection, queue, limit);
     }
     for round in 0..ROUNDS {
         limit -= 8;
@@ -69,20 +69,20 @@ fn a_policy_set_while_the_leader_is_killed_takes_effect() -> Result<(), End> {
         for (queue, _) in QUEUES {
             await_ready(&cluster, queue, limit);
             // The policy's length limit also applies to messages published later.
-            fill(&mut session, queue, 3);
+            fill(&mut connection, queue, 3);
             await_ready(&cluster, queue, limit);
         }
         cluster.start_node(victim);
         cluster.await_healthy();
     }
-    session.close(PATIENCE)?;
+    connection.close(PATIENCE)?;
     cluster.kill_all(&[0, 1, 2]);
     cluster.start_all();
-    let mut session = Session::open(&cluster.address(2), PATIENCE)?;
-    session.confirm(PATIENCE)?;
+    let mut connection = Connection::open(&cluster.address(2), PATIENCE)?;
+    connection.confirm(PATIENCE)?;
     for (queue, _) in QUEUES {
         await_ready(&cluster, queue, limit);
-        fill(&mut session, queue, 5);
+        fill(&mut connection, queue, 5);
         await_ready(&cluster, queue, limit);
     }
     // A policy cleared while the queue has no leader is cleared for the next leader too.
@@ -95,14 +95,14 @@ fn a_policy_set_while_the_leader_is_killed_takes_effect() -> Result<(), End> {
     for (queue, _) in QUEUES {
         await_some(&format!("{queue} grows again"), 2 * PATIENCE, || {
             let before = ready(&cluster, queue)?;
-            fill(&mut session, queue, 1);
+            fill(&mut connection, queue, 1);
             match ready(&cluster, queue)? {
                 found if found > before => Ok(()),
                 found => Err(format!("there are {found} after {before}")),
             }
         });
     }
-    session.close(PATIENCE)?;
+    connection.close(PATIENCE)?;
     cluster.finish();
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use warren_tests::client::Session;
+use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{cluster_with, publish, publisher, take_each_once};
 
@@ -19,21 +19,21 @@ fn number(body: &[u8]) -> u64 {
 /// Publishes one message per number and waits for the confirms.
 #[track_caller]
 fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::ops::Range<u64>) {
-    let mut session = publisher(cluster, node);
+    let mut connection = publisher(cluster, node);
     publish(
-        &mut session,
+        &mut connection,
         queue,
         numbers.map(|number| number.to_string().into_bytes()),
     );
-    session.close(PATIENCE).expect("it serves");
+    connection.close(PATIENCE).expect("it serves");
 }
 
 /// Drains a queue through `node`, expecting each message exactly once.
 #[track_caller]
 fn take_all(cluster: &Cluster, node: usize, queue: &str, total: u64) {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("it serves");
-    take_each_once(&mut session, queue, total, |delivery| number(&delivery.body));
-    session.close(PATIENCE).expect("it serves");
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("it serves");
+    take_each_once(&mut connection, queue, total, |delivery| number(&delivery.body));
+    connection.close(PATIENCE).expect("it serves");
 }
 
 /// Changes a queue's members to exactly `replicas`.

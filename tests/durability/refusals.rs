@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, PATIENCE, name};
 
 const QUEUE: &str = "refusals";
@@ -14,20 +14,22 @@ const ROUNDS: usize = 4;
 /// Publishes per leader kill. The queue has room for half of them, and is drained before the next batch.
 const EACH: u64 = 600;
 
-fn publish(session: &mut Session, messages: u64) {
+fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
-        let body = (session.published() + 1).to_string();
-        session.publish(QUEUE, body.as_bytes()).expect("its node is not killed");
+        let body = (connection.published() + 1).to_string();
+        connection
+            .publish(QUEUE, body.as_bytes())
+            .expect("its node is not killed");
     }
 }
 
 /// Waits for an ack or nack for every publish starting at `from`. Returns the acked tags.
-fn answered(session: &mut Session, from: u64) -> BTreeSet<u64> {
-    let mut open: BTreeSet<u64> = (from..=session.published()).collect();
+fn answered(connection: &mut Connection, from: u64) -> BTreeSet<u64> {
+    let mut open: BTreeSet<u64> = (from..=connection.published()).collect();
     let mut taken = BTreeSet::new();
     let deadline = Instant::now() + PATIENCE;
     while !open.is_empty() {
-        let event = session.next(PATIENCE).expect("its node is not killed");
+        let event = connection.next(PATIENCE).expect("its node is not killed");
         let (tags, is_taken) = match event {
             Some(Event::Confirmed(tags)) => (tags, true),
             Some(Event::Nacked(tags)) => (tags, false),
@@ -52,7 +54,7 @@ fn answered(session: &mut Session, from: u64) -> BTreeSet<u64> {
 #[test]
 fn a_nacked_publish_stays_refused_across_leader_changes() {
     let mut cluster = Cluster::start();
-    let mut elsewhere = Session::open(&cluster.address(1), PATIENCE).expect("a whole cluster serves");
+    let mut elsewhere = Connection::open(&cluster.address(1), PATIENCE).expect("a whole cluster serves");
     let declare = QueueDeclare {
         queue: QUEUE.into(),
         durable: true,
@@ -66,23 +68,23 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
     elsewhere.call(&declare, PATIENCE).expect("a whole cluster declares");
     elsewhere.close(PATIENCE).expect("a whole cluster closes");
     // The client uses only the first node, which is not killed.
-    let mut session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.confirm(PATIENCE).expect("confirms");
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
-        let from = session.published() + 1;
+        let from = connection.published() + 1;
         let leader = cluster.leader(0, QUEUE);
         let node = if leader == 0 { 1 + round % 2 } else { leader };
-        publish(&mut session, EACH / 2);
+        publish(&mut connection, EACH / 2);
         cluster.kill(node);
-        publish(&mut session, EACH / 2);
-        let taken = answered(&mut session, from);
+        publish(&mut connection, EACH / 2);
+        let taken = answered(&mut connection, from);
         println!("round {round}: {} killed, {} taken of {EACH}", name(node), taken.len());
         assert_eq!(
             taken.len(),
             LEN_MAX as usize,
             "the queue was empty and has so much room"
         );
-        let mut consumer = Session::open(&cluster.address(0), PATIENCE).expect("its node is not killed");
+        let mut consumer = Connection::open(&cluster.address(0), PATIENCE).expect("its node is not killed");
         consumer.consume(QUEUE, 0, PATIENCE).expect("the queue has a leader");
         let mut there = BTreeSet::new();
         while there.len() < taken.len() {
@@ -105,6 +107,6 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
         cluster.start_node(node);
         cluster.await_healthy();
     }
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.close(PATIENCE).expect("a whole cluster closes");
     cluster.finish();
 }

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use warren_tests::client::{Event, Session};
+use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, Failed, PATIENCE, await_some, name};
 
 const QUEUE: &str = "starts";
@@ -16,17 +16,17 @@ const BAD: usize = 2;
 #[track_caller]
 fn others_serve(cluster: &Cluster) {
     for node in 0..BAD {
-        let mut session = Session::open(&cluster.address(node), PATIENCE).expect("the others serve");
-        session
+        let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("the others serve");
+        connection
             .declare(QUEUE, "quorum", PATIENCE)
             .expect("the others are a majority");
-        session.confirm(PATIENCE).expect("the others serve");
-        let tag = session.publish(QUEUE, b"a message").expect("the others serve");
-        match session.next(PATIENCE).expect("the others serve") {
+        connection.confirm(PATIENCE).expect("the others serve");
+        let tag = connection.publish(QUEUE, b"a message").expect("the others serve");
+        match connection.next(PATIENCE).expect("the others serve") {
             Some(Event::Confirmed(tags)) => assert_eq!(tags.tag, tag),
             other => panic!("{} did not confirm: {other:?}", name(node)),
         }
-        session.close(PATIENCE).expect("the others serve");
+        connection.close(PATIENCE).expect("the others serve");
     }
 }
 
@@ -182,7 +182,7 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
         .map(str::to_owned);
     println!("{variables:?}: {}", line.unwrap_or_default());
     others_serve(cluster);
-    let served = Session::open(&cluster.address(BAD), Duration::from_millis(200));
+    let served = Connection::open(&cluster.address(BAD), Duration::from_millis(200));
     assert!(served.is_err(), "a node without a cluster serves clients");
     let lines = cluster.log(0).split_off(before[0]).matches(reason).count();
     assert!(lines < 20, "the log is flooded: {lines} lines about one stranger");
@@ -214,17 +214,17 @@ fn definitions_are_imported_before_clients_are_accepted() {
     let path = file.display().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_DEFINITIONS_PATH", &path)]);
     for node in 0..2 {
-        let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-        session
+        let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+        connection
             .declare("defined", "quorum", PATIENCE)
             .expect("it was defined alike");
-        session.confirm(PATIENCE).expect("a whole cluster serves");
+        connection.confirm(PATIENCE).expect("a whole cluster serves");
         for _ in 0..4 {
-            session
+            connection
                 .publish("defined", b"a message")
                 .expect("a whole cluster serves");
         }
-        session.close(PATIENCE).expect("a whole cluster serves");
+        connection.close(PATIENCE).expect("a whole cluster serves");
     }
     await_some("the policy holds", PATIENCE, || {
         let row = cluster.queue(0, "defined")?;

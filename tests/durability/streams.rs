@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::amqp::method::{BasicConsume, BasicQos};
 use warren_tests::amqp::shorthand::with;
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{body, open, publish, publisher, receipt};
 
@@ -23,38 +23,38 @@ fn declare(cluster: &Cluster, arguments: Table) {
 }
 
 /// Publishes the numbered messages in batches, each small enough to send whole before waiting for its confirms.
-fn publish_these(session: &mut Session, numbers: Range<u64>) {
+fn publish_these(connection: &mut Connection, numbers: Range<u64>) {
     for first in numbers.clone().step_by(500) {
         let part = first..numbers.end.min(first + 500);
-        publish(session, QUEUE, part.map(|number| body(QUEUE, (0, number))));
+        publish(connection, QUEUE, part.map(|number| body(QUEUE, (0, number))));
     }
 }
 
-fn reader(cluster: &Cluster, node: usize, prefetch: u16, offset: Value) -> Session {
-    let mut session = open(cluster, node);
+fn reader(cluster: &Cluster, node: usize, prefetch: u16, offset: Value) -> Connection {
+    let mut connection = open(cluster, node);
     let qos = BasicQos {
         prefetch_count: prefetch,
         ..Default::default()
     };
-    session.call(&qos, PATIENCE).expect("a channel takes basic.qos");
+    connection.call(&qos, PATIENCE).expect("a channel takes basic.qos");
     let consume = BasicConsume {
         queue: QUEUE.into(),
         arguments: Table::from([("x-stream-offset", offset)]),
         ..Default::default()
     };
-    session
+    connection
         .call(&consume, PATIENCE)
         .expect("a whole cluster serves readers");
-    session
+    connection
 }
 
 /// Expects these messages next, each once and in order. Acks all but the last few.
 #[track_caller]
-fn read(session: &mut Session, numbers: Range<u64>) {
+fn read(connection: &mut Connection, numbers: Range<u64>) {
     let deadline = Instant::now() + PATIENCE;
     for number in numbers.clone() {
         let left = deadline.saturating_duration_since(Instant::now());
-        let tag = match session.next(left).expect("the reader's node lives") {
+        let tag = match connection.next(left).expect("the reader's node lives") {
             Some(Event::Delivered(delivery)) => {
                 let receipt = receipt(QUEUE, &delivery);
                 assert_eq!((receipt.key, receipt.redelivered), ((0, number), false));
@@ -63,7 +63,7 @@ fn read(session: &mut Session, numbers: Range<u64>) {
             other => panic!("instead of message {number}: {other:?}"),
         };
         if number % 20 == 19 || number + 1 == numbers.end {
-            session
+            connection
                 .ack(Tags { tag, multiple: true })
                 .expect("the reader's node lives");
         }
@@ -71,8 +71,8 @@ fn read(session: &mut Session, numbers: Range<u64>) {
 }
 
 #[track_caller]
-fn nothing_more(session: &mut Session) {
-    let more = session.next(QUIET).expect("the reader's node lives");
+fn nothing_more(connection: &mut Connection) {
+    let more = connection.next(QUIET).expect("the reader's node lives");
     assert_eq!(more, None, "a message too much");
 }
 
@@ -84,7 +84,7 @@ fn a_reader_resumes_at_its_offset_when_the_leader_dies() {
     let others: Vec<usize> = (0..NODES).filter(|node| *node != leader).collect();
     let mut publisher = publisher(&cluster, others[0]);
     publish_these(&mut publisher, 0..2_000);
-    let mut readers: Vec<Session> = others
+    let mut readers: Vec<Connection> = others
         .iter()
         .map(|node| reader(&cluster, *node, 50, "first".into()))
         .collect();

@@ -2,8 +2,6 @@
 //! connections.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,11 +10,10 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use warren_tests::amqp::method::*;
-use warren_tests::amqp::wire::{Reader, Table, Wire};
-use warren_tests::amqp::{Frame, PROTOCOL_HEADER};
-use warren_tests::client::{End, Session};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use warren_tests::amqp::fallible::{Connection, End};
+use warren_tests::amqp::wire::Table;
+use warren_tests::amqp::{self, Client, Input, Login, PROTOCOL_HEADER, Socket};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 /// A certificate authority that writes its certificates to a directory.
@@ -88,82 +85,32 @@ fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     )
 }
 
-/// A minimal TLS client that only performs the AMQP handshake.
-struct Client {
-    stream: StreamOwned<ClientConnection, TcpStream>,
+/// Connects to a node's TLS port.
+fn dial(cluster: &Cluster, node: usize, config: Arc<ClientConfig>) -> Socket {
+    let name = ServerName::try_from("127.0.0.1").expect("an address");
+    let tls = ClientConnection::new(config, name).expect("a valid configuration");
+    Socket::dial_to(&cluster.tls_address(node)).with_tls(tls)
 }
 
-impl Client {
-    fn connect(address: &str, config: Arc<ClientConfig>) -> std::io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let name = ServerName::try_from("127.0.0.1").expect("an address");
-        let session = ClientConnection::new(config, name).map_err(std::io::Error::other)?;
-        let mut stream = StreamOwned::new(session, stream);
-        stream.write_all(&PROTOCOL_HEADER)?;
-        Ok(Self { stream })
+fn external() -> Login {
+    Login {
+        mechanism: "EXTERNAL".into(),
+        response: Vec::new(),
+        properties: Table::default(),
+        ..Login::default()
     }
+}
 
-    fn send<M: Method>(&mut self, method: &M) {
-        let bytes = Frame::method(0, method).bytes();
-        self.stream.write_all(&bytes).expect("the node takes it");
-    }
+/// Logs in with the socket's client certificate.
+fn log_in(socket: Socket) -> Client {
+    let client = external().attempt_over(socket).expect("the certificate names a user");
+    let mechanisms = String::from_utf8_lossy(&client.start.mechanisms);
+    assert!(mechanisms.split(' ').any(|one| one == "EXTERNAL"), "{mechanisms}");
+    client
+}
 
-    /// The next method, which must be an `M`.
-    fn expect<M: Method>(&mut self) -> std::io::Result<M> {
-        let mut head = [0; 7];
-        self.stream.read_exact(&mut head)?;
-        let len = u32::from_be_bytes(head[3..].try_into().expect("four bytes"));
-        let mut rest = vec![0; len as usize + 1];
-        self.stream.read_exact(&mut rest)?;
-        let mut reader = Reader::new(&rest[..rest.len() - 1]);
-        let id = (u16::take(&mut reader), u16::take(&mut reader));
-        assert_eq!(id, (Some(M::ID.0), Some(M::ID.1)), "not {}", M::NAME);
-        Ok(M::take(&mut reader).expect("well formed"))
-    }
-
-    /// Goes through the handshake with EXTERNAL.
-    fn log_in(&mut self) {
-        self.offer();
-        let _open: ConnectionOpenOk = self.expect().expect("the user may");
-    }
-
-    /// Performs the handshake up to connection.open, without waiting for open-ok.
-    fn offer(&mut self) {
-        let start: ConnectionStart = self.expect().expect("a start");
-        let mechanisms = String::from_utf8_lossy(&start.mechanisms).into_owned();
-        assert!(mechanisms.split(' ').any(|one| one == "EXTERNAL"), "{mechanisms}");
-        self.send(&ConnectionStartOk {
-            client_properties: Table::default(),
-            mechanism: "EXTERNAL".into(),
-            response: Vec::new(),
-            locale: "en_US".into(),
-        });
-        let tune: ConnectionTune = self.expect().expect("the certificate names a user");
-        self.send(&ConnectionTuneOk {
-            channel_max: tune.channel_max,
-            frame_max: tune.frame_max,
-            heartbeat: 0,
-        });
-        self.send(&ConnectionOpen {
-            vhost: "/".into(),
-            ..Default::default()
-        });
-    }
-
-    /// The node's certificate.
-    fn certificate(&self) -> Vec<u8> {
-        let chain = self.stream.conn.peer_certificates().expect("after the handshake");
-        chain[0].to_vec()
-    }
-
-    fn close(mut self) {
-        self.send(&ConnectionClose {
-            code: 200,
-            ..Default::default()
-        });
-        let _closed: ConnectionCloseOk = self.expect().expect("the connection was open all the time");
-    }
+fn certificate(client: &Client) -> Vec<u8> {
+    client.socket.certificate().expect("the handshake is over")
 }
 
 #[test]
@@ -171,10 +118,10 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     let mut cluster = Cluster::prepare(&[]);
     let authority = Authority::new(cluster.path(0).join("tls"));
     authority.issue("node", "node");
-    authority.issue("links", "links");
+    authority.issue("peers", "peers");
     authority.issue("client", "guest");
     for node in 0..NODES {
-        cluster.configure(node, "cluster", &files(&authority, "tls_", "links"));
+        cluster.configure(node, "cluster", &files(&authority, "tls_", "peers"));
         let mut keys = files(&authority, "", "node");
         keys += &format!("\nlisten = [{:?}]\nverify_peer = true\n", cluster.tls_address(node));
         keys += "cert_login_from = \"common_name\"";
@@ -184,10 +131,9 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     cluster.await_healthy();
 
     // The plaintext port still works alongside the TLS port.
-    let session = Session::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    session.close(PATIENCE).expect("a whole cluster closes");
-    let mut client = Client::connect(&cluster.tls_address(1), authority.client(Some("client"))).expect("a connection");
-    client.log_in();
+    let connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection.close(PATIENCE).expect("a whole cluster closes");
+    let client = log_in(dial(&cluster, 1, authority.client(Some("client"))));
     let rows = cluster.rows(
         0,
         &["list_connections", "user", "ssl", "peer_cert_subject", "auth_mechanism"],
@@ -204,29 +150,26 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     );
 
     // EXTERNAL is not offered without a client certificate. A certificate from an unknown CA is rejected.
-    let mut nameless = Client::connect(&cluster.tls_address(1), authority.client(None)).expect("a connection");
-    let start: ConnectionStart = nameless.expect().expect("a start");
-    assert_eq!(start.mechanisms, b"PLAIN AMQPLAIN ANONYMOUS");
+    let nameless = Login::start_over(dial(&cluster, 1, authority.client(None)));
+    assert_eq!(nameless.start.mechanisms, b"PLAIN AMQPLAIN ANONYMOUS");
     let strange = Authority::new(cluster.path(0).join("strange"));
     strange.issue("client", "guest");
     fs::copy(authority.file("ca.pem"), strange.file("ca.pem")).expect("copied");
-    let refused = Client::connect(&cluster.tls_address(1), strange.client(Some("client")))
-        .and_then(|mut client| client.expect::<ConnectionStart>());
-    assert!(refused.is_err(), "a certificate of another authority was believed");
+    let mut stranger = dial(&cluster, 1, strange.client(Some("client")));
+    let is_refused = stranger.try_send(&PROTOCOL_HEADER).is_err() || matches!(stranger.frame(PATIENCE), Input::Gone);
+    assert!(is_refused, "a certificate of another authority was believed");
 
     // SIGHUP loads renewed certificates immediately, without affecting open connections.
-    let before = client.certificate();
-    for label in ["node", "links"] {
+    let before = certificate(&client);
+    for label in ["node", "peers"] {
         authority.issue(label, label);
     }
     for node in 0..NODES {
         cluster.signal(node, "HUP");
     }
     let after = await_some("the new certificate is shown", PATIENCE, || {
-        let client = Client::connect(&cluster.tls_address(1), authority.client(Some("client")));
-        let mut client = client.map_err(|error| error.to_string())?;
-        client.log_in();
-        if client.certificate() == before {
+        let client = log_in(dial(&cluster, 1, authority.client(Some("client"))));
+        if certificate(&client) == before {
             return Err("the old one".to_owned());
         }
         Ok(client)
@@ -241,7 +184,7 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     // Invalid certificate files are not loaded.
     let good = fs::read(authority.file("node.pem")).expect("it was written");
     fs::write(authority.file("node.pem"), "no certificate").expect("the directory can be written");
-    let shown = after.certificate();
+    let shown = certificate(&after);
     let marks: Vec<usize> = (0..NODES).map(|node| cluster.log(node).len()).collect();
     cluster.signal(1, "HUP");
     await_some("it says what is wrong", PATIENCE, || {
@@ -249,9 +192,8 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
         let text = "node.pem holds no certificate in PEM";
         if log.contains(text) { Ok(()) } else { Err(log) }
     });
-    let mut again = Client::connect(&cluster.tls_address(1), authority.client(Some("client"))).expect("a connection");
-    again.log_in();
-    assert_eq!(again.certificate(), shown);
+    let again = log_in(dial(&cluster, 1, authority.client(Some("client"))));
+    assert_eq!(certificate(&again), shown);
     again.close();
 
     // At startup an invalid file is fatal, and the error names it.
@@ -316,24 +258,23 @@ fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_
     let ctl = |arguments: &[&str]| cluster.ctl(0, arguments).expect("a whole cluster obeys");
     ctl(&["add_user", "127.0.0.1", "no matter"]);
     ctl(&["set_permissions", "127.0.0.1", ".*", ".*", ".*"]);
-    let secured = || Client::connect(&cluster.tls_address(0), authority.client(Some("client"))).expect("a connection");
-    let plain = || Session::open(&cluster.address(0), PATIENCE);
-    let session = plain().expect("the first");
-    let mut client = secured();
-    client.log_in();
+    let secured = || dial(&cluster, 0, authority.client(Some("client")));
+    let plain = || Connection::open(&cluster.address(0), PATIENCE);
+    let connection = plain().expect("the first");
+    let client = log_in(secured());
     let text = "NOT_ALLOWED - connection refused: node connection limit (2) is reached";
     match plain().map(drop) {
         Err(End::Closed { code: 530, text: told }) => assert_eq!(told, text),
         other => panic!("a third connection: {other:?}"),
     }
-    let mut third = secured();
-    third.offer();
-    let told: ConnectionClose = third.expect().expect("a third connection is told");
+    let Err(amqp::End::Closed(told)) = external().attempt_over(secured()) else {
+        panic!("a third connection is not told")
+    };
     assert_eq!((told.code, told.text.as_str()), (530, text));
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.close(PATIENCE).expect("a whole cluster closes");
     // Retry, because a refused connection briefly still counts against the connection limit.
     await_some("room again", PATIENCE, || match plain() {
-        Ok(session) => session.close(PATIENCE).map_err(|end| end.to_string()),
+        Ok(connection) => connection.close(PATIENCE).map_err(|end| end.to_string()),
         Err(end) => Err(end.to_string()),
     });
     client.close();

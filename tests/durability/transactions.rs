@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::amqp::method::{TxCommit, TxRollback, TxSelect};
-use warren_tests::client::{Event, Session, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 const QUEUE: &str = "transactions";
@@ -17,53 +17,55 @@ const PROGRESS: u64 = 10;
 const ROUNDS: usize = 4;
 
 /// Runs transactions until `wanted` is false. Returns how many were started.
-fn publish(mut session: Session, wanted: &AtomicBool, commits: &AtomicU64) -> u64 {
+fn publish(mut connection: Connection, wanted: &AtomicBool, commits: &AtomicU64) -> u64 {
     let mut begun = 0;
     while wanted.load(Ordering::Relaxed) {
         for number in 0..EACH {
             let body = format!("{begun} {number}");
-            session.publish(QUEUE, body.as_bytes()).expect("its node is not killed");
+            connection
+                .publish(QUEUE, body.as_bytes())
+                .expect("its node is not killed");
         }
         if begun % ROLLED_BACK == ROLLED_BACK - 1 {
-            session
+            connection
                 .call(&TxRollback::default(), PATIENCE)
                 .expect("a rollback asks nobody");
         } else {
-            session
+            connection
                 .call(&TxCommit::default(), PATIENCE)
                 .expect("a majority is there");
             commits.fetch_add(1, Ordering::Relaxed);
         }
         begun += 1;
     }
-    session.close(PATIENCE).expect("its node is not killed");
+    connection.close(PATIENCE).expect("its node is not killed");
     begun
 }
 
-fn transactional(cluster: &Cluster, node: usize) -> Session {
-    let mut session = Session::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-    session
+fn transactional(cluster: &Cluster, node: usize) -> Connection {
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    connection
         .call(&TxSelect::default(), PATIENCE)
         .expect("a channel takes tx.select");
-    session
+    connection
 }
 
 #[test]
 fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let mut cluster = Cluster::start();
-    let mut session = transactional(&cluster, 0);
-    session
+    let mut connection = transactional(&cluster, 0);
+    connection
         .declare(QUEUE, "quorum", PATIENCE)
         .expect("a whole cluster declares");
-    session.close(PATIENCE).expect("a whole cluster closes");
+    connection.close(PATIENCE).expect("a whole cluster closes");
     // Clients use a single node, which is never killed and is not the initial leader.
     let home = (cluster.leader(0, QUEUE) + 1) % NODES;
-    let session = transactional(&cluster, home);
+    let connection = transactional(&cluster, home);
     let wanted = Arc::new(AtomicBool::new(true));
     let commits = Arc::new(AtomicU64::new(0));
     let publisher = {
         let (wanted, commits) = (wanted.clone(), commits.clone());
-        std::thread::spawn(move || publish(session, &wanted, &commits))
+        std::thread::spawn(move || publish(connection, &wanted, &commits))
     };
     let progress = || {
         let goal = commits.load(Ordering::Relaxed) + PROGRESS;
@@ -98,11 +100,11 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let row = cluster.queue(home, QUEUE).expect("a whole cluster answers");
     assert_eq!(row["messages"], expected.len() as u64);
 
-    let mut session = transactional(&cluster, home);
-    session.consume(QUEUE, 0, PATIENCE).expect("a whole cluster serves");
+    let mut connection = transactional(&cluster, home);
+    connection.consume(QUEUE, 0, PATIENCE).expect("a whole cluster serves");
     let mut last = 0;
     for body in &expected {
-        match session.next(PATIENCE).expect("its node is not killed") {
+        match connection.next(PATIENCE).expect("its node is not killed") {
             Some(Event::Delivered(delivery)) => {
                 assert_eq!(String::from_utf8_lossy(&delivery.body), *body);
                 last = delivery.tag;
@@ -110,7 +112,7 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
             other => panic!("{other:?} instead of {body}"),
         }
     }
-    session
+    connection
         .ack(Tags {
             tag: last,
             multiple: true,
@@ -119,7 +121,7 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let leader = cluster.leader(home, QUEUE);
     let node = if leader == home { (home + 1) % NODES } else { leader };
     cluster.kill(node);
-    session
+    connection
         .call(&TxCommit::default(), PATIENCE)
         .expect("a majority is there");
     let row = cluster.queue(home, QUEUE).expect("a majority answers");

@@ -5,6 +5,7 @@
 //! It shares no code with the broker.
 
 mod apart;
+pub mod fallible;
 pub mod method;
 pub mod shorthand;
 mod socket;
@@ -331,8 +332,9 @@ impl Login {
         })
     }
 
+    /// Like [`Login::start`], over an existing socket.
     #[track_caller]
-    fn start_over(socket: Socket) -> Client {
+    pub fn start_over(socket: Socket) -> Client {
         let mut client = Client::new(socket);
         client.socket.send(&PROTOCOL_HEADER);
         match client.handshake() {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{Account, History, Key, Receipt, Sending, check};
 
-use crate::client::{Delivery, End, Event, Session, Tags};
+use crate::amqp::fallible::{Connection, Delivery, End, Event, Tags};
 use crate::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
 
 /// The maximum number of unconfirmed messages per publisher.
@@ -65,12 +65,12 @@ impl Shared {
     }
 
     /// Connects to the first available node, starting at `at`. Returns `None` once `wanted` is false.
-    fn connect(&self, at: &mut usize, wanted: &AtomicBool) -> Option<Session> {
+    fn connect(&self, at: &mut usize, wanted: &AtomicBool) -> Option<Connection> {
         while wanted.load(Ordering::Relaxed) {
-            match Session::open(&self.addresses[*at % self.addresses.len()], CALL) {
-                Ok(session) => {
+            match Connection::open(&self.addresses[*at % self.addresses.len()], CALL) {
+                Ok(connection) => {
                     self.note(|notes| notes.connections += 1);
-                    return Some(session);
+                    return Some(connection);
                 }
                 Err(end) => {
                     self.ended(&end);
@@ -242,8 +242,9 @@ pub fn cluster_with(queues: &[(&str, &str)]) -> Cluster {
 #[track_caller]
 pub fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
     for (node, (queue, kind)) in queues.iter().enumerate() {
-        let mut session = Session::open(&cluster.address(node % NODES), PATIENCE).expect("a whole cluster serves");
-        session
+        let mut connection =
+            Connection::open(&cluster.address(node % NODES), PATIENCE).expect("a whole cluster serves");
+        connection
             .declare(queue, kind, PATIENCE)
             .expect("a whole cluster declares");
     }
@@ -251,37 +252,37 @@ pub fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
 
 /// Connects to a running node.
 #[track_caller]
-pub fn open(cluster: &Cluster, node: usize) -> Session {
-    Session::open(&cluster.address(node), PATIENCE)
+pub fn open(cluster: &Cluster, node: usize) -> Connection {
+    Connection::open(&cluster.address(node), PATIENCE)
         .unwrap_or_else(|end| panic!("{} takes no client: {end}", name(node)))
 }
 
 /// Connects to a running node and enables publisher confirms.
 #[track_caller]
-pub fn publisher(cluster: &Cluster, node: usize) -> Session {
-    let mut session = open(cluster, node);
-    session.confirm(PATIENCE).expect("a channel takes confirm.select");
-    session
+pub fn publisher(cluster: &Cluster, node: usize) -> Connection {
+    let mut connection = open(cluster, node);
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection
 }
 
 /// Publishes the bodies to a queue and waits for all confirms, even across leader changes.
 #[track_caller]
-pub fn publish(session: &mut Session, queue: &str, bodies: impl IntoIterator<Item = Vec<u8>>) {
-    let before = session.published();
+pub fn publish(connection: &mut Connection, queue: &str, bodies: impl IntoIterator<Item = Vec<u8>>) {
+    let before = connection.published();
     for body in bodies {
-        session.publish(queue, &body).expect("the publisher's node lives");
+        connection.publish(queue, &body).expect("the publisher's node lives");
     }
-    await_confirms(session, before);
+    await_confirms(connection, before);
 }
 
 /// Waits for the confirms of all publishes after the first `before`.
 #[track_caller]
-pub fn await_confirms(session: &mut Session, before: u64) {
-    let mut open: BTreeSet<u64> = (before + 1..=session.published()).collect();
+pub fn await_confirms(connection: &mut Connection, before: u64) {
+    let mut open: BTreeSet<u64> = (before + 1..=connection.published()).collect();
     let deadline = Instant::now() + PATIENCE;
     while !open.is_empty() {
         let left = deadline.saturating_duration_since(Instant::now());
-        match session.next(left).expect("the publisher's node lives") {
+        match connection.next(left).expect("the publisher's node lives") {
             Some(Event::Confirmed(tags)) if tags.multiple => open = open.split_off(&(tags.tag + 1)),
             Some(Event::Confirmed(tags)) => drop(open.remove(&tags.tag)),
             other => panic!("{other:?} instead of a confirm, with {} open", open.len()),
@@ -292,12 +293,12 @@ pub fn await_confirms(session: &mut Session, before: u64) {
 /// Consumes exactly `total` messages, and asserts that there are no duplicates or extras. `number` identifies a
 /// message.
 #[track_caller]
-pub fn take_each_once(session: &mut Session, queue: &str, total: u64, mut number: impl FnMut(&Delivery) -> u64) {
-    session.consume(queue, 500, PATIENCE).expect("the queue is served");
+pub fn take_each_once(connection: &mut Connection, queue: &str, total: u64, mut number: impl FnMut(&Delivery) -> u64) {
+    connection.consume(queue, 500, PATIENCE).expect("the queue is served");
     let mut seen: BTreeMap<u64, u32> = BTreeMap::new();
     let deadline = Instant::now() + PATIENCE;
     while (seen.len() as u64) < total {
-        let event = session.next(PATIENCE).expect("its node is not killed");
+        let event = connection.next(PATIENCE).expect("its node is not killed");
         let Some(Event::Delivered(delivery)) = event else {
             panic!("{} of {total} messages of {queue}, then {event:?}", seen.len())
         };
@@ -306,7 +307,7 @@ pub fn take_each_once(session: &mut Session, queue: &str, total: u64, mut number
             tag: delivery.tag,
             multiple: false,
         };
-        session.ack(tags).expect("its node is not killed");
+        connection.ack(tags).expect("its node is not killed");
         assert!(
             Instant::now() < deadline,
             "{} of {total} messages of {queue}",
@@ -314,7 +315,7 @@ pub fn take_each_once(session: &mut Session, queue: &str, total: u64, mut number
         );
     }
     assert_eq!(
-        session.next(Duration::from_millis(500)),
+        connection.next(Duration::from_millis(500)),
         Ok(None),
         "more than was published"
     );
@@ -325,11 +326,13 @@ pub fn take_each_once(session: &mut Session, queue: &str, total: u64, mut number
 /// Consumes and acks messages made by [`body`] until the node lists the queue as empty.
 #[track_caller]
 pub fn take_until_empty(cluster: &Cluster, node: usize, queue: &str, prefetch: u16) -> Vec<Receipt> {
-    let mut session = open(cluster, node);
-    session.consume(queue, prefetch, PATIENCE).expect("the queue is served");
+    let mut connection = open(cluster, node);
+    connection
+        .consume(queue, prefetch, PATIENCE)
+        .expect("the queue is served");
     let mut receipts = Vec::new();
     await_some(&format!("{queue} is empty"), PATIENCE, || {
-        while let Some(event) = session.next(Duration::from_millis(200)).expect("the consumer stays") {
+        while let Some(event) = connection.next(Duration::from_millis(200)).expect("the consumer stays") {
             let Event::Delivered(delivery) = event else {
                 panic!("to a consumer: {event:?}")
             };
@@ -338,7 +341,7 @@ pub fn take_until_empty(cluster: &Cluster, node: usize, queue: &str, prefetch: u
                 tag: delivery.tag,
                 multiple: false,
             };
-            session.ack(tags).expect("the consumer stays");
+            connection.ack(tags).expect("the consumer stays");
         }
         let row = cluster.queue(node, queue)?;
         let empty = row["state"] == "running" && row["messages"] == 0;
@@ -369,11 +372,11 @@ impl Publisher {
             if !wanted(&self) {
                 break;
             }
-            let Some(session) = shared.connect(&mut at, &always) else {
+            let Some(connection) = shared.connect(&mut at, &always) else {
                 break;
             };
             let mut open = BTreeMap::new();
-            match self.publish(session, channel, &mut open) {
+            match self.publish(connection, channel, &mut open) {
                 Ok(()) => break,
                 Err(end) => {
                     shared.ended(&end);
@@ -392,8 +395,13 @@ impl Publisher {
     }
 
     /// Publishes on one connection until done or disconnected. `open` tracks the unconfirmed publishes.
-    fn publish(&mut self, mut session: Session, channel: u32, open: &mut BTreeMap<u64, usize>) -> Result<(), End> {
-        session.confirm(CALL)?;
+    fn publish(
+        &mut self,
+        mut connection: Connection,
+        channel: u32,
+        open: &mut BTreeMap<u64, usize>,
+    ) -> Result<(), End> {
+        connection.confirm(CALL)?;
         let mut heard = Instant::now();
         loop {
             for _ in 0..BATCH {
@@ -418,14 +426,14 @@ impl Publisher {
                     confirmed: false,
                 });
                 // Record the publish first: it may arrive even if the write fails.
-                open.insert(session.published() + 1, self.sendings.len() - 1);
-                session.publish(&self.queue, &body(&self.queue, key))?;
+                open.insert(connection.published() + 1, self.sendings.len() - 1);
+                connection.publish(&self.queue, &body(&self.queue, key))?;
             }
             if open.is_empty() && self.again.is_empty() && !self.shared.publishing.load(Ordering::Relaxed) {
-                return session.close(CALL);
+                return connection.close(CALL);
             }
             let mut within = TICK;
-            while let Some(event) = session.next(within)? {
+            while let Some(event) = connection.next(within)? {
                 within = Duration::ZERO;
                 let (tags, confirmed) = match event {
                     Event::Confirmed(tags) => (tags, true),
@@ -467,9 +475,9 @@ impl Publisher {
 
 fn consume(shared: &Shared, queue: &str, mut at: usize) -> Vec<Vec<Receipt>> {
     let mut all = Vec::new();
-    while let Some(session) = shared.connect(&mut at, &shared.consuming) {
+    while let Some(connection) = shared.connect(&mut at, &shared.consuming) {
         let mut receipts = Vec::new();
-        let end = take(shared, session, queue, &mut receipts);
+        let end = take(shared, connection, queue, &mut receipts);
         all.push(receipts);
         if let Err(end) = end {
             shared.ended(&end);
@@ -479,11 +487,11 @@ fn consume(shared: &Shared, queue: &str, mut at: usize) -> Vec<Vec<Receipt>> {
     all
 }
 
-fn take(shared: &Shared, mut session: Session, queue: &str, receipts: &mut Vec<Receipt>) -> Result<(), End> {
-    session.consume(queue, PREFETCH, CALL)?;
+fn take(shared: &Shared, mut connection: Connection, queue: &str, receipts: &mut Vec<Receipt>) -> Result<(), End> {
+    connection.consume(queue, PREFETCH, CALL)?;
     let (mut unacked, mut last) = (0, 0);
     while shared.consuming.load(Ordering::Relaxed) {
-        match session.next(TICK)? {
+        match connection.next(TICK)? {
             Some(Event::Delivered(delivery)) => {
                 receipts.push(receipt(queue, &delivery));
                 shared.delivered.fetch_add(1, Ordering::Relaxed);
@@ -500,13 +508,13 @@ fn take(shared: &Shared, mut session: Session, queue: &str, receipts: &mut Vec<R
             None if unacked == 0 => continue,
             None => {}
         }
-        session.ack(Tags {
+        connection.ack(Tags {
             tag: last,
             multiple: true,
         })?;
         unacked = 0;
     }
-    session.close(CALL)
+    connection.close(CALL)
 }
 
 /// Builds a message body: its identity, followed by deterministic filler. Some bodies span several frames.

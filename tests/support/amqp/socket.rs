@@ -5,7 +5,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
+use rustls::{ClientConnection, Stream};
 
+use super::PATIENCE;
 use super::method::Method;
 use super::wire::{Reader, Wire, Writer};
 use crate::brokers;
@@ -87,9 +89,10 @@ pub enum Input {
     Silence,
 }
 
-/// A TCP connection to a broker, without any protocol state.
+/// A TCP or TLS connection to a broker, without any AMQP state.
 pub struct Socket {
     stream: TcpStream,
+    tls: Option<Box<ClientConnection>>,
     buffer: BytesMut,
     gone: bool,
 }
@@ -111,9 +114,24 @@ impl Socket {
         stream.set_nodelay(true).expect("a fresh socket takes options");
         Self {
             stream,
+            tls: None,
             buffer: BytesMut::new(),
             gone: false,
         }
+    }
+
+    /// Encrypts everything from now on. The first write performs the TLS handshake.
+    pub fn with_tls(mut self, tls: ClientConnection) -> Self {
+        self.stream
+            .set_read_timeout(Some(PATIENCE))
+            .expect("a positive time-out is accepted");
+        self.tls = Some(Box::new(tls));
+        self
+    }
+
+    /// The broker's certificate in DER, after a TLS handshake.
+    pub fn certificate(&self) -> Option<Vec<u8>> {
+        Some(self.tls.as_ref()?.peer_certificates()?.first()?.to_vec())
     }
 
     /// Writes bytes; a failure shows up on a later read.
@@ -127,8 +145,11 @@ impl Socket {
     }
 
     /// Writes bytes, and returns any failure.
-    pub(crate) fn try_send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        self.stream.write_all(bytes)
+    pub fn try_send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        match self.tls.as_deref_mut() {
+            Some(tls) => Stream::new(tls, &mut self.stream).write_all(bytes),
+            None => self.stream.write_all(bytes),
+        }
     }
 
     /// Closes the socket without connection.close.
@@ -144,7 +165,11 @@ impl Socket {
             .set_read_timeout(Some(left))
             .expect("a positive time-out is accepted");
         let mut chunk = [0; 64 * 1024];
-        match self.stream.read(&mut chunk) {
+        let read = match self.tls.as_deref_mut() {
+            Some(tls) => Stream::new(tls, &mut self.stream).read(&mut chunk),
+            None => self.stream.read(&mut chunk),
+        };
+        match read {
             Ok(0) => self.gone = true,
             Ok(count) => self.buffer.extend_from_slice(&chunk[..count]),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => return false,

@@ -1,7 +1,7 @@
 //! The AMQP [`Client`] for tests that kill brokers: a lost connection or a timeout is returned as an error. A malformed
 //! frame still panics.
 //!
-//! One connection with one channel. [`Session::next`] returns asynchronous events in arrival order, including those
+//! One connection with one channel. [`Connection::next`] returns asynchronous events in arrival order, including those
 //! that arrived while a call waited for its reply.
 
 use std::fmt;
@@ -56,7 +56,7 @@ pub struct Delivery {
     pub body: Vec<u8>,
 }
 
-/// Why a session ended or a wait failed.
+/// Why a connection ended or a wait failed.
 #[derive(Debug, Clone, PartialEq)]
 pub enum End {
     /// The connection broke, or was never made.
@@ -68,7 +68,7 @@ pub enum End {
         /// Reply text.
         text: String,
     },
-    /// The wait timed out; the session is still usable.
+    /// The wait timed out; the connection is still usable.
     Late(&'static str),
 }
 
@@ -91,12 +91,12 @@ impl From<std::io::Error> for End {
 }
 
 /// A connection with one open channel.
-pub struct Session {
+pub struct Connection {
     client: Client,
     published: u64,
 }
 
-impl Session {
+impl Connection {
     /// Connects to `host:port` as guest, through the whole handshake, and opens the channel.
     pub fn open(address: &str, within: Duration) -> Result<Self, End> {
         let deadline = Instant::now() + within;
@@ -106,20 +106,20 @@ impl Session {
             .map_err(|error| End::Lost(format!("{address}: {error}")))?;
         let stream = TcpStream::connect_timeout(&target, within)?;
         stream.set_write_timeout(Some(WRITE_MAX))?;
-        let mut session = Self {
+        let mut connection = Self {
             client: Client::new(Socket::over(stream)),
             published: 0,
         };
         let mut login = Login::default();
         login.properties.0.push(("connection_name".into(), "durability".into()));
-        session.client.socket.try_send(&PROTOCOL_HEADER)?;
-        session.answer::<ConnectionStart>(left())?;
-        session.send(0, &login.start_ok())?;
-        session.client.tune = session.answer(left())?;
-        login.tune_and_open(&mut session.client);
-        session.answer::<ConnectionOpenOk>(left())?;
-        session.call(&ChannelOpen::default(), left())?;
-        Ok(session)
+        connection.client.socket.try_send(&PROTOCOL_HEADER)?;
+        connection.answer::<ConnectionStart>(left())?;
+        connection.send(0, &login.start_ok())?;
+        connection.client.tune = connection.answer(left())?;
+        login.tune_and_open(&mut connection.client);
+        connection.answer::<ConnectionOpenOk>(left())?;
+        connection.call(&ChannelOpen::default(), left())?;
+        Ok(connection)
     }
 
     /// Sends a method and awaits its answer.
@@ -149,7 +149,7 @@ impl Session {
         self.publish_to("", queue, &Properties::persistent(), body)
     }
 
-    /// Like [`Session::publish`], with the given exchange and properties.
+    /// Like [`Connection::publish`], with the given exchange and properties.
     pub fn publish_to(
         &mut self,
         exchange: &str,

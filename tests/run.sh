@@ -117,9 +117,9 @@ suite() {
 # the tests.
 crate_tests() {
   local crate options=()
-  for crate in core runtime perf broker; do
-    options+=(--config "profile.release.package.warren-$crate.opt-level=0")
-    options+=(--config "profile.release.package.warren-$crate.debug=false")
+  for crate in $(sed -s -n '2s/^name = "\(.*\)"$/\1/p' broker/Cargo.toml broker/*/Cargo.toml | grep -v fuzz); do
+    options+=(--config "profile.release.package.$crate.opt-level=0")
+    options+=(--config "profile.release.package.$crate.debug=false")
   done
   cargo test --release --workspace "${options[@]}" --no-fail-fast --lib "$@"
 }

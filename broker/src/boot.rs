@@ -9,19 +9,20 @@
 //!
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles for what it needs.
 
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use warren_cluster::tls::{ClientAuth, Credentials};
+use warren_admin::{Admin, Order, actions};
+use warren_cluster::tls::{ClientAuth, Credentials, Files};
+use warren_config::Config;
 use warren_runtime::stage::Stage;
 
 use self::data::Data;
 use self::node::{Joining, Node};
-use crate::admin::{Admin, Order, actions};
-use crate::config::Config;
 use crate::process::terminated;
-use crate::{renewal, startup};
+use crate::{cluster_port, renewal, startup};
 
 mod data;
 mod node;
@@ -81,18 +82,31 @@ struct Certificates {
 
 impl Certificates {
     fn read(config: &Config) -> anyhow::Result<Self> {
-        let cluster = config.cluster.tls_files();
-        let cluster = cluster.map(|files| Credentials::read(files, ClientAuth::Verified));
-        let clients = config.tls.files();
-        let clients = clients.map(|(files, client_auth)| Credentials::read(files, client_auth));
-        let management = config.tls.files_for_management();
-        let is_used = !config.management.tls_listen.is_empty() || !config.prometheus.tls_listen.is_empty();
-        let management = management.filter(|_| is_used);
-        let management = management.map(|(files, client_auth)| Credentials::read(files, client_auth));
+        let tls = &config.tls;
+        let read = |is_used: bool, ca: Option<&PathBuf>, client_auth| {
+            let pair = tls.cert_file.clone().zip(tls.key_file.clone()).filter(|_| is_used);
+            let read = pair.map(|(cert, key)| {
+                Credentials::read(
+                    Files {
+                        cert,
+                        key,
+                        ca: ca.cloned(),
+                    },
+                    client_auth,
+                )
+            });
+            read.transpose().context("tls.*")
+        };
+        let client_auth = match (tls.verify_peer, tls.fail_if_no_peer_cert) {
+            (false, _) => ClientAuth::Anyone,
+            (true, false) => ClientAuth::VerifiedIfPresented,
+            (true, true) => ClientAuth::Verified,
+        };
+        let has_https = !config.management.tls_listen.is_empty() || !config.prometheus.tls_listen.is_empty();
         Ok(Self {
-            cluster: cluster.transpose().context("cluster.tls_*")?,
-            clients: clients.transpose().context("tls.*")?,
-            management: management.transpose().context("tls.*")?,
+            cluster: cluster_port::credentials(&config.cluster).context("cluster.tls_*")?,
+            clients: read(!tls.listen.is_empty(), tls.ca_file.as_ref(), client_auth)?,
+            management: read(has_https, None, ClientAuth::Anyone)?,
         })
     }
 

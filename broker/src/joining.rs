@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use warren_admin_api::{JoinedRow, MemberRow, NoAddress, Request, status};
 use warren_cluster::tls::Credentials;
-use warren_cluster::transport::{AdminError, Peer, Secret, admin_call};
+use warren_cluster::transport::{AdminError, Peer, admin_call};
+use warren_config::Config;
 use warren_core::metadata::Catalog;
 use warren_core::name::node_id;
-use warren_runtime::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
+use warren_host::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
 use warren_runtime::reset;
-
-use crate::admin::protocol::{JoinedRow, MemberRow, Request, status};
-use crate::config::{Address, Config};
 
 /// The pause before a node that no seed has admitted sends its join requests again.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -60,8 +59,8 @@ impl Joined {
 pub enum Error {
     #[error("the data directory {0} is not that of a new node, it holds {1}: only one that holds nothing can join")]
     NotEmpty(String, String),
-    #[error("{0}, where the node listens, is no address that others can reach: name it in cluster.seeds with one")]
-    NoAddress(Address),
+    #[error(transparent)]
+    NoAddress(#[from] NoAddress),
     #[error("cannot join the cluster: {0}")]
     Refused(String),
 }
@@ -97,31 +96,6 @@ pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     Ok(first)
 }
 
-/// Builds the join request.
-pub fn request(config: &Config, data_dir_id: u64) -> Result<Request, Error> {
-    let name = config.node.name.clone();
-    let address = config.cluster.advertised_address(&name);
-    if address.is_unspecified() {
-        return Err(Error::NoAddress(address));
-    }
-    // The cluster checks that it knows the seeds. RabbitMQ's list may also name nodes that have left or are yet to come.
-    let seeds = config
-        .cluster
-        .seeds
-        .iter()
-        .filter(|_| config.rabbitmq.config_dir.is_none());
-    let seeds = seeds.map(|seed| MemberRow {
-        name: seed.name.clone(),
-        address: seed.address.to_string(),
-    });
-    Ok(Request::JoinCluster {
-        name,
-        address: address.to_string(),
-        data_dir_id,
-        seeds: seeds.collect(),
-    })
-}
-
 /// Returns the stored result of joining, or joins now if the node should. `None` for a founder of its cluster.
 pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Result<Option<Joined>> {
     let data_dir = &config.node.data_dir;
@@ -137,7 +111,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
         return Ok(None);
     }
     let data_dir_id = assign_data_dir_id(data_dir)?;
-    let request = request(config, data_dir_id)?;
+    let request = Request::join(config, data_dir_id).map_err(Error::NoAddress)?;
     let call = serde_json::to_string(&request).context("names and addresses are text")?;
     let mut said = String::new();
     loop {
@@ -199,7 +173,7 @@ pub(crate) async fn call(
     call: String,
     within: Duration,
 ) -> Result<Vec<String>, AdminError> {
-    let secret = Secret::new(config.cluster.link_secret().as_bytes().to_vec());
+    let secret = crate::cluster_port::secret(&config.cluster);
     let asked = async {
         let rows = admin_call(address, &config.cluster.name, secret, tls, call).await?;
         rows.collect().await

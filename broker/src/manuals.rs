@@ -10,8 +10,8 @@ use clap_complete::Shell;
 /// Writes `man/PROGRAM.1`, and `SHELL/FILE` for bash, fish and zsh, below `dir`.
 pub fn write(dir: &Path) -> io::Result<()> {
     let programs = [
-        crate::config::command(),
-        crate::ctl::command(),
+        warren_config::command(),
+        warren_ctl::command(),
         warren_perf::Options::command(),
     ];
     for mut program in programs.map(|program| program.no_binary_name(false)) {

@@ -18,18 +18,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use warren_admin_api::{Request, status};
 use warren_cluster::offline::OfflineStore;
-use warren_cluster::tls::{ClientAuth, Credentials};
-use warren_cluster::transport::{Secret, admin_call};
+use warren_cluster::transport::admin_call;
 use warren_cluster::{GroupId, NodeId};
+use warren_config::Config;
 use warren_core::metadata::GROUP;
 use warren_core::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
 use warren_core::name::node_id;
-use warren_runtime::data_dir::{self, RECOVERED};
+use warren_host::data_dir::{self, RECOVERED};
 use warren_runtime::replicas::metadata::Recovery;
-
-use crate::admin::protocol::{Request, status};
-use crate::config::Config;
 
 /// The timeout for pinging a node that is about to be abandoned.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,10 +56,29 @@ pub enum Error {
     Majority(usize, usize),
 }
 
+/// Checks a forced recovery of the stopped local node, and carries it out if `accept_loss` is set. Returns a text for the
+/// operator that says which data may be lost.
+pub fn run(config: &Config, survivors: &[String], accept_loss: bool, open: OpenReplicas) -> anyhow::Result<String> {
+    let plan = Plan::of(config, survivors, open)?;
+    let report = plan.report.clone();
+    let answering = plan.answering(config)?;
+    if !answering.is_empty() {
+        anyhow::bail!(
+            "{report}These nodes would be removed, but are running: {}. Stop them first; or start them all, \
+             if they are a majority together.",
+            answering.join(", ")
+        );
+    }
+    if accept_loss {
+        plan.carry_out(&config.node.data_dir)?;
+    }
+    Ok(report)
+}
+
 /// A forced recovery that has been checked, but not carried out yet.
-pub struct Plan {
+struct Plan {
     /// A text for the operator that describes which data the recovery may lose.
-    pub report: String,
+    report: String,
     kept: RecoveryRecord,
     placement_epoch: u64,
     replicas: OfflineStore,
@@ -72,7 +89,7 @@ pub struct Plan {
 
 impl Plan {
     /// Plans a recovery with these survivors. The configured node must be one of them, and must be stopped.
-    pub fn of(config: &Config, survivors: &[String], open_replicas: OpenReplicas) -> anyhow::Result<Self> {
+    fn of(config: &Config, survivors: &[String], open_replicas: OpenReplicas) -> anyhow::Result<Self> {
         let shown = config.node.data_dir.display().to_string();
         let replicas = open_replicas(config)?.ok_or_else(|| Error::NoData(shown.clone()))?;
         let state = replicas.state(GROUP)?;
@@ -110,14 +127,11 @@ impl Plan {
 
     /// The names and addresses of nodes that would be abandoned but still answer. Anything that they confirm from now
     /// on would be lost. Must not be called within a tokio runtime.
-    pub fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
-        let tls = config.cluster.tls_files();
-        let tls = tls
-            .map(|files| Credentials::read(files, ClientAuth::Verified))
-            .transpose()?;
+    fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
+        let tls = crate::cluster_port::credentials(&config.cluster)?;
         let call = serde_json::to_string(&Request::Ping).context("a request is text")?;
         let ask = async |address: &str| {
-            let secret = Secret::new(config.cluster.link_secret().as_bytes().to_vec());
+            let secret = crate::cluster_port::secret(&config.cluster);
             let asked = admin_call(address, &config.cluster.name, secret, tls.clone(), call.clone());
             match tokio::time::timeout(PING_TIMEOUT, asked).await {
                 Ok(Err(error)) if error.status == u32::from(status::UNAVAILABLE) => None,
@@ -138,7 +152,7 @@ impl Plan {
     }
 
     /// Performs the recovery. The node can be started afterwards.
-    pub fn carry_out(self, data_dir: &Path) -> anyhow::Result<()> {
+    fn carry_out(self, data_dir: &Path) -> anyhow::Result<()> {
         write(data_dir, &self.kept)?;
         self.replicas.recover(GROUP, &self.voters, self.placement_epoch)?;
         Ok(())
@@ -276,4 +290,17 @@ pub fn read(data_dir: &Path) -> anyhow::Result<Option<RecoveryRecord>> {
 /// Stores the record of a forced recovery.
 pub fn write(data_dir: &Path, kept: &RecoveryRecord) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(RECOVERED), kept)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_data_cannot_be_recovered() {
+        let mut config = Config::default();
+        config.node.data_dir = "/nowhere/at/all".into();
+        let error = run(&config, &["a".to_owned()], false, crate::boot::open_replicas).expect_err("no data");
+        assert_eq!(error.to_string(), "there is no data of a node in /nowhere/at/all");
+    }
 }

@@ -4,10 +4,9 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use sd_notify::NotifyState;
-
-use crate::config::{Config, Note};
-use crate::log_level::STARTUP_TARGET;
-use crate::plugins::BUILT_IN;
+use warren_admin::log_level::STARTUP_TARGET;
+use warren_config::plugins::BUILT_IN;
+use warren_config::{Config, Note};
 
 static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
 

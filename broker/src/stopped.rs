@@ -2,17 +2,18 @@
 //! reset here, and the node can join another cluster.
 
 use tokio::sync::mpsc;
+use warren_admin::environment;
+use warren_admin_api::naming;
+use warren_admin_api::{MemberRow, NodeCall, ProcessRow, Request, StatusRow, status};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
+use warren_config::Config;
 use warren_core::metadata::GROUP;
 use warren_core::metadata::MetadataMachine;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, next_incarnation, store_number};
+use warren_host::data_dir::{DIRECTORY, INCARNATION, next_incarnation, store_number};
 use warren_runtime::reset;
 use warren_runtime::stage::Stage;
 
-use crate::admin::protocol::{MemberRow, NodeCall, ProcessRow, Request, StatusRow, status};
-use crate::admin::{environment, naming};
-use crate::config::Config;
 use crate::joining::{self, Joined};
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
@@ -136,7 +137,7 @@ impl StoppedNode {
     fn status(&self) -> StatusRow {
         StatusRow {
             node: self.config.node.name.clone(),
-            rabbitmq_version: warren_runtime::RABBITMQ_VERSION.to_owned(),
+            rabbitmq_version: warren_core::RABBITMQ_VERSION.to_owned(),
             pid: u64::from(std::process::id()),
             data_directory: self.config.node.data_dir.display().to_string(),
             ..StatusRow::default()
@@ -151,7 +152,7 @@ impl StoppedNode {
             .iter()
             .map(|other| naming::Known::new(&other.name, &other.address))
             .collect();
-        let host = crate::process::host_name();
+        let host = warren_host::process::host_name();
         let here = naming::Here {
             host: &host,
             node: Some(own),
@@ -202,7 +203,7 @@ impl StoppedNode {
         }
         // The id of the new data directory. It tells the cluster that this node starts with empty data.
         let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
-        let call = serde_json::to_string(&joining::request(&self.config, data_dir_id)?)?;
+        let call = serde_json::to_string(&Request::join(&self.config, data_dir_id)?)?;
         let answer = joining::ask(&self.config, address, self.tls.clone(), call).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;

@@ -12,11 +12,28 @@ mod invariants;
 /// The sources of a node's crates. Paths here are relative to `broker`.
 const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
 
+/// The crates around the message path. Each counts as one module, because the compiler checks the arrows between them.
+const WHOLE_CRATES: [&str; 6] = ["admin", "admin-api", "config", "ctl", "host", "management"];
+
 /// The sources of `warren_cluster`.
 const CLUSTER: &str = "../cluster/src";
 
 /// Pairs of a crate and the only dependencies that it may have outside its tests.
-const MAY_DEPEND_ON: [(&str, &str); 2] = [
+const MAY_DEPEND_ON: &[(&str, &str)] = &[
+    // These four do not need the store, so they are built while RocksDB is.
+    (
+        "admin-api",
+        "warren-config warren-core warren-host serde serde_json thiserror",
+    ),
+    (
+        "config",
+        "warren-core warren-host warren-proto anyhow bytes clap rand regex rustix serde sha2 thiserror toml tracing-subscriber",
+    ),
+    (
+        "ctl",
+        "warren-admin-api warren-config warren-core warren-host aes base64 blowfish bytes clap md-5 pbkdf2 rand serde serde_json sha2 thiserror",
+    ),
+    ("host", "anyhow rustix serde serde_json"),
     (
         "core",
         "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 prost rustc-hash serde serde_json sha2 subtle thiserror",
@@ -29,18 +46,17 @@ const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 
 /// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
-    ("alarms", "data_dir files"),
+    ("alarms", "files"),
     ("amqp", "model"),
     ("budget", "metrics"),
-    ("data_dir", "clock"),
     (
         "directory",
         "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics",
     ),
     ("exchange", "model name"),
     ("contain", ""),
-    ("fatal", "contain data_dir files reset stage"),
-    ("joining", "admin config data_dir metadata name reset"),
+    ("fatal", "contain files reset stage"),
+    ("joining", "cluster_port metadata name reset"),
     ("message", "model"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),
     ("metrics", ""),
@@ -49,17 +65,14 @@ const MAY_USE: &[(&str, &str)] = &[
     ("queue/client", "message queue/machine"),
     ("queue/machine", "message queue_settings"),
     ("queue_settings", "name"),
-    ("recovery", "admin config data_dir metadata name replicas"),
+    ("recovery", "cluster_port metadata name replicas"),
     (
         "replicas",
         "clock contain directory exchange fatal mailbox metadata queue",
     ),
-    ("reset", "data_dir stage"),
+    ("reset", "stage"),
     ("statistics", "alarms clock metadata name"),
-    (
-        "stopped",
-        "admin config data_dir joining metadata process recovery reset stage",
-    ),
+    ("stopped", "joining metadata process recovery reset stage"),
 ];
 
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
@@ -86,8 +99,21 @@ fn broker() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The source text of each file, without comments and tests, by its path below `root` without the extension.
+/// The source text of each file, without comments and tests, by its path below `root` without the extension. The
+/// files of [`WHOLE_CRATES`] are listed with the program's, below their crate's name.
 fn sources(root: &str) -> BTreeMap<String, String> {
+    let mut sources = files_below(root);
+    for name in WHOLE_CRATES.into_iter().filter(|_| root == "src") {
+        let files = files_below(&format!("{name}/src")).into_iter();
+        sources.extend(files.map(|(file, text)| match file.as_str() {
+            "lib" => (name.to_owned(), text),
+            _ => (format!("{name}/{file}"), text),
+        }));
+    }
+    sources
+}
+
+fn files_below(root: &str) -> BTreeMap<String, String> {
     let root = broker().join(root);
     let mut sources = BTreeMap::new();
     let mut folders = vec![root.clone()];
@@ -198,7 +224,8 @@ fn top_level(group: &str) -> Vec<&str> {
 
 /// Which module below `roots` uses which others.
 fn uses(roots: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
-    let modules = modules(roots);
+    let mut modules = modules(roots);
+    modules.retain(|name, _| !WHOLE_CRATES.contains(&name.as_str()));
     let names: BTreeSet<String> = modules.keys().cloned().collect();
     let others = |(name, text): (&String, &String)| {
         let used = used(text).into_iter();
@@ -389,7 +416,10 @@ fn impure_names_are_found_as_whole_words() {
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();
-    for package in [".", "core", "perf", "runtime", "../cluster", "../proto"] {
+    for package in [".", "core", "perf", "runtime", "../cluster", "../proto"]
+        .into_iter()
+        .chain(WHOLE_CRATES)
+    {
         let root = broker().join(package).join("src");
         let mut folders = vec![root.clone()];
         while let Some(folder) = folders.pop() {

@@ -14,3 +14,7 @@ pub mod name;
 pub mod pattern;
 pub mod queue;
 pub mod queue_settings;
+
+/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they
+/// use.
+pub const RABBITMQ_VERSION: &str = "4.3.6";

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use warren_cluster::NodeId;
+pub use warren_host::resources::Watermark;
+use warren_host::resources::{self, memory_bytes, resident_bytes};
 use warren_proto::node;
 
-pub mod host;
 mod reserve;
 
-pub use self::host::{memory_bytes, resident_bytes};
 pub use self::reserve::Reserve;
 
 /// The longest and the shortest interval between two measurements.
@@ -105,24 +105,6 @@ pub struct Bounds {
     /// Minimum number of free bytes on the file system of `data_dir`.
     pub disk_free: u64,
     pub data_dir: PathBuf,
-}
-
-/// A memory limit, relative or absolute.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Watermark {
-    /// Thousandths of the total memory.
-    Part(u16),
-    Bytes(u64),
-}
-
-impl Watermark {
-    /// The limit in bytes. `None` if the limit is relative and the `total` memory is unknown.
-    pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
-        match self {
-            Self::Part(part) => Some(total()? / 1_000 * u64::from(part)),
-            Self::Bytes(bytes) => Some(bytes),
-        }
-    }
 }
 
 /// A node's resources, in bytes. A value that the operating system does not report is `None`, and triggers no alarm.
@@ -304,8 +286,8 @@ impl Alarms {
             memory_max: memory.bytes(memory_bytes),
             disk_free: reserve.free_bytes(),
         };
-        let written = host::written_bytes();
-        let margin_max = host::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
+        let written = resources::written_bytes();
+        let margin_max = resources::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
         let now_ms = self.now_ms();
         let mut state = self.state();
         if let Some(written) = written {

@@ -13,10 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 use warren_cluster::NodeId;
+
+pub use warren_host::wall_ms;
 
 /// The clock is slewed by at most 1 ms per this many elapsed milliseconds.
 const SLEW_DIVISOR: i64 = 100;
@@ -142,12 +143,6 @@ fn up_ms() -> u64 {
     let up = clock_gettime(ClockId::Boottime);
     // The casts are safe: the uptime's seconds and nanoseconds are never negative.
     up.tv_sec.cast_unsigned() * 1_000 + up.tv_nsec.cast_unsigned() / 1_000_000
-}
-
-/// The wall clock, in milliseconds since 1970, for timestamps that are exchanged with the outside. It may jump.
-pub fn wall_ms() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use warren_cluster::{group, log};
+use warren_host::data_dir::{DAMAGE, store_text};
 
 use crate::contain;
-use crate::data_dir::{DAMAGE, store_text};
 use crate::files::free_bytes;
 use crate::reset;
 use crate::stage::Stage;

@@ -97,19 +97,6 @@ pub fn keep_private(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns an error if users other than its owner have access to a file that holds a secret.
-pub fn check_secret(path: &Path) -> Result<(), String> {
-    let mode = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
-    let mode = mode.permissions().mode() & 0o777;
-    match mode & 0o077 {
-        0 => Ok(()),
-        _ => Err(format!(
-            "users other than the file's owner have access to it (mode {mode:03o}): chmod go= {}",
-            path.display()
-        )),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,23 +108,5 @@ mod tests {
         for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 58_698)] {
             assert_eq!(Sockets::within(limit).amqp, amqp, "{limit}");
         }
-    }
-
-    #[test]
-    fn a_secret_that_others_can_read_is_refused() {
-        let path = std::env::temp_dir().join(format!("warren-secret-{}", std::process::id()));
-        fs::write(&path, "hush").expect("the directory can be written");
-        for (mode, is_good) in [
-            (0o600, true),
-            (0o400, true),
-            (0o640, false),
-            (0o644, false),
-            (0o602, false),
-        ] {
-            fs::set_permissions(&path, Permissions::from_mode(mode)).expect("it is ours");
-            let checked = check_secret(&path);
-            assert_eq!(checked.is_ok(), is_good, "{mode:o}: {checked:?}");
-        }
-        fs::remove_file(&path).expect("it is ours");
     }
 }

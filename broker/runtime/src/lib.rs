@@ -1,7 +1,7 @@
 //! The message path of a node: listeners, connections, sessions, and the actors around `warren_core`'s state machines.
 //!
 //! This crate knows nothing of raft-rs, RocksDB or tonic: groups, logs and links are `warren_cluster`'s. Nor does it
-//! know the configuration file, the HTTP API or operators' commands, which are `warren_broker`'s.
+//! know the configuration file, the HTTP API or operators' commands, which have crates of their own.
 
 pub mod alarms;
 pub mod budget;
@@ -9,7 +9,6 @@ pub mod channel;
 pub mod clock;
 pub mod connection;
 pub mod contain;
-pub mod data_dir;
 pub mod direct_reply;
 pub mod directory;
 mod fairness;
@@ -29,6 +28,4 @@ pub mod session;
 pub mod stage;
 pub mod statistics;
 
-/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they
-/// use.
-pub const RABBITMQ_VERSION: &str = "4.3.6";
+pub use warren_core::RABBITMQ_VERSION;

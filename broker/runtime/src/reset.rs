@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
+use warren_host::data_dir::{DAMAGE, DIRECTORY, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove, store_number};
 
-use crate::data_dir::{DAMAGE, DIRECTORY, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove, store_number};
 use crate::stage::Stage;
 
 /// The name of the marker file for a pending reset.
@@ -88,7 +88,7 @@ pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::INCARNATION;
+    use warren_host::data_dir::INCARNATION;
 
     #[test]
     fn a_reset_goes_on_where_it_was_interrupted() {

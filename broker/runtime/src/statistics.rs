@@ -146,9 +146,9 @@ async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, int
         let host = Host {
             mem_used: usage.memory.unwrap_or_default(),
             disk_free: usage.disk_free.unwrap_or_default(),
-            fd_used: crate::alarms::host::descriptors().0,
+            fd_used: warren_host::resources::descriptors().0,
             sockets_used: statistics.clients().connections.len() as u64,
-            proc_used: crate::alarms::host::load().threads,
+            proc_used: warren_host::resources::load().threads,
         };
         statistics.sample(clock, host, &view.catalog());
     }

@@ -6,14 +6,14 @@ use anyhow::Context as _;
 use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
+use warren_config::Config;
+use warren_host::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
+use warren_host::resources::memory_bytes;
 use warren_runtime::alarms::Reserve;
-use warren_runtime::alarms::memory_bytes;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
 use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 
 use super::{Certificates, rebuild};
-use crate::config::Config;
 use crate::joining::{self, Joined};
 use crate::recovery;
 

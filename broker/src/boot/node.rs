@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use tokio::sync::watch;
+use warren_admin::definitions::DefaultAccount;
+use warren_admin::{Admin, Parts, actions};
 use warren_cluster::NodeId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
@@ -12,11 +14,13 @@ use warren_cluster::group::{CachesSize, Options};
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
+use warren_config::{Address, Config};
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_core::name::node_id;
+use warren_host::resources::memory_bytes;
 use warren_proto::node::{ClockQuery, node_message::Kind};
-use warren_runtime::alarms::{Alarms, Bounds, memory_bytes};
+use warren_runtime::alarms::{Alarms, Bounds};
 use warren_runtime::budget::{Budget, NodeMemory};
 use warren_runtime::clock;
 use warren_runtime::directory::Directory;
@@ -34,9 +38,6 @@ use super::data::Data;
 use super::rebuild::Keeper;
 use super::serving::Member;
 use super::{Certificates, ShutdownSignal};
-use crate::admin::definitions::DefaultAccount;
-use crate::admin::{Admin, Parts, actions};
-use crate::config::{Address, Config};
 use crate::joining;
 use crate::process::test_switch;
 
@@ -171,7 +172,7 @@ impl Node {
             incarnation: data.incarnation,
             data_dir_id: data.data_dir_id,
             versions: versions.clone(),
-            secret: transport::Secret::new(config.cluster.link_secret().as_bytes().to_vec()),
+            secret: crate::cluster_port::secret(&config.cluster),
             now_ms: clock::own_ms,
         };
         let options = transport::Options {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use actix::Arbiter;
 use anyhow::Context as _;
 use tokio::sync::Semaphore;
+use warren_admin::actions;
 use warren_cluster::admission::Admission;
+use warren_config::Config;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
@@ -23,10 +25,8 @@ use warren_runtime::stage::{self, Stage};
 
 use super::node::Shared;
 use super::{Certificates, ShutdownSignal};
-use crate::admin::actions;
-use crate::config::Config;
 use crate::process::test_switch;
-use crate::{management, startup};
+use crate::startup;
 
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ impl Member {
             admin.set_amqp_listeners(&listeners);
             if let Some(actions_rx) = actions_rx.take() {
                 let tls = certificates.management.as_ref();
-                management::start(
+                warren_management::start(
                     config,
                     tls,
                     admin,

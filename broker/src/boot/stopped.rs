@@ -5,19 +5,18 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use tokio::sync::mpsc;
+use warren_admin_api::status;
 use warren_cluster::NodeId;
-use warren_cluster::tls::{ClientAuth, Credentials};
 use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
+use warren_config::Config;
 use warren_core::name::node_id;
+use warren_host::data_dir::{DIRECTORY, INCARNATION, stored_number};
 use warren_runtime::clock;
-use warren_runtime::data_dir::{DIRECTORY, INCARNATION, stored_number};
 use warren_runtime::stage::Stage;
 
 use super::data::open_replicas;
-use crate::admin::protocol::status;
-use crate::config::Config;
 use crate::renewal;
 use crate::stopped::StoppedNode;
 
@@ -27,9 +26,7 @@ const CALLS_MAX: usize = 16;
 /// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which the process
 /// restarts. Returns `None` if the process should end.
 pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
-    let tls = config.cluster.tls_files();
-    let tls = tls.map(|files| Credentials::read(files, ClientAuth::Verified));
-    let tls = tls.transpose().context("cluster.tls_*")?;
+    let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
     let data_dir = &config.node.data_dir;
     let identity = transport::Identity {
@@ -42,7 +39,7 @@ pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Resu
         address: String::new(),
         membership: transport::Membership::default(),
         versions: warren_cluster::version::Versions::default(),
-        secret: transport::Secret::new(config.cluster.link_secret().as_bytes().to_vec()),
+        secret: crate::cluster_port::secret(&config.cluster),
         now_ms: clock::own_ms,
     };
     let options = transport::Options {

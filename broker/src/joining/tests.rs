@@ -46,9 +46,9 @@ fn a_directory_with_a_log_cannot_join() {
 fn a_wildcard_listener_needs_an_advertised_address() {
     let mut config = Config::default();
     config.cluster.listen = "0.0.0.0:7101".parse().expect("an address");
-    assert!(matches!(request(&config, 1), Err(Error::NoAddress(_))));
+    assert!(Request::join(&config, 1).is_err());
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
-    match request(&config, 1).expect("it says where") {
+    match Request::join(&config, 1).expect("it says where") {
         Request::JoinCluster {
             address, data_dir_id, ..
         } => assert_eq!((address.as_str(), data_dir_id), ("h:7101", 1)),

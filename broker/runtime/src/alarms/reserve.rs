@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use warren_host::data_dir::RESERVE;
+use warren_host::resources;
 
-use super::host;
-use crate::data_dir::RESERVE;
 use crate::files::free_bytes;
 
 /// The reserve's maximum size: about the most data that the store holds in memory, which it must write out during
@@ -60,8 +60,8 @@ impl Reserve {
     /// Describes the reserve file of `data_dir`. The directory must exist.
     pub fn of(data_dir: &Path) -> Self {
         // An in-memory file system gets no reserve, because the file would use up memory.
-        let bytes = match host::disk_bytes(data_dir) {
-            Some(bytes) if !host::is_in_memory(data_dir) => (bytes / PART).min(BYTES_MAX),
+        let bytes = match resources::disk_bytes(data_dir) {
+            Some(bytes) if !resources::is_in_memory(data_dir) => (bytes / PART).min(BYTES_MAX),
             _ => 0,
         };
         Self {

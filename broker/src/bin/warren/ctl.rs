@@ -1,5 +1,5 @@
 //! The IO of the command-line tool: calls a node and prints its answer. Parsing and formatting are in
-//! `warren_broker::ctl`.
+//! `warren_ctl`.
 
 use std::{
     ffi::OsString,
@@ -11,17 +11,13 @@ use std::{
 
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use warren_broker::{
-    admin::diagnostics,
-    admin::protocol::{CheckCall, NodeCall, ProcessRow, Request, status},
-    boot,
-    config::process_env,
-    ctl::{Exit, Failure, Invocation, Next, PluginChange},
-    joining::{self, Joined},
-    json,
-};
-use warren_cluster::tls::{ClientAuth, Credentials};
-use warren_cluster::transport::{AdminError, Secret, admin_call};
+use warren_admin::diagnostics;
+use warren_admin_api::{CheckCall, NodeCall, ProcessRow, Request, json, status};
+use warren_broker::joining::{self, Joined};
+use warren_broker::{boot, cluster_port, recovery};
+use warren_cluster::transport::{AdminError, admin_call};
+use warren_config::process_env;
+use warren_ctl::{Exit, Failure, Invocation, Next, PluginChange};
 
 mod order;
 
@@ -75,7 +71,10 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         }
         invocation.set_document(text);
     }
-    if let Some(exit) = invocation.ends_offline(boot::open_replicas) {
+    let recovered = invocation.ends_offline(|config, survivors, accept_loss| {
+        recovery::run(config, survivors, accept_loss, boot::open_replicas).map_err(|error| format!("{error:#}"))
+    });
+    if let Some(exit) = recovered {
         return Ok(exit);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -330,19 +329,12 @@ async fn call(
         })
     };
     let request = serde_json::to_string(request).map_err(failed)?;
-    let secret = Secret::new(invocation.secret.reveal().to_owned());
-    let tls = match &invocation.tls {
-        None => None,
-        Some(files) => {
-            Some(
-                Credentials::read(files.clone(), ClientAuth::Verified).map_err(|error| Failure::Refused {
-                    status: status::CONFIG,
-                    text: error.to_string(),
-                })?,
-            )
-        }
-    };
-    let rows = admin_call(node, &invocation.cluster, secret, tls, request)
+    let cluster = &invocation.cluster;
+    let tls = cluster_port::credentials(cluster).map_err(|error| Failure::Refused {
+        status: status::CONFIG,
+        text: error.to_string(),
+    })?;
+    let rows = admin_call(node, &cluster.name, cluster_port::secret(cluster), tls, request)
         .await
         .map_err(|error| {
             if error.status == u32::from(status::UNAVAILABLE) {

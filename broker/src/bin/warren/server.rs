@@ -3,10 +3,11 @@
 use std::process::ExitCode;
 
 use actix_rt::System;
+use warren_admin::log_level;
+use warren_admin::log_line::{Documents, Lines};
 use warren_broker::boot;
-use warren_broker::config::{Config, EXIT_CONFIG, LogFormat};
-use warren_broker::log_line::{Documents, Lines};
-use warren_broker::{log_level, startup};
+use warren_broker::startup;
+use warren_config::{Config, EXIT_CONFIG, LogFormat};
 use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
 use warren_runtime::reset;
 use warren_runtime::stage::Stage;
@@ -71,7 +72,7 @@ pub(super) fn main() -> ExitCode {
         Err(error) => error,
     };
     tracing::error!(reason = format!("{error:#}"), "the node cannot go on");
-    let of_config = error.is::<warren_broker::config::Error>()
+    let of_config = error.is::<warren_config::Error>()
         || error.is::<warren_cluster::tls::Error>()
         || error.is::<warren_broker::joining::Error>();
     ExitCode::from(if of_config {

@@ -3,8 +3,8 @@
 //! The node does not answer while it restarts, so the tool repeats the request until the node confirms completion.
 
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_broker::admin::protocol::{NodeCall, ProcessRow, Request, status};
-use warren_broker::ctl::{Exit, Failure, Invocation, Next};
+use warren_admin_api::{NodeCall, ProcessRow, Request, status};
+use warren_ctl::{Exit, Failure, Invocation, Next};
 
 use super::{PAUSE, call, show_banner};
 

@@ -1,0 +1,38 @@
+//! Passes an operator's [`ActionCall`]s to the thread of the HTTP API, which performs them.
+
+use std::sync::atomic::Ordering;
+
+use tokio::sync::{mpsc, oneshot};
+use warren_admin_api::{ActionCall, status};
+
+use super::{Failure, Inner, Rows};
+
+const WAITING_MAX: usize = 64;
+
+/// A call, and where its result goes.
+pub type Pending = (ActionCall, oneshot::Sender<Result<Vec<String>, Failure>>);
+
+pub type Sender = mpsc::Sender<Pending>;
+pub type Receiver = mpsc::Receiver<Pending>;
+
+/// Creates the pipe for action calls. The sender is for [`super::Admin`], the receiver for the HTTP API.
+pub fn channel() -> (Sender, Receiver) {
+    mpsc::channel(WAITING_MAX)
+}
+
+impl Inner {
+    pub(super) async fn act(&self, call: ActionCall) -> Rows {
+        let not_serving = || Failure::new(status::TEMPORARY, "the node does not serve clients");
+        // Refuse calls while the node starts: a queued call could run long after the operator has given up.
+        if !self.started.load(Ordering::Acquire) {
+            return Err(not_serving());
+        }
+        let (result_tx, result_rx) = oneshot::channel();
+        self.actions_tx
+            .send((call, result_tx))
+            .await
+            .map_err(|_| not_serving())?;
+        let result = result_rx.await;
+        result.map_err(|_| Failure::new(status::SOFTWARE, "the request ended without a result"))?
+    }
+}

@@ -1,0 +1,311 @@
+//! Queries for the HTTP API beyond the requests of [`protocol`](warren_admin_api). They return the same data as structs
+//! instead of text.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, Request};
+use warren_cluster::NodeId;
+use warren_cluster::metrics::METRICS;
+use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
+use warren_core::name::VhostName;
+use warren_host::resources;
+use warren_runtime::budget::Budget;
+use warren_runtime::statistics::Statistics;
+
+use super::local::{Question, Replica};
+use super::{Admin, Failure, Inner, shrink};
+
+/// A node's status and resource usage. Sizes are in bytes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeFacts {
+    pub name: String,
+    pub pid: u64,
+    pub uptime_ms: u64,
+    /// Whether the node has begun to accept clients.
+    pub has_started: bool,
+    pub is_draining: bool,
+    pub processors: u64,
+    pub run_queue: u64,
+    pub threads: u64,
+    pub threads_max: u64,
+    pub memory: u64,
+    pub memory_parts: Vec<MemoryPart>,
+    pub memory_max: u64,
+    pub memory_alarm: bool,
+    pub disk_free: u64,
+    pub disk_free_min: u64,
+    pub disk_alarm: bool,
+    /// The moving average of the time of a synced write to the log.
+    pub sync_us: u64,
+    /// The moving average of the time that this node's leaders wait for a majority.
+    pub commit_us: u64,
+    pub descriptors: u64,
+    pub descriptors_max: u64,
+    pub connections: u64,
+    pub connections_max: u64,
+    pub channels: u64,
+    pub data_dir: String,
+    pub listeners: Vec<Listener>,
+}
+
+impl Inner {
+    pub(super) fn node_facts(&self) -> NodeFacts {
+        let own = self.directory.node();
+        let (usage, disk_free_min) = self.alarms.usage();
+        let nodes = self.alarms.nodes();
+        let active = nodes.iter().find(|(node, _)| *node == own);
+        let active = active.map(|(_, active)| *active).unwrap_or_default();
+        let load = resources::load();
+        let catalog = self.view.catalog();
+        let connections_max = &self.info.environment["rabbit"]["connection_max"];
+        let memory = usage.memory.or_else(resources::resident_bytes).unwrap_or(0);
+        NodeFacts {
+            name: self.info.name.clone(),
+            pid: u64::from(std::process::id()),
+            uptime_ms: u64::try_from(self.info.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            has_started: self.started.load(Ordering::Acquire),
+            is_draining: catalog.node(own).is_some_and(|node| node.draining),
+            processors: std::thread::available_parallelism().map_or(1, usize::from) as u64,
+            run_queue: load.run_queue,
+            threads: load.threads,
+            threads_max: load.threads_max,
+            memory,
+            memory_parts: memory_parts(memory),
+            memory_max: usage.memory_max.unwrap_or(0),
+            memory_alarm: active.memory,
+            disk_free: usage.disk_free.unwrap_or(0),
+            disk_free_min,
+            disk_alarm: active.disk,
+            sync_us: METRICS.sync.recent().as_micros() as u64,
+            commit_us: METRICS.commit.recent().as_micros() as u64,
+            descriptors: fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64,
+            descriptors_max: descriptors_max(),
+            connections: self
+                .open_listeners()
+                .iter()
+                .map(|open| open.registry.len() as u64)
+                .sum(),
+            connections_max: connections_max.as_u64().unwrap_or(0),
+            channels: self.counts.channels(),
+            data_dir: self.info.data_dir.clone(),
+            listeners: self.listeners(),
+        }
+    }
+
+    async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
+        let rows = self.rows_of_all(question).await;
+        rows.iter()
+            .filter_map(|row| warren_admin_api::json::read(row).ok())
+            .collect()
+    }
+}
+
+/// Divides the resident memory into what is used of the node's budgets, and the rest.
+pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
+    let part = |name: &str, bytes, budget| MemoryPart {
+        name: name.to_owned(),
+        bytes,
+        budget,
+    };
+    let budgets = [
+        ("connection_readers", Budget::Input),
+        ("connection_writers", Budget::Output),
+        ("connection_channels", Budget::Channels),
+        ("msg_index", Budget::Previews),
+    ];
+    let mut parts = Vec::from(budgets.map(|(name, budget)| part(name, budget.used(), Some(budget.limit()))));
+    let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
+    parts.push(part("other_system", rest, None));
+    parts
+}
+
+/// How many files and sockets this process may have open.
+fn descriptors_max() -> u64 {
+    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
+    let soft = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    soft.unwrap_or(0)
+}
+
+impl Admin {
+    /// Whether every replica of the metadata and of the queues answers, and has its vote.
+    pub async fn can_all_replicas_vote(&self) -> bool {
+        let mut found = self.inner.replicas_of(Vec::new()).await;
+        found.extend(self.inner.replicas_of(vec![GROUP]).await);
+        let catalog = self.catalog();
+        let queues = catalog.all_queues().map(|queue| (queue.group, queue.replicas().len()));
+        queues.chain([(GROUP, catalog.nodes().count())]).all(|(group, count)| {
+            let replicas = found.get(&group).into_iter().flatten();
+            replicas.filter(|replica| !replica.may_have_lost_log).count() >= count
+        })
+    }
+
+    /// Whether the metadata have stopped advancing on this node.
+    pub fn is_metadata_stalled(&self) -> bool {
+        self.inner.metadata.is_stalled(warren_runtime::clock::now_ms())
+    }
+
+    /// Performs a request as if it came from the command-line tools.
+    pub async fn perform(&self, request: Request) -> Result<Vec<Value>, Failure> {
+        let rows = self.inner.perform(request).await?;
+        let read = |row: &String| warren_admin_api::json::read(row).ok();
+        Ok(rows.iter().filter_map(read).collect())
+    }
+
+    pub fn view(&self) -> &View {
+        &self.inner.view
+    }
+
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.inner.view.catalog()
+    }
+
+    /// This node's name.
+    pub fn own_name(&self) -> &str {
+        &self.inner.info.name
+    }
+
+    pub fn name_of(&self, node: NodeId) -> String {
+        self.inner.name_of(node)
+    }
+
+    /// The cluster's nodes.
+    pub fn nodes(&self) -> BTreeMap<NodeId, String> {
+        self.inner.names()
+    }
+
+    /// How many nodes the cluster has, or is meant to have if that is more.
+    pub fn target_size(&self) -> usize {
+        self.nodes().len().max(self.inner.info.target_size)
+    }
+
+    /// The names of the reachable nodes, including this one.
+    pub fn running(&self) -> Vec<String> {
+        let running = self.inner.running();
+        running.into_iter().map(|node| self.inner.name_of(node)).collect()
+    }
+
+    /// How many replicated queues have no majority among the nodes that this one reaches.
+    pub fn queues_without_majority(&self) -> usize {
+        let running = self.inner.running();
+        if running.len() == self.nodes().len() {
+            return 0;
+        }
+        let lacks_majority =
+            |queue: &&Arc<Queue>| !queue.is_transient() && !shrink::reaches_majority(queue.replicas(), &running);
+        self.catalog().all_queues().filter(lacks_majority).count()
+    }
+
+    /// Whether this node's clock is far from those of most others.
+    pub fn is_clock_skewed(&self) -> bool {
+        self.inner.directory.is_skewed(self.inner.directory.node())
+    }
+
+    /// Whether this node reaches more than half of the cluster, itself included.
+    pub fn has_majority(&self) -> bool {
+        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
+        shrink::reaches_majority(&nodes, &self.inner.running())
+    }
+
+    pub fn cluster_name(&self) -> String {
+        self.inner.cluster_name()
+    }
+
+    /// The queue type to use if neither the declaration nor the virtual host specifies one.
+    pub fn default_queue_type(&self) -> &'static str {
+        self.inner.info.default_queue_type.name()
+    }
+
+    /// This node's status.
+    pub fn own_facts(&self) -> NodeFacts {
+        self.inner.node_facts()
+    }
+
+    /// This node's statistics.
+    pub fn own_statistics(&self) -> &Arc<Statistics> {
+        self.inner.directory.statistics()
+    }
+
+    /// This node's replica of the metadata.
+    pub async fn own_metadata_replica(&self) -> Option<Replica> {
+        self.inner.replicas(&[GROUP], false).await.pop()
+    }
+
+    /// The status of each node that answers in time.
+    pub async fn node_facts(&self) -> Vec<NodeFacts> {
+        self.inner.read_all(Question::Node).await
+    }
+
+    /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
+    pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
+        self.inner.ask_replicas(groups, in_detail).await
+    }
+
+    /// The cluster's connections. Includes the last known connections of nodes that do not answer, in the state
+    /// [`ConnectionRow::DOWN`].
+    pub async fn connections(&self) -> Vec<ConnectionRow> {
+        let seen = &self.inner.last_connections;
+        let (mut rows, stale) = self
+            .inner
+            .current_and_stale::<ConnectionRow>(Question::Connections, seen)
+            .await;
+        rows.extend(stale.into_iter().map(|row| ConnectionRow {
+            state: ConnectionRow::DOWN.to_owned(),
+            flow_reason: String::new(),
+            ..row
+        }));
+        rows
+    }
+
+    /// The cluster's channels. Includes the last known channels of nodes that do not answer.
+    pub async fn channels(&self) -> Vec<ChannelRow> {
+        let seen = &self.inner.last_channels;
+        let (mut rows, stale) = self
+            .inner
+            .current_and_stale::<ChannelRow>(Question::Channels, seen)
+            .await;
+        rows.extend(stale);
+        rows
+    }
+
+    /// The queues that would lose their quorum without this node.
+    pub async fn critical_queues(&self) -> Vec<Arc<Queue>> {
+        self.inner.critical_queues().await
+    }
+
+    /// Submits a change to the metadata.
+    pub async fn submit(&self, change: Change) -> Result<(), Failure> {
+        self.inner.submit(change).await.map(drop)
+    }
+
+    /// Whether messages of clients in that virtual host are traced, as far as this node knows.
+    pub fn is_traced(&self, vhost: &VhostName) -> bool {
+        self.inner.info.traces.contains(vhost)
+    }
+
+    /// Starts or stops tracing of a virtual host on every running node.
+    pub async fn trace(&self, vhost: &str, on: bool) {
+        let vhost = vhost.to_owned();
+        self.inner.rows_of_all(Question::Trace { vhost, on }).await;
+    }
+
+    /// Registers a listener for a protocol other than AMQP and the cluster's links, such as `http`.
+    pub fn serves(&self, protocol: &str, address: SocketAddr, purpose: &str) {
+        let listener = Listener {
+            node: self.inner.info.name.clone(),
+            protocol: protocol.to_owned(),
+            interface: address.ip().to_string(),
+            port: address.port(),
+            purpose: purpose.to_owned(),
+        };
+        let others = &self.inner.other_listeners;
+        others.lock().unwrap_or_else(PoisonError::into_inner).push(listener);
+    }
+}

@@ -1,0 +1,83 @@
+//! Closes connections on any node at an operator's request.
+
+use serde::{Deserialize, Serialize};
+use warren_admin_api::{ClosedRow, status};
+
+use super::local::Question;
+use super::{Failure, Inner, Open, Rows, json};
+
+/// Selects the connections to close. A field that is `None` matches all.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ConnectionFilter {
+    /// The connection's pid or name, as shown in listings.
+    pub(super) pid: Option<String>,
+    pub(super) vhost: Option<String>,
+    pub(super) user: Option<String>,
+    /// Maximum number of connections to close per node.
+    pub(super) limit: Option<u64>,
+}
+
+impl Inner {
+    pub(super) async fn close_connection(&self, pid: &str, reason: &str) -> Rows {
+        let meant = ConnectionFilter {
+            pid: Some(pid.to_owned()),
+            ..ConnectionFilter::default()
+        };
+        let reason = reason.to_owned();
+        let closed = self.rows_of_all(Question::Close { meant, reason }).await;
+        if closed.is_empty() {
+            return Err(Failure::new(status::DATA, format!("connection {pid} does not exist")));
+        }
+        Ok(Vec::new())
+    }
+
+    /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does; otherwise on all nodes.
+    pub(super) async fn close_connections(
+        &self,
+        vhost: Option<String>,
+        user: Option<String>,
+        reason: String,
+        limit: Option<u64>,
+    ) -> Rows {
+        let pid = None;
+        let meant = ConnectionFilter {
+            pid,
+            vhost,
+            user,
+            limit,
+        };
+        let closed = match limit {
+            Some(_) => self.close_here(&meant, &reason).await,
+            None => self.rows_of_all(Question::Close { meant, reason }).await,
+        };
+        let connections = closed.len() as u64;
+        Ok(vec![json(&ClosedRow { connections })])
+    }
+
+    /// Closes the matching connections of this node, and returns a row for each.
+    pub(super) async fn close_here(&self, meant: &ConnectionFilter, reason: &str) -> Vec<String> {
+        let mut closed = Vec::new();
+        for Open { registry, .. } in self.open_listeners() {
+            for description in registry.describe().await {
+                let connection = &description.connection;
+                let pid = self.pid(connection.session);
+                let is_meant = meant
+                    .pid
+                    .as_ref()
+                    .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
+                    && meant
+                        .vhost
+                        .as_ref()
+                        .is_none_or(|vhost| connection.vhost == vhost.as_str())
+                    && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
+                // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
+                let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
+                if is_meant && !is_enough && registry.close(connection.session.id, reason) {
+                    closed.push(pid);
+                }
+            }
+        }
+        closed
+    }
+}

@@ -1,0 +1,251 @@
+//! Definitions: everything that clients and operators declare and set, as one JSON document in RabbitMQ's form.
+//!
+//! ```text
+//!   catalog ──export──▶ document ──plan──▶ phases of changes ──dry_run──▶ metadata, one phase after the other
+//!                                   '──▶ the first invalid entry ◀─────'     and nothing is changed
+//! ```
+//!
+//! An import is all-or-nothing, and additive. Mutable objects (users, permissions, limits, policies, parameters) are
+//! updated to match the document. Existing queues, exchanges and bindings stay unchanged, as does everything that the
+//! document does not mention. Missing sections and unknown keys are ignored.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use warren_admin_api::{ImportedRow, status};
+use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
+use warren_runtime::contain::contain;
+use warren_runtime::metadata::client::MetadataClient;
+
+use super::sign_ins::revocations;
+use super::{Admin, Failure, Inner, Rows, json};
+
+pub mod arguments;
+mod document;
+mod entry;
+mod export;
+mod import;
+#[cfg(test)]
+mod tests;
+
+pub use document::confine_to_vhost;
+pub use import::DefaultAccount;
+use import::Target;
+
+/// An exported document is sent in chunks of this many characters, one per row.
+const CHUNK_LEN: usize = 1 << 18;
+/// The delay before an import at boot is retried.
+const RETRY: Duration = Duration::from_secs(1);
+/// Maximum number of changes submitted concurrently.
+const CONCURRENT_CHANGES_MAX: usize = 256;
+
+/// The phases of an import, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    /// Removes a new cluster's default user and vhost, unless the document wants them.
+    First,
+    Vhosts,
+    Users,
+    UserLimits,
+    /// Vhost limits that must be raised before the document's queues fit.
+    Limits,
+    Permissions,
+    Exchanges,
+    /// The phase that imports policies and parameters.
+    Settings,
+    Queues,
+    Bindings,
+    LastLimits,
+}
+
+/// A change that an entry of the document asks for.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct PlannedChange {
+    change: Change,
+    /// The entry's label, for error messages.
+    entry: String,
+    /// Whether the import continues if the metadata refuse this change, because the same change may have been made
+    /// concurrently.
+    may_exist: bool,
+}
+
+impl Inner {
+    pub(super) fn export_definitions(&self, vhost: Option<&str>) -> Rows {
+        let catalog = self.view.catalog();
+        if let Some(vhost) = vhost
+            && catalog.vhost(vhost).is_none()
+        {
+            let text = format!("Virtual host '{vhost}' does not exist");
+            return Err(Failure::new(status::DATA, text));
+        }
+        let document = match vhost {
+            Some(vhost) => export::vhost(&catalog, vhost),
+            None => export::cluster(&catalog, &self.info.cluster),
+        };
+        let text = document.to_string();
+        let characters: Vec<char> = text.chars().collect();
+        let pieces = characters.chunks(CHUNK_LEN);
+        Ok(pieces.map(|piece| json(&piece.iter().collect::<String>())).collect())
+    }
+
+    pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
+        // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an empty document.
+        if text.is_empty() {
+            return Err(Failure::new(status::DATA, "the definitions are empty"));
+        }
+        let row = self.import(vhost, text, None).await?;
+        // Log the import's notes, because the HTTP API's response has no body to carry them.
+        for note in &row.notes {
+            tracing::warn!("definitions import: {note}");
+        }
+        Ok(vec![json(&row)])
+    }
+
+    /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
+    /// cluster's first change.
+    async fn import(
+        &self,
+        vhost: Option<&str>,
+        text: &str,
+        first: Option<&DefaultAccount>,
+    ) -> Result<ImportedRow, Failure> {
+        let refused = |text: String| Failure::new(status::DATA, text);
+        let (metadata, view) = (&self.metadata, self.view.clone());
+        let (vhost, text, first) = (vhost.map(str::to_owned), text.to_owned(), first.cloned());
+        let home = NodeIncarnation {
+            node: self.directory.node(),
+            incarnation: self.directory.incarnation(),
+        };
+        let members: Vec<_> = self.names().into_keys().collect();
+        let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
+        let password_hashing = self.info.password_hashing;
+        let plan = move || {
+            let document =
+                document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
+            let target = Target {
+                vhost: vhost.as_deref(),
+                home,
+                members: &members,
+                group_size,
+                default_queue_type,
+                password_hashing,
+                first: first.as_ref(),
+            };
+            let plan = import::plan(&view.catalog(), &document, &target).map_err(refused)?;
+            dry_run(&view.catalog(), &plan.phases).map(|()| plan)
+        };
+        // A large document, or one with plaintext passwords to hash, would block the metadata's thread for too long.
+        let planning = tokio::task::spawn_blocking(move || contain(plan));
+        let plan = planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
+            tracing::error!(%panic, "an import of definitions has crashed");
+            Failure::new(status::SOFTWARE, format!("the import has crashed: {panic}"))
+        })??;
+        let mut changed = 0;
+        for changes in plan
+            .phases
+            .values()
+            .flat_map(|phase| phase.chunks(CONCURRENT_CHANGES_MAX))
+        {
+            self.make(metadata, changes).await?;
+            changed += changes.len() as u64;
+        }
+        let notes = plan.notes;
+        Ok(ImportedRow { changed, notes })
+    }
+
+    /// Submits independent changes concurrently.
+    async fn make(&self, metadata: &MetadataClient, changes: &[PlannedChange]) -> Result<(), Failure> {
+        let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
+        let revoked = revocations(changes.iter().map(|planned| &planned.change));
+        let (outcomes, ()) = join(join_all(asked), self.revoke_sign_ins(revoked)).await;
+        for (planned, outcome) in changes.iter().zip(outcomes) {
+            match outcome {
+                Ok(Outcome::Done | Outcome::Queue(_)) => {}
+                Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
+                Err(_) => return Err(Failure::unavailable()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
+fn dry_run(
+    catalog: &warren_core::metadata::Catalog,
+    phases: &BTreeMap<Phase, Vec<PlannedChange>>,
+) -> Result<(), Failure> {
+    let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
+    while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
+        let (at, refusal) = *refused;
+        changes.remove(at).refused(refusal)?;
+    }
+    Ok(())
+}
+
+impl PlannedChange {
+    /// Decides whether a refusal of this change fails the import.
+    fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
+        match refusal {
+            // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
+            // refusal was harmless.
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
+                Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
+            }
+            Refusal::QueueLimit { .. }
+            | Refusal::NameTooLong(_)
+            | Refusal::TooLarge { .. }
+            | Refusal::TooMuchMatching { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
+            // The object was created concurrently; keep it.
+            _ if self.may_exist => Ok(()),
+            _ => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
+        }
+    }
+}
+
+impl Admin {
+    /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
+    /// there is no majority. `first` holds a new cluster's default user and vhost.
+    pub async fn import_file(&self, path: &Path, first: &DefaultAccount) -> anyhow::Result<()> {
+        let failed = |path: &Path, error: &dyn std::fmt::Display| {
+            anyhow::anyhow!("definitions.path {}: {error}", path.display())
+        };
+        for path in files(path).map_err(|error| failed(path, &error))? {
+            let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
+            let row = loop {
+                match self.inner.import(None, &text, Some(first)).await {
+                    Ok(row) => break row,
+                    Err(failure) if matches!(failure.status, status::UNAVAILABLE | status::TEMPORARY) => {
+                        tracing::warn!(path = %path.display(), reason = failure.text, "definitions not imported yet");
+                        tokio::time::sleep(RETRY).await;
+                    }
+                    Err(failure) => return Err(failed(&path, &failure.text)),
+                }
+            };
+            for note in row.notes {
+                tracing::warn!(path = %path.display(), "{note}");
+            }
+            tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
+        }
+        let catalog = self.inner.view.catalog();
+        if catalog.users().all(|user| user.password.is_none()) {
+            tracing::warn!(
+                "no user can log in with a password: with definitions.path there is no default user, so add one to \
+                 the definitions or with `warrenctl add_user`"
+            );
+        }
+        Ok(())
+    }
+}
+
+fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let entries = std::fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
+    let mut files = entries.collect::<std::io::Result<Vec<_>>>()?;
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,93 @@
+//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip turns a field type that
+//! JSON lacks into the closest type that JSON has.
+
+use bytes::Bytes;
+use serde_json::{Map, Value as Json, json};
+use warren_core::model::table::{Table, Value as Field};
+use warren_core::model::{Properties, ShortStr};
+
+pub fn to_json(table: &Table) -> Json {
+    let mut fields = Map::new();
+    for (name, field) in table.iter() {
+        // Of equal names, the broker reads and validates the first.
+        fields.entry(name.to_string()).or_insert_with(|| value(field));
+    }
+    Json::Object(fields)
+}
+
+/// The properties that are set, under AMQP's names.
+pub fn properties_to_json(properties: &Properties) -> Map<String, Json> {
+    let texts = [
+        ("content_type", &properties.content_type),
+        ("content_encoding", &properties.content_encoding),
+        ("correlation_id", &properties.correlation_id),
+        ("reply_to", &properties.reply_to),
+        ("expiration", &properties.expiration),
+        ("message_id", &properties.message_id),
+        ("type", &properties.kind),
+        ("user_id", &properties.user_id),
+        ("app_id", &properties.app_id),
+        ("cluster_id", &properties.cluster_id),
+    ];
+    let texts = texts
+        .into_iter()
+        .filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
+    let numbers = [
+        ("delivery_mode", properties.delivery_mode.map(u64::from)),
+        ("priority", properties.priority.map(u64::from)),
+        ("timestamp", properties.timestamp),
+    ];
+    let numbers = numbers
+        .into_iter()
+        .filter_map(|(key, number)| Some((key, number?.into())));
+    let headers = properties.headers.as_ref().map(|headers| ("headers", to_json(headers)));
+    let all = texts.chain(numbers).chain(headers);
+    all.map(|(key, value): (&str, Json)| (key.to_owned(), value)).collect()
+}
+
+fn value(field: &Field) -> Json {
+    match field {
+        Field::Bool(value) => json!(value),
+        Field::I8(value) => json!(value),
+        Field::U8(value) => json!(value),
+        Field::I16(value) => json!(value),
+        Field::U16(value) => json!(value),
+        Field::I32(value) => json!(value),
+        Field::U32(value) => json!(value),
+        Field::I64(value) => json!(value),
+        Field::F32(value) => json!(value),
+        Field::F64(value) => json!(value),
+        Field::Decimal { scale, value } => json!(f64::from(*value) / 10_f64.powi((*scale).into())),
+        Field::LongStr(bytes) | Field::ByteArray(bytes) => json!(String::from_utf8_lossy(bytes)),
+        Field::Timestamp(seconds) => json!(seconds),
+        Field::Void => Json::Null,
+        Field::Array(items) => items.iter().map(value).collect(),
+        Field::Table(table) => to_json(table),
+    }
+}
+
+/// Converts a JSON object to a field table. Fails if a name is too long for one.
+pub fn from_json(fields: &Map<String, Json>) -> Result<Table, String> {
+    let mut table = Table::new();
+    for (name, value) in fields {
+        let name = ShortStr::try_from(name.clone()).map_err(|error| format!("argument '{name}': {error}"))?;
+        // Push instead of `insert`, which would compare each name with all earlier ones. A JSON object's keys are
+        // unique.
+        table.0.push((name, field(value)?));
+    }
+    Ok(table)
+}
+
+fn field(value: &Json) -> Result<Field, String> {
+    Ok(match value {
+        Json::Null => Field::Void,
+        Json::Bool(value) => Field::Bool(*value),
+        Json::Number(number) => match number.as_i64() {
+            Some(number) => Field::I64(number),
+            None => Field::F64(number.as_f64().unwrap_or_default()),
+        },
+        Json::String(text) => Field::LongStr(Bytes::copy_from_slice(text.as_bytes())),
+        Json::Array(items) => Field::Array(items.iter().map(field).collect::<Result<_, _>>()?),
+        Json::Object(fields) => Field::Table(from_json(fields)?),
+    })
+}

@@ -1,0 +1,212 @@
+//! Plans the import of exchanges, queues and bindings.
+
+use warren_core::exchange;
+use warren_core::metadata::{
+    Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
+    fill_in_type, place_hidden_queue, predeclared, validate_exchange,
+};
+use warren_core::model::Value;
+
+use super::{Checked, Entry, Importer, Phase, Target};
+use crate::definitions::entry::NAME_LEN_MAX;
+
+impl Importer<'_> {
+    pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
+        let vhost = self.known_vhost(entry)?;
+        let name = entry.name("name")?;
+        // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared in every vhost.
+        if name.is_empty() || name.starts_with("amq.") || self.catalog.exchange(&vhost, name).is_some() {
+            return Ok(());
+        }
+        let kind = entry.text("type")?;
+        // Skip the exchanges that federation links declare for themselves, which some exports include.
+        if kind == "x-federation-upstream" {
+            self.note(format!(
+                "exchange '{name}' in vhost '{vhost}' left out: there is no federation here"
+            ));
+            return Ok(());
+        }
+        let Ok(parsed) = kind.parse::<exchange::Kind>() else {
+            return entry.fault(format_args!("unknown exchange type '{kind}'"));
+        };
+        let arguments = entry.table()?;
+        validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
+        exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
+        let matching = parsed.matching(&arguments);
+        let Target {
+            home,
+            members,
+            group_size,
+            ..
+        } = *self.target;
+        let declare = DeclareExchange {
+            delays: parsed
+                .keeps_messages()
+                .then(|| place_hidden_queue(self.catalog, home.node, members, group_size)),
+            vhost: vhost.as_str().into(),
+            name: name.into(),
+            kind: kind.to_owned(),
+            durable: entry.flag("durable", true)?,
+            auto_delete: entry.flag("auto_delete", false)?,
+            internal: entry.flag("internal", false)?,
+            arguments,
+        };
+        self.exchanges.insert((vhost, name.to_owned()), matching);
+        self.phase(Phase::Exchanges, entry, Change::DeclareExchange(declare), true);
+        Ok(())
+    }
+
+    pub(super) fn queue(&mut self, entry: &Entry<'_>) -> Checked<()> {
+        let vhost = self.known_vhost(entry)?;
+        let name = entry.name("name")?;
+        let key = (vhost.clone(), name.to_owned());
+        if self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&key) {
+            return Ok(());
+        }
+        if name.is_empty() || name.starts_with("amq.") {
+            self.note(format!(
+                "queue '{name}' in vhost '{vhost}' left out: only the broker gives such names"
+            ));
+            return Ok(());
+        }
+        let mut declare = DeclareQueue {
+            vhost: vhost.as_str().into(),
+            name: name.into(),
+            durable: entry.flag("durable", true)?,
+            auto_delete: entry.flag("auto_delete", false)?,
+            exclusive_owner: None,
+            arguments: entry.table()?,
+            placement: Placement::Transient { home: self.target.home },
+        };
+        // RabbitMQ reads `undefined` as no type.
+        if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined") {
+            declare.arguments.remove("x-queue-type");
+        }
+        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides.
+        let default = self.vhosts.get(&vhost).map_or("", String::as_str);
+        fill_in_type(default, self.target.default_queue_type, &mut declare);
+        match self.check_queue(&mut declare) {
+            Ok(()) => {}
+            // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
+            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidSize(_))) => {
+                self.note(format!("queue '{name}' in vhost '{vhost}' left out: {refusal}"));
+                return Ok(());
+            }
+            Err(refusal) => return entry.fault(refusal),
+        }
+        if !declare.is_transient() {
+            let Target {
+                home,
+                members,
+                group_size,
+                ..
+            } = *self.target;
+            declare.placement = self.placer.place(home.node, members, group_size, &declare);
+        }
+        *self.new_queues.entry(vhost).or_default() += 1;
+        self.queues.insert(key, Kind::of(&declare.arguments));
+        self.phase(Phase::Queues, entry, Change::DeclareQueue(declare), true);
+        Ok(())
+    }
+
+    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues,
+    /// and an invalid `x-message-deduplication`, which RabbitMQ ignores without its plugin.
+    fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
+        loop {
+            let key = match check_new_queue(declare) {
+                Ok(_) => return Ok(()),
+                Err(Refusal::UnsupportedArgument {
+                    key,
+                    kind: Kind::Classic,
+                    ..
+                }) => key,
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => key,
+                Err(Refusal::InvalidArgument { key, resource, .. }) if key == "x-message-deduplication" => {
+                    declare.arguments.remove(key.as_str());
+                    self.note(format!(
+                        "argument {key} of {resource} left out: it must be true or false"
+                    ));
+                    continue;
+                }
+                Err(refusal) => return Err(refusal),
+            };
+            declare.arguments.remove(key.as_str());
+            let queue = Resource::queue(&declare.vhost, &declare.name);
+            self.note(format!(
+                "argument {key} of {queue} left out: classic queues do not support it"
+            ));
+        }
+    }
+
+    pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
+        // RabbitMQ 3 finds no exchange for such a binding, and goes on.
+        if self.target.vhost.is_none() && entry.fields.get("vhost").is_none_or(serde_json::Value::is_null) {
+            self.note(format!("{} left out: it names no virtual host", entry.label()));
+            return Ok(());
+        }
+        let vhost = self.known_vhost(entry)?;
+        let (source, destination) = (entry.name("source")?, entry.name("destination")?);
+        // Skip bindings from the default exchange: every queue is bound to it implicitly.
+        if source.is_empty() {
+            return Ok(());
+        }
+        let routing_key = entry.text_or("routing_key", "")?;
+        if routing_key.len() > NAME_LEN_MAX {
+            return entry.fault(format_args!("routing_key is longer than {NAME_LEN_MAX} bytes"));
+        }
+        let exchange = |name: &str| {
+            let known = self
+                .catalog
+                .exchange(&vhost, name)
+                .map(|exchange| exchange.kind.matching(&exchange.arguments.unpack()));
+            known
+                .or_else(|| self.exchanges.get(&(vhost.clone(), name.to_owned())).copied())
+                .or_else(|| predeclared(name))
+        };
+        let has_queue = |name: &str| {
+            self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&(vhost.clone(), name.to_owned()))
+        };
+        let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
+            "queue" => (
+                has_queue(destination),
+                Resource::queue(&vhost, destination),
+                Destination::Queue(destination.into()),
+            ),
+            "exchange" if destination.is_empty() => {
+                self.note(format!(
+                    "{} left out: the default exchange cannot be bound",
+                    entry.label()
+                ));
+                return Ok(());
+            }
+            "exchange" => (
+                exchange(destination).is_some(),
+                Resource::exchange(&vhost, destination),
+                Destination::Exchange(destination.into()),
+            ),
+            kind => return entry.fault(format_args!("destination_type must be queue or exchange, not '{kind}'")),
+        };
+        // Skip a binding whose source or destination is missing. RabbitMQ's exports omit exclusive queues and internal
+        // exchanges, but include their bindings.
+        let Some(kind) = exchange(source).filter(|_| is_there) else {
+            let source = Resource::exchange(&vhost, source);
+            let missing = if is_there { source } else { missing };
+            *self.dangling_bindings.entry(missing.to_string()).or_default() += 1;
+            return Ok(());
+        };
+        let arguments = entry.table()?;
+        exchange::validate_binding(kind, routing_key, &arguments).or_else(|error| entry.fault(error.0))?;
+        let bind = Bind {
+            vhost: vhost.as_str().into(),
+            source: source.into(),
+            destination,
+            routing_key: routing_key.into(),
+            arguments,
+            session: warren_proto::record::SessionId::SYSTEM,
+        };
+        if !self.catalog.check_bind(&bind).is_ok_and(|known| known.is_some()) {
+            self.phase(Phase::Bindings, entry, Change::Bind(bind), false);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! Dry runs: predicts the effect of losing a node or of publishing a message. Nothing is changed.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+use warren_admin_api::{ConnectionRow, NodeLossRow, ResourceRow, RouteRow, status};
+use warren_core::exchange::{RoutingInput, Work};
+use warren_core::metadata::{Purpose, Queue, Unroutable};
+use warren_core::model::Properties;
+
+use super::definitions::arguments::from_json;
+use super::members::{has_quorum_without, leader_of};
+use super::{Failure, Inner, Rows, json};
+
+/// Maximum number of queue names in a list.
+const NAMED_MAX: usize = 100;
+
+fn name(queue: &Queue, names: &mut Vec<ResourceRow>) {
+    if names.len() < NAMED_MAX {
+        names.push(ResourceRow {
+            vhost: queue.vhost.to_string(),
+            name: queue.name.to_string(),
+        });
+    }
+}
+
+impl Inner {
+    pub(super) async fn node_loss(&self, node: &str) -> Rows {
+        let node = self.node_named(node)?;
+        let (replicas, connections) = futures_util::future::join(
+            self.replicas_of(Vec::new()),
+            self.rows_of_all(super::local::Question::Connections),
+        )
+        .await;
+        let catalog = self.view.catalog();
+        let mut row = NodeLossRow::default();
+        let mut successors: BTreeMap<u64, u64> = BTreeMap::new();
+        for queue in catalog.all_queues().filter(|queue| !queue.is_hidden()) {
+            if queue.home().is_some_and(|process| process.node == node) {
+                row.lost += 1;
+                name(queue, &mut row.lost_queues);
+                continue;
+            }
+            let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
+            match leader_of(found) {
+                _ if !queue.replicas().contains(&node) => row.unaffected += 1,
+                Some(leader) if !has_quorum_without(leader, node) => {
+                    row.stopping += 1;
+                    name(queue, &mut row.stopping_queues);
+                }
+                Some(leader) if leader.node == node => {
+                    row.moving += 1;
+                    for other in leader.caught_up_voters.iter().filter(|other| **other != node) {
+                        *successors.entry(*other).or_default() += 1;
+                    }
+                }
+                // A queue without a leader counts as unaffected too, because it is already unavailable.
+                Some(_) | None => row.unaffected += 1,
+            }
+        }
+        let named = successors.into_iter().map(|(node, count)| (self.name_of(node), count));
+        row.successors = named.collect();
+        let name = self.name_of(node);
+        let connections = connections
+            .iter()
+            .filter_map(|row| warren_admin_api::json::read(row).ok());
+        row.connections = connections.filter(|row: &ConnectionRow| row.node == name).count() as u64;
+        Ok(vec![json(&row)])
+    }
+
+    pub(super) fn route(&self, vhost: &str, exchange: &str, routing_key: &str, headers: &Map<String, Value>) -> Rows {
+        let wrong = |text: String| Failure::new(status::DATA, text);
+        let headers = from_json(headers).map_err(wrong)?;
+        let properties = Properties {
+            headers: Some(headers.clone()),
+            ..Properties::default()
+        };
+        let keys = [routing_key];
+        let arrival = RoutingInput {
+            routing_keys: &keys,
+            headers: Some(&headers),
+            properties: &properties.to_bytes(),
+            draw: rand::random(),
+            work: Work::default(),
+            node: self.directory.node(),
+        };
+        let catalog = self.view.catalog();
+        let queues = catalog.route(vhost, exchange, &arrival).map_err(|error| match error {
+            Unroutable::NoExchange => wrong(format!("exchange '{exchange}' in vhost '{vhost}' does not exist")),
+            Unroutable::TooMuchWork | Unroutable::ExchangeFailed => wrong(error.to_string()),
+        })?;
+        let rows = queues.iter().map(|queue| RouteRow {
+            queue: queue.name.to_string(),
+            through: match queue.purpose {
+                Purpose::Clients => "",
+                Purpose::Delays => "delayed",
+                Purpose::History => "history",
+            }
+            .to_owned(),
+        });
+        Ok(rows.map(|row| json(&row)).collect())
+    }
+}

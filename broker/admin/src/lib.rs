@@ -1,0 +1,650 @@
+//! Answers the requests of the command-line tools. [`warren_admin_api`] defines the requests and answers.
+//!
+//! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in parallel. A
+//! node that does not answer in time is left out of the tools' listings; for the HTTP API, see `last_seen`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+use futures_util::future::LocalBoxFuture;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+use warren_admin_api::{Listener, Request, status};
+use warren_cluster::NodeId;
+use warren_cluster::tls::Credentials;
+use warren_cluster::transport::{AdminAnswer, AdminHandler, Transport};
+use warren_config::Config;
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::metadata::View;
+use warren_core::name::{UserName, VhostName};
+use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
+use warren_runtime::alarms::Alarms;
+use warren_runtime::connection::registry::Registry;
+use warren_runtime::contain::contain_future;
+use warren_runtime::directory::Directory;
+use warren_runtime::listener;
+use warren_runtime::metadata::client::MetadataClient;
+use warren_runtime::node::Forwarded;
+use warren_runtime::passwords::Passwords;
+use warren_runtime::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
+use warren_runtime::session::trace::Traces;
+
+pub mod actions;
+mod api;
+pub mod browse;
+mod changes;
+mod checks;
+mod closing;
+mod crashed;
+pub mod definitions;
+pub mod diagnostics;
+pub mod environment;
+mod events;
+mod explain;
+pub mod flags;
+mod forecast;
+mod last_seen;
+mod leaving;
+mod listings;
+pub mod local;
+pub mod log_level;
+pub mod log_line;
+mod members;
+mod node;
+mod nodes;
+mod one_shot;
+mod peek;
+mod queues;
+mod replays;
+mod report;
+mod settings;
+mod shrink;
+pub mod sign_ins;
+mod statistics;
+
+pub use api::NodeFacts;
+
+/// How long to wait for the answers of other nodes.
+const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    /// The nodes that have timed out during the current request.
+    static TIMED_OUT: RefCell<BTreeSet<NodeId>>;
+}
+
+/// Runs a request that may query all nodes several times. Once a node has timed out, the request's later queries do not
+/// wait for it.
+pub async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
+    TIMED_OUT.scope(RefCell::default(), request).await
+}
+
+/// The error text for calls that need a majority and do not get one.
+const NO_MAJORITY: &str = "no majority of the cluster answered in time";
+
+/// Why a call has failed.
+#[derive(Debug)]
+pub struct Failure {
+    /// An exit status from [`status`].
+    pub status: u8,
+    pub text: String,
+}
+
+impl Failure {
+    fn new(status: u8, text: impl Into<String>) -> Self {
+        Self {
+            status,
+            text: text.into(),
+        }
+    }
+
+    fn unavailable() -> Self {
+        Self::new(status::UNAVAILABLE, NO_MAJORITY)
+    }
+
+    /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
+    pub fn is_retryable(&self) -> bool {
+        self.status == status::TEMPORARY || self.text == NO_MAJORITY
+    }
+}
+
+type Rows = Result<Vec<String>, Failure>;
+
+/// Where to send the nodes' answers, by request id.
+type Rounds = BTreeMap<u64, mpsc::UnboundedSender<(NodeId, Vec<String>)>>;
+
+/// The node's components that are needed to answer requests.
+pub struct Parts {
+    pub directory: Arc<Directory>,
+    pub metadata: MetadataClient,
+    pub transport: Arc<dyn Transport>,
+    pub alarms: Arc<Alarms>,
+    pub counts: Arc<ConnectionCounts>,
+    /// The node's TLS credentials, which the `list_certificates` request reports.
+    pub certificates: Vec<Credentials>,
+    pub actions_tx: actions::Sender,
+}
+
+/// This node's identity and settings.
+struct NodeInfo {
+    name: String,
+    cluster: String,
+    /// How many nodes the cluster is meant to have; 0 if that is not configured.
+    target_size: usize,
+    data_dir: String,
+    /// All configured nodes by id, this one included.
+    names: BTreeMap<NodeId, String>,
+    /// The default number of replicas of a queue.
+    group_size: usize,
+    /// The type of queues that are declared without one.
+    default_queue_type: warren_core::metadata::Kind,
+    /// Maximum number of virtual hosts; 0: no limit.
+    vhosts_max: u64,
+    /// The memory that queues, exchanges, bindings and policies may take, in bytes.
+    topology_bytes_max: usize,
+    /// The hash algorithm for new passwords.
+    password_hashing: Algorithm,
+    /// The node's configuration, as `environment` reports it.
+    environment: serde_json::Value,
+    traces: Traces,
+    /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue sets a timeout; 0: no
+    /// limit. Shared with [`Limits::consumer_timeout_ms`](warren_runtime::session::Limits).
+    consumer_timeout_ms: Arc<AtomicU64>,
+    /// How long another node may be silent before it counts as down, in seconds; at least 1.
+    silence_s: u64,
+    started: Instant,
+}
+
+/// An open AMQP listener.
+#[derive(Clone)]
+struct Open {
+    address: SocketAddr,
+    is_tls: bool,
+    registry: Registry,
+    door: listener::ListenerControl,
+}
+
+/// Handles admin requests. Clones share their state.
+#[derive(Clone)]
+pub struct Admin {
+    inner: Arc<Inner>,
+}
+
+/// An operator's order to this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// End the process.
+    End,
+    /// Stop the node, and have the process wait for further commands.
+    Stop,
+}
+
+struct Inner {
+    directory: Arc<Directory>,
+    metadata: MetadataClient,
+    transport: Arc<dyn Transport>,
+    /// The arbiter that runs the calls.
+    arbiter: ArbiterHandle,
+    view: View,
+    info: NodeInfo,
+    cluster_listen: String,
+    alarms: Arc<Alarms>,
+    certificates: Vec<Credentials>,
+    counts: Arc<ConnectionCounts>,
+    passwords: Arc<Passwords>,
+    /// Whether the node has begun to accept clients.
+    started: AtomicBool,
+    /// The AMQP listeners, each with its connections.
+    listeners: RwLock<Vec<Open>>,
+    /// Listeners for other protocols, such as HTTP.
+    other_listeners: Mutex<Vec<Listener>>,
+    next: AtomicU64,
+    /// Cluster-wide queries in progress.
+    rounds: Mutex<Rounds>,
+    /// A rebalance is under way.
+    balancing: AtomicBool,
+    last_connections: last_seen::LastSeen,
+    last_channels: last_seen::LastSeen,
+    events: events::Events,
+    replays: replays::Replays,
+    scan_worker: browse::Worker,
+    sign_ins: sign_ins::SignIns,
+    actions_tx: actions::Sender,
+    /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
+    orders: watch::Sender<Option<Order>>,
+}
+
+impl Admin {
+    /// Creates the handler of admin requests. It runs them on the current arbiter.
+    pub fn new(config: &Config, parts: Parts) -> Self {
+        let Parts {
+            directory,
+            metadata,
+            transport,
+            alarms,
+            counts,
+            certificates,
+            actions_tx,
+        } = parts;
+        let mut names: BTreeMap<NodeId, String> = config
+            .cluster
+            .seeds
+            .iter()
+            .map(|member| (warren_core::name::node_id(&member.name), member.name.clone()))
+            .collect();
+        names.insert(directory.node(), config.node.name.clone());
+        let info = NodeInfo {
+            name: config.node.name.clone(),
+            cluster: config.cluster.shown_name(),
+            target_size: config.cluster.target_size,
+            data_dir: config.node.data_dir.display().to_string(),
+            names,
+            group_size: config.cluster.group_size,
+            default_queue_type: config.amqp.default_queue_type,
+            vhosts_max: config.cluster.vhosts_max,
+            topology_bytes_max: config.limits.client_bytes_max(),
+            password_hashing: config.users.password_hashing,
+            environment: environment::of(config),
+            traces: Traces::default(),
+            consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
+            silence_s: config.cluster.silence_ms.div_ceil(1_000).max(1),
+            started: Instant::now(),
+        };
+        let cluster_listen = config.cluster.listen.to_string();
+        Self {
+            inner: Arc::new(Inner {
+                directory,
+                view: metadata.view().clone(),
+                metadata,
+                transport,
+                arbiter: Arbiter::current(),
+                info,
+                cluster_listen,
+                alarms,
+                certificates,
+                counts,
+                passwords: Arc::default(),
+                started: AtomicBool::new(false),
+                listeners: RwLock::default(),
+                other_listeners: Mutex::default(),
+                next: AtomicU64::new(1),
+                rounds: Mutex::default(),
+                balancing: AtomicBool::new(false),
+                last_connections: last_seen::LastSeen::default(),
+                last_channels: last_seen::LastSeen::default(),
+                events: events::Events::default(),
+                replays: replays::Replays::default(),
+                scan_worker: browse::Worker::default(),
+                sign_ins: sign_ins::SignIns::default(),
+                actions_tx,
+                orders: watch::Sender::new(None),
+            }),
+        }
+    }
+
+    /// The virtual hosts that this node traces.
+    pub fn traces(&self) -> Traces {
+        self.inner.info.traces.clone()
+    }
+
+    /// The password checker for all logins on this node.
+    pub fn passwords(&self) -> Arc<Passwords> {
+        self.inner.passwords.clone()
+    }
+
+    /// The hash of a new password.
+    pub async fn hash_password(&self, password: &str) -> PasswordHash {
+        self.inner.hash_password(password).await
+    }
+
+    /// This node's current consumer timeout. It applies unless the queue or the consumer sets its own.
+    pub fn consumer_timeout_ms(&self) -> Arc<AtomicU64> {
+        self.inner.info.consumer_timeout_ms.clone()
+    }
+
+    /// Waits for an operator's order to this process.
+    pub async fn order(&self) -> Order {
+        let mut orders = self.inner.orders.subscribe();
+        match orders.wait_for(Option::is_some).await.map(|order| *order) {
+            Ok(Some(order)) => order,
+            // Unreachable: the watch cannot close while `self` owns its sender.
+            Ok(None) | Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Replaces the list of AMQP listeners, and marks the node as started.
+    pub fn set_amqp_listeners(&self, listeners: &[listener::Listener]) {
+        let open = listeners
+            .iter()
+            .map(|listener| Open {
+                address: listener.address(),
+                is_tls: listener.is_tls(),
+                registry: listener.registry().clone(),
+                door: listener.door().clone(),
+            })
+            .collect();
+        *self.inner.listeners.write().unwrap_or_else(PoisonError::into_inner) = open;
+        self.inner.started.store(true, Ordering::Release);
+    }
+}
+
+impl Inner {
+    fn rounds(&self) -> MutexGuard<'_, Rounds> {
+        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn open_listeners(&self) -> Vec<Open> {
+        self.listeners.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        let catalog = self.view.catalog();
+        let known = catalog.node(node).map(|known| known.name.clone());
+        known
+            .or_else(|| self.info.names.get(&node).cloned())
+            .or_else(|| {
+                catalog
+                    .forgotten()
+                    .find(|(id, _)| *id == node)
+                    .map(|(_, gone)| gone.name.clone())
+            })
+            .unwrap_or_else(|| node.to_string())
+    }
+
+    /// The cluster's members, plus the configured seeds that have not been removed from it.
+    fn names(&self) -> BTreeMap<NodeId, String> {
+        let catalog = self.view.catalog();
+        let mut names = self.info.names.clone();
+        names.retain(|node, _| !catalog.is_gone(*node));
+        names.extend(catalog.nodes().map(|(node, known)| (node, known.name.clone())));
+        names
+    }
+
+    /// The reachable nodes, including this one.
+    fn running(&self) -> Vec<NodeId> {
+        let mut running = vec![self.directory.node()];
+        let peers = self.transport.peers().into_iter();
+        running.extend(peers.filter(|(_, state)| state.is_up()).map(|(node, _)| node));
+        running.sort_by_key(|node| self.name_of(*node));
+        running
+    }
+
+    fn listeners(&self) -> Vec<Listener> {
+        let row = |protocol: &str, interface: String, port: u16, purpose: &str| Listener {
+            node: self.info.name.clone(),
+            protocol: protocol.into(),
+            interface,
+            port,
+            purpose: purpose.into(),
+        };
+        let mut rows = Vec::new();
+        if let Some((host, port)) = self.cluster_listen.rsplit_once(':') {
+            rows.push(row(
+                "clustering",
+                host.into(),
+                port.parse().unwrap_or(0),
+                "inter-node and CLI tool communication",
+            ));
+        }
+        for open in self.open_listeners() {
+            let (protocol, purpose) = if open.is_tls {
+                ("amqp/ssl", "AMQP 0-9-1 over TLS")
+            } else {
+                ("amqp", "AMQP 0-9-1")
+            };
+            rows.push(row(
+                protocol,
+                open.address.ip().to_string(),
+                open.address.port(),
+                purpose,
+            ));
+        }
+        let others = self.other_listeners.lock();
+        rows.extend(others.unwrap_or_else(PoisonError::into_inner).iter().cloned());
+        rows
+    }
+
+    /// Queries every reachable node, including this one. Returns the rows of those that answer in time.
+    async fn ask_all(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
+        let own = self.directory.node();
+        let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
+        let request = self.next.fetch_add(1, Ordering::Relaxed);
+        let (answers_tx, mut answers) = mpsc::unbounded_channel();
+        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it can clean up.
+        self.rounds().retain(|_, round| !round.is_closed());
+        self.rounds().insert(request, answers_tx);
+        let call = json(&question);
+        for node in &others {
+            self.directory.tell(
+                *node,
+                Kind::AdminForward(AdminForward {
+                    request,
+                    call: call.clone(),
+                }),
+            );
+        }
+        let mut gathered = vec![(own, self.answer_locally(&question).await)];
+        let deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
+        let timed_out = TIMED_OUT.try_with(|nodes| nodes.borrow().clone()).unwrap_or_default();
+        let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();
+        while !awaited.is_empty() {
+            match tokio::time::timeout_at(deadline, answers.recv()).await {
+                Ok(Some((node, rows))) => {
+                    awaited.remove(&node);
+                    gathered.push((node, rows));
+                }
+                Ok(None) | Err(_) => break,
+            }
+        }
+        self.rounds().remove(&request);
+        // Record the nodes that did not answer, so that the request's later queries do not wait for them. Outside of
+        // `with_one_timeout` there is no such record, so the error is ignored.
+        let _ = TIMED_OUT.try_with(|nodes| nodes.borrow_mut().extend(awaited));
+        gathered
+    }
+
+    async fn perform(&self, request: Request) -> Rows {
+        match request {
+            Request::Ping => Ok(Vec::new()),
+            Request::Status => self.status(),
+            Request::FindNode { name } => self.find_node(&name),
+            Request::Check(call) => self.check(call).await,
+            Request::Inspect(call) => self.inspect(call).await,
+            Request::Act(call) => self.act(*call).await,
+            Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
+            Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
+            Request::ClusterStatus => self.cluster_status(),
+            Request::ListCertificates => Ok(self.list_certificates()),
+            Request::QuorumStatus { vhost, queue } => self.quorum_status(&vhost, &queue).await,
+            Request::AddMember { vhost, queue, node } => self.add_member(&vhost, &queue, &node).await,
+            Request::DeleteMember { vhost, queue, node } => self.delete_member(&vhost, &queue, &node).await,
+            Request::TransferLeadership { vhost, queue, node } => self.transfer_leadership(&vhost, &queue, &node).await,
+            Request::Grow {
+                node,
+                growth,
+                vhost_pattern,
+                queue_pattern,
+                errors_only,
+            } => {
+                self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only)
+                    .await
+            }
+            Request::GrowToCount {
+                count,
+                growth,
+                vhost_pattern,
+                queue_pattern,
+                errors_only,
+            } => {
+                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only)
+                    .await
+            }
+            Request::Shrink { node, errors_only } => self.shrink(&node, errors_only).await,
+            Request::Rebalance {
+                kind,
+                vhost_pattern,
+                queue_pattern,
+            } => self.rebalance(kind, &vhost_pattern, &queue_pattern).await,
+            Request::Drain => self.drain(true).await,
+            Request::Revive => self.drain(false).await,
+            Request::CheckQuorum => self.check_quorum().await,
+            Request::JoinCluster {
+                name,
+                address,
+                data_dir_id,
+                seeds,
+            } => self.join(name, address, data_dir_id, &seeds).await,
+            Request::ForgetClusterNode { node, leaves } => self.forget(&node, leaves).await,
+            Request::Peek { vhost, queue, position } => self.peek(&vhost, &queue, position).await,
+            Request::ResumeQueue {
+                vhost,
+                queue,
+                skipped_entry,
+            } => self.resume_queue(&vhost, &queue, skipped_entry).await,
+            Request::ForceShrink { vhost, queue } => self.force_shrink(&vhost, &queue).await,
+            Request::ListQueues { vhost, columns, only } => self.list_queues(&vhost, &columns, only).await,
+            Request::Node(call) => self.answer_node(call).await,
+            Request::ListExchanges { vhost, columns } => Ok(self.list_exchanges(&vhost, &columns).await),
+            Request::ListBindings { vhost } => Ok(self.list_bindings(&vhost)),
+            Request::ListConsumers { vhost } => self.list_consumers(&vhost).await,
+            Request::ListConnections => Ok(self.rows_of_all(local::Question::Connections).await),
+            Request::ListChannels => Ok(self.rows_of_all(local::Question::Channels).await),
+            Request::ListUsers => Ok(self.list_users()),
+            Request::ListFeatureFlags => Ok(self.feature_flags().iter().map(json).collect()),
+            Request::EnableFeatureFlag { name } => self.enable_feature_flag(&name),
+            Request::ListVhosts => Ok(self.list_vhosts()),
+            Request::ListPermissions { vhost } => {
+                self.known_vhost(&vhost)?;
+                Ok(self.list_permissions(|_, of| of == vhost))
+            }
+            Request::ListUserPermissions { user } => {
+                self.known_user(&user)?;
+                Ok(self.list_permissions(|of, _| of == user))
+            }
+            Request::ListPolicies { vhost, operator } => self.list_policies(&vhost, operator),
+            Request::ListVhostLimits { vhost } => self.list_vhost_limits(vhost.as_deref()),
+            Request::ListUserLimits { user } => self.list_user_limits(user.as_deref()),
+            Request::ListTopicPermissions { vhost } => {
+                self.known_vhost(&vhost)?;
+                Ok(self.list_topic_permissions(|_, of| of == vhost))
+            }
+            Request::ListUserTopicPermissions { user } => {
+                self.known_user(&user)?;
+                Ok(self.list_topic_permissions(|of, _| of == user))
+            }
+            Request::ListParameters { vhost } => self.list_parameters(&vhost),
+            Request::CloseConnection { pid, reason } => self.close_connection(&pid, &reason).await,
+            Request::CloseConnections {
+                vhost,
+                user,
+                reason,
+                limit,
+            } => self.close_connections(vhost, user, reason, limit).await,
+            Request::ExportDefinitions { vhost } => self.export_definitions(vhost.as_deref()),
+            Request::ImportDefinitions { vhost, definitions } => {
+                self.import_definitions(vhost.as_deref(), &definitions).await
+            }
+            change => self.change(change).await,
+        }
+    }
+
+    async fn rows_of_all(&self, question: local::Question) -> Vec<String> {
+        self.ask_all(question)
+            .await
+            .into_iter()
+            .flat_map(|(_, rows)| rows)
+            .collect()
+    }
+}
+
+impl AdminHandler for Admin {
+    fn call(&self, call: String, answer: AdminAnswer) {
+        let request: Request = match serde_json::from_str(&call) {
+            Ok(request) => request,
+            Err(error) => {
+                answer.fail(
+                    u32::from(status::USAGE),
+                    format!("the node does not understand the call: {error}"),
+                );
+                return;
+            }
+        };
+        let inner = self.inner.clone();
+        self.inner.arbiter.spawn(async move {
+            let rows = contain_future(inner.perform(request)).await.unwrap_or_else(|panic| {
+                tracing::error!(%panic, "an operator's request has crashed");
+                let text = format!("the request has crashed: {panic}");
+                Err(Failure::new(status::SOFTWARE, text))
+            });
+            match rows {
+                Ok(rows) => {
+                    for row in rows {
+                        if answer.row(row).await.is_err() {
+                            return;
+                        }
+                    }
+                    answer.finish();
+                }
+                Err(failure) => answer.fail(u32::from(failure.status), failure.text),
+            }
+        });
+    }
+}
+
+impl OtherNodes for Admin {
+    fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
+        let inner = self.inner.clone();
+        let question = local::Question::Count {
+            vhost: (&vhost).into(),
+            user: (&user).into(),
+        };
+        Box::pin(async move {
+            let own = inner.directory.node();
+            let answers = inner.ask_all(question).await;
+            let others = answers.into_iter().filter(|(node, _)| *node != own);
+            let counts = others.flat_map(|(_, rows)| rows);
+            let read = |row: String| serde_json::from_str::<LimitUsage>(&row).unwrap_or_default();
+            counts.map(read).fold(LimitUsage::default(), |sum, count| sum + count)
+        })
+    }
+}
+
+impl Forwarded for Admin {
+    fn asked(&self, from: NodeId, forward: AdminForward) {
+        let Ok(question) = serde_json::from_str::<local::Question>(&forward.call) else {
+            tracing::warn!(from, "another node sent an unknown request");
+            return;
+        };
+        let inner = self.inner.clone();
+        self.inner.arbiter.spawn(async move {
+            let rows = contain_future(inner.answer_locally(&question)).await;
+            let rows = rows.unwrap_or_else(|panic| {
+                tracing::error!(%panic, from, "a request from another node has crashed");
+                Vec::new()
+            });
+            inner.directory.tell(
+                from,
+                Kind::AdminRows(AdminRows {
+                    request: forward.request,
+                    rows,
+                }),
+            );
+        });
+    }
+
+    fn answered(&self, from: NodeId, rows: AdminRows) {
+        if let Some(round) = self.inner.rounds().get(&rows.request) {
+            // A send error is ignored: the caller may have stopped waiting.
+            let _ = round.send((from, rows.rows));
+        }
+    }
+}
+
+/// Serialises a row or a query.
+fn json(row: &impl Serialize) -> String {
+    serde_json::to_string(row).expect("rows are structs of text and numbers")
+}

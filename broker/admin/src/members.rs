@@ -1,0 +1,490 @@
+//! Calls that set the placement and the preferred leader of queues. They only change the metadata; each queue's leader
+//! then performs the membership change or leader transfer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use warren_admin_api::{BalanceRow, Growth, MoveRow, QueueKind, status};
+use warren_cluster::NodeId;
+use warren_core::metadata::{Change, Kind, Queue};
+use warren_core::pattern::Pattern;
+
+use super::local::Replica;
+use super::{Failure, Inner, Rows, json};
+
+/// How long a call waits for a queue to move. The move continues after the timeout.
+pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a waiting call checks for progress.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The error text for an attempt to remove a queue's only replica.
+const LAST_NODE: &str = "the last node cannot be removed";
+/// Maximum number of concurrent metadata changes per call.
+pub(super) const BATCH: usize = 256;
+
+/// Clears the flag of a running rebalance on drop, even if the call is cancelled.
+struct RebalanceGuard<'a>(&'a AtomicBool);
+
+impl Drop for RebalanceGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Release);
+    }
+}
+
+/// The vhost and name patterns that select the queues of a call.
+struct Selection {
+    vhost: Pattern,
+    queue: Pattern,
+}
+
+impl Selection {
+    fn new(vhost: &str, queue: &str) -> Result<Self, Failure> {
+        let compile = |pattern: &str| {
+            Pattern::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))
+        };
+        Ok(Self {
+            vhost: compile(vhost)?,
+            queue: compile(queue)?,
+        })
+    }
+
+    fn holds(&self, queue: &Queue) -> bool {
+        !queue.is_transient() && self.vhost.matches(&queue.vhost) && self.queue.matches(&queue.name)
+    }
+}
+
+/// The new placement of one queue.
+pub(super) struct Move {
+    pub(super) queue: Arc<Queue>,
+    pub(super) wanted: Vec<NodeId>,
+    pub(super) leader: NodeId,
+}
+
+impl Inner {
+    /// Resolves a name to a cluster member. Also accepts `rabbit@HOST`.
+    pub(super) fn node_named(&self, name: &str) -> Result<NodeId, Failure> {
+        let names = self.names();
+        let found = || self.find_member(name).map(|member| member.name);
+        let name = if names.values().any(|own| own == name) {
+            name.to_owned()
+        } else {
+            found().unwrap_or_else(|| name.to_owned())
+        };
+        let known = names.into_iter().find(|(_, own)| *own == name);
+        known
+            .map(|(node, _)| node)
+            .ok_or_else(|| Failure::new(status::USAGE, format!("node {name} is not a member of the cluster")))
+    }
+
+    fn running_node(&self, name: &str) -> Result<NodeId, Failure> {
+        let node = self.node_named(name)?;
+        if self.running().contains(&node) {
+            return Ok(node);
+        }
+        Err(Failure::new(
+            status::UNAVAILABLE,
+            format!("node '{name}' is not running"),
+        ))
+    }
+
+    pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
+        let missing = || format!("queue '{name}' was not found in virtual host '{vhost}'");
+        let queue = self.view.queue(vhost, name);
+        let queue = queue.ok_or_else(|| Failure::new(status::DATA, missing()))?;
+        if queue.is_transient() {
+            let text = format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
+            return Err(Failure::new(status::DATA, text));
+        }
+        Ok(queue)
+    }
+
+    pub(super) async fn add_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
+        let queue = self.replicated(vhost, name)?;
+        let node = self.running_node(node)?;
+        match grown(&queue, node) {
+            Some(change) => self.place(change, false).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    pub(super) async fn delete_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
+        let queue = self.replicated(vhost, name)?;
+        // A node outside the cluster, such as a forgotten one, has no replica to delete.
+        let node = self.node_named(node).ok().filter(|node| queue.wanted().contains(node));
+        let Some(node) = node else {
+            return Ok(Vec::new());
+        };
+        match shrunk(&queue, node) {
+            Some(change) => self.place(change, true).await,
+            None => Err(Failure::new(status::UNAVAILABLE, LAST_NODE)),
+        }
+    }
+
+    pub(super) async fn transfer_leadership(&self, vhost: &str, name: &str, node: &str) -> Rows {
+        let queue = self.replicated(vhost, name)?;
+        let node = self.running_node(node)?;
+        if !queue.wanted().contains(&node) {
+            let text = format!("queue '{name}' in vhost '{vhost}': the node has no replica of it");
+            return Err(Failure::new(status::DATA, text));
+        }
+        if self.directory.is_skewed(node) {
+            let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
+            return Err(Failure::new(status::UNAVAILABLE, text));
+        }
+        let wanted = queue.wanted().to_vec();
+        let group = queue.group;
+        self.place(
+            Move {
+                queue,
+                wanted,
+                leader: node,
+            },
+            false,
+        )
+        .await?;
+        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        loop {
+            let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
+            if leader_of(&replicas).is_some_and(|leader| leader.node == node) {
+                return Ok(Vec::new());
+            }
+            if tokio::time::Instant::now() > until {
+                let text = "the node does not lead the queue yet; it will once it has caught up";
+                return Err(Failure::new(status::TEMPORARY, text));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn grow(&self, node: &str, growth: Growth, vhost: &str, queue: &str, errors_only: bool) -> Rows {
+        let node = self.running_node(node)?;
+        self.grow_selected(Selection::new(vhost, queue)?, growth, errors_only, |queue| {
+            grown(queue, node)
+        })
+        .await
+    }
+
+    pub(super) async fn grow_to_count(
+        &self,
+        count: usize,
+        growth: Growth,
+        vhost: &str,
+        queue: &str,
+        errors_only: bool,
+    ) -> Rows {
+        let selection = Selection::new(vhost, queue)?;
+        let mut load = self.replica_counts(&self.view.catalog());
+        self.grow_selected(selection, growth, errors_only, |queue| {
+            grown_to(queue, count, &mut load)
+        })
+        .await
+    }
+
+    async fn grow_selected(
+        &self,
+        selection: Selection,
+        growth: Growth,
+        errors_only: bool,
+        plan: impl FnMut(&Arc<Queue>) -> Option<Move>,
+    ) -> Rows {
+        let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
+        let catalog = self.view.catalog();
+        let chosen = catalog
+            .all_queues()
+            .filter(|queue| selection.holds(queue) && fits(queue));
+        let moves = chosen.filter_map(plan).collect();
+        let placed = self.place_all(moves, false).await.into_iter();
+        let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
+        Ok(shown.map(|(_, row)| row).collect())
+    }
+
+    pub(super) async fn shrink(&self, node: &str, errors_only: bool) -> Rows {
+        let unknown = |failure: Failure| Failure::new(status::UNAVAILABLE, failure.text);
+        let node = self.node_named(node).map_err(unknown)?;
+        let catalog = self.view.catalog();
+        let there = |queue: &&Arc<Queue>| queue.wanted().contains(&node);
+        let mut rows = Vec::new();
+        let mut moves = Vec::new();
+        for queue in catalog.all_queues().filter(there) {
+            match shrunk(queue, node) {
+                Some(change) => moves.push(change),
+                None => rows.push(json(&row(queue, 1, &format!("error: {LAST_NODE}")))),
+            }
+        }
+        let placed = self.place_all(moves, true).await;
+        rows.extend(
+            placed
+                .into_iter()
+                .filter(|(is_done, _)| !(errors_only && *is_done))
+                .map(|(_, row)| row),
+        );
+        Ok(rows)
+    }
+
+    /// Spreads leaders evenly: while a node leads more than its share, its queue with the shortest log is transferred
+    /// to the replica whose node leads the fewest.
+    pub(super) async fn rebalance(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
+        if self.balancing.swap(true, Ordering::Acquire) {
+            return Err(Failure::new(status::TEMPORARY, "a rebalance is in progress"));
+        }
+        let _guard = RebalanceGuard(&self.balancing);
+        let selection = Selection::new(vhost, queue)?;
+        let catalog = self.view.catalog();
+        let running = self.running();
+        let nodes: Vec<NodeId> = running.into_iter().filter(|node| self.may_lead(*node)).collect();
+        let replicas = self.replicas_of(Vec::new()).await;
+        let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
+        let mut led: Vec<LeaderAssignment> = Vec::new();
+        for queue in catalog.all_queues().filter(chosen) {
+            let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
+            if let Some(leader) = leader_of(found) {
+                led.push(LeaderAssignment {
+                    queue: queue.clone(),
+                    leader: leader.node,
+                    len: leader.last_index.unwrap_or(0) - leader.snapshot_index.unwrap_or(0),
+                });
+            }
+        }
+        balance(&mut led, &nodes);
+        let other = |led: &&LeaderAssignment| led.queue.preferred_leader() != led.leader;
+        let moves = led.iter().filter(other).map(|led| Move {
+            queue: led.queue.clone(),
+            wanted: led.queue.wanted().to_vec(),
+            leader: led.leader,
+        });
+        self.place_all(moves.collect(), false).await;
+        let count = |node: NodeId, kind: Kind| {
+            let of = |led: &&LeaderAssignment| led.leader == node && led.queue.kind == kind;
+            led.iter().filter(of).count() as u64
+        };
+        let rows = nodes.iter().map(|node| BalanceRow {
+            node: self.name_of(*node),
+            quorum: count(*node, Kind::Quorum),
+            classic: count(*node, Kind::Classic),
+            stream: count(*node, Kind::Stream),
+        });
+        Ok(rows.map(|row| json(&row)).collect())
+    }
+
+    pub(super) async fn drain(&self, draining: bool) -> Rows {
+        let node = self.directory.node();
+        self.submit(Change::DrainNode { node, draining }).await?;
+        if !draining {
+            return Ok(Vec::new());
+        }
+        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        loop {
+            let led = self.led_here().await;
+            if led == 0 {
+                return Ok(Vec::new());
+            }
+            if tokio::time::Instant::now() > until {
+                // The node keeps leading the queues that no other node can take over.
+                tracing::warn!(
+                    led,
+                    "this node is draining, but still leads queues that no other node can lead"
+                );
+                return Ok(Vec::new());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn may_lead(&self, node: NodeId) -> bool {
+        let is_draining = self.view.catalog().node(node).is_some_and(|known| known.draining);
+        !is_draining && !self.directory.is_skewed(node)
+    }
+
+    /// The number of queues led by this node that another node could take over.
+    async fn led_here(&self) -> usize {
+        let here = self.replicas(&[], false).await;
+        let own = self.directory.node();
+        let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
+        let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
+        here.iter().filter(goes).count()
+    }
+
+    /// The queues that would lose their quorum without this node.
+    pub(super) async fn critical_queues(&self) -> Vec<Arc<Queue>> {
+        let own = self.directory.node();
+        let replicas = self.replicas_of(Vec::new()).await;
+        let catalog = self.view.catalog();
+        let mut critical = Vec::new();
+        for queue in catalog.all_queues().filter(|queue| queue.replicas().contains(&own)) {
+            let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
+            let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, own));
+            // A queue with a single replica is unreplicated on purpose, so it is not reported.
+            if !goes_on && queue.wanted().len() > 1 {
+                critical.push(queue.clone());
+            }
+        }
+        critical
+    }
+
+    /// Fails if a queue would lose its quorum without this node.
+    pub(super) async fn check_quorum(&self) -> Rows {
+        let critical = self.critical_queues().await;
+        if critical.is_empty() {
+            return Ok(Vec::new());
+        }
+        let named = critical.iter().take(20);
+        let named = named.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
+        let text = format!(
+            "Node {} is critical: {} queue(s) would lose their quorum without it: {}",
+            self.info.name,
+            critical.len(),
+            named.collect::<Vec<_>>().join(", ")
+        );
+        Err(Failure::new(status::UNAVAILABLE, text))
+    }
+
+    async fn place(&self, change: Move, waits: bool) -> Rows {
+        match self.place_one(&change, waits).await {
+            Ok(()) => Ok(Vec::new()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    pub(super) async fn place_one(&self, change: &Move, waits: bool) -> Result<(), Failure> {
+        let group = change.queue.group;
+        self.submit(Change::PlaceQueue {
+            group,
+            replicas: change.wanted.clone(),
+            leader: change.leader,
+        })
+        .await?;
+        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        while waits
+            && self
+                .view
+                .queue_by_group(group)
+                .is_some_and(|queue| queue.moves().is_some())
+        {
+            if tokio::time::Instant::now() > until {
+                let text = "the queue has not moved yet; it will once its replicas can be reached";
+                return Err(Failure::new(status::TEMPORARY, text));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Changes the placement of several queues. Returns, for each move, whether it succeeded and its row.
+    async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(bool, String)> {
+        let mut rows = Vec::new();
+        for batch in moves.chunks(BATCH) {
+            let placed = futures_util::future::join_all(batch.iter().map(|change| self.place_one(change, waits))).await;
+            for (change, result) in batch.iter().zip(placed) {
+                let is_done = result.is_ok();
+                let result = result.map_or_else(|failure| format!("error: {}", failure.text), |()| "ok".to_owned());
+                rows.push((is_done, json(&row(&change.queue, change.wanted.len(), &result))));
+            }
+        }
+        rows
+    }
+}
+
+pub(super) fn row(queue: &Queue, size: usize, result: &str) -> MoveRow {
+    MoveRow {
+        vhost: queue.vhost.to_string(),
+        name: queue.name.to_string(),
+        size: size as u64,
+        result: result.to_owned(),
+    }
+}
+
+fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
+    let mut wanted = queue.wanted().to_vec();
+    if wanted.contains(&node) {
+        return None;
+    }
+    wanted.push(node);
+    Some(Move {
+        wanted,
+        leader: queue.preferred_leader(),
+        queue: queue.clone(),
+    })
+}
+
+/// The queue's placement with up to `count` replicas, the new ones on the least loaded nodes; `None` if it gains none.
+fn grown_to(queue: &Arc<Queue>, count: usize, load: &mut BTreeMap<NodeId, usize>) -> Option<Move> {
+    let mut wanted = queue.wanted().to_vec();
+    while wanted.len() < count {
+        let free = load.iter_mut().filter(|(node, _)| !wanted.contains(node));
+        let Some((node, replicas)) = free.min_by_key(|(_, replicas)| **replicas) else {
+            break;
+        };
+        *replicas += 1;
+        wanted.push(*node);
+    }
+    (wanted.len() > queue.wanted().len()).then(|| Move {
+        wanted,
+        leader: queue.preferred_leader(),
+        queue: queue.clone(),
+    })
+}
+
+/// The queue's placement without `node`; `None` if no replica would be left.
+fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
+    let wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
+    let first = *wanted.first()?;
+    let leader = match queue.preferred_leader() {
+        leader if leader == node => first,
+        leader => leader,
+    };
+    Some(Move {
+        wanted,
+        leader,
+        queue: queue.clone(),
+    })
+}
+
+/// Whether the queue that `leader` leads would still have a quorum without `node`.
+pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
+    let others = leader.caught_up_voters.iter().filter(|other| **other != node).count();
+    !leader.voters.contains(&node) || 2 * others > leader.voters.len()
+}
+
+pub(super) fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
+    let leaders = replicas.iter().filter(|replica| replica.role == "leader");
+    leaders.max_by_key(|replica| replica.term)
+}
+
+/// A queue and its leader.
+struct LeaderAssignment {
+    queue: Arc<Queue>,
+    leader: NodeId,
+    /// Log entries since the last snapshot.
+    len: u64,
+}
+
+/// Reassigns leaders until no node has more than its share, or no transfer improves the balance.
+fn balance(led: &mut [LeaderAssignment], nodes: &[NodeId]) {
+    let share = led.len().div_ceil(nodes.len().max(1));
+    led.sort_by_key(|led| led.len);
+    let mut counts: BTreeMap<NodeId, usize> = nodes.iter().map(|node| (*node, 0)).collect();
+    for led in led.iter() {
+        *counts.entry(led.leader).or_default() += 1;
+    }
+    for led in led.iter_mut() {
+        let is_draining = !nodes.contains(&led.leader);
+        let own = counts.get(&led.leader).copied().unwrap_or(0);
+        if own <= share && !is_draining {
+            continue;
+        }
+        let others = led.queue.wanted().iter().copied().filter(|node| nodes.contains(node));
+        let least = others.min_by_key(|node| (counts.get(node).copied().unwrap_or(0), *node));
+        if let Some(least) = least
+            && least != led.leader
+            && (is_draining || counts.get(&least).copied().unwrap_or(0) + 1 < own)
+        {
+            *counts.entry(led.leader).or_default() -= 1;
+            *counts.entry(least).or_default() += 1;
+            led.leader = least;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

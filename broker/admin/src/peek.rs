@@ -1,0 +1,65 @@
+//! Shows a ready message to an operator. The message stays in its queue, and no delivery is counted.
+
+use bytes::Bytes;
+use serde_json::{Map, Value, json};
+use warren_admin_api::status;
+use warren_core::metadata::Kind;
+use warren_core::model::Properties;
+use warren_proto::queue::{self, reply::Kind as Reply};
+use warren_proto::record::{Command, Stored};
+
+use super::definitions::arguments::properties_to_json;
+use super::one_shot::ask_for_message;
+use super::{Failure, Inner, Rows, json};
+
+/// Bytes of the body that are shown.
+const SHOWN: usize = 64;
+
+impl Inner {
+    pub(super) async fn peek(&self, vhost: &str, name: &str, position: u32) -> Rows {
+        let refused = |text: &str| Failure::new(status::UNAVAILABLE, text);
+        let queue = self.view.queue(vhost, name);
+        let missing = || refused(&format!("Target queue was not found in virtual host '{vhost}'"));
+        let queue = queue.ok_or_else(missing)?;
+        if queue.kind == Kind::Stream {
+            return Err(refused("Cannot peek into a stream"));
+        }
+        let get = Command::Get(queue::Get {
+            no_ack: true,
+            peek_position: position,
+        });
+        match ask_for_message(self.directory.clone(), queue.group, &get).await {
+            Some((Reply::GetOk(_), Some(delivery))) => {
+                let fields = Stored::decode(&delivery.payload)
+                    .ok()
+                    .map(|stored| fields(&stored, delivery.failed));
+                let fields = fields.ok_or_else(|| refused("the message cannot be read"))?;
+                Ok(vec![json(&fields)])
+            }
+            Some((Reply::GetEmpty(_), _)) => Err(refused("Target queue does not have a message at that position")),
+            _ => Err(Failure::unavailable()),
+        }
+    }
+}
+
+/// The message's fields, with the names that rabbitmq-queues prints.
+fn fields(stored: &Stored<'_>, failed: u32) -> Map<String, Value> {
+    let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
+    let properties = Properties::decode(&Bytes::copy_from_slice(stored.properties));
+    let mut fields = properties.map_or_else(|_| Map::new(), |properties| properties_to_json(&properties));
+    if let Some(Value::Object(headers)) = fields.remove("headers") {
+        fields.extend(
+            headers
+                .into_iter()
+                .map(|(name, value)| (format!("header.{name}"), value)),
+        );
+    }
+    let shown = stored.body.get(..SHOWN).unwrap_or(stored.body);
+    fields.extend([
+        ("header.x-delivery-count".to_owned(), json!(failed)),
+        ("exchange".to_owned(), text(stored.exchange)),
+        ("routing_keys".to_owned(), json!([text(stored.routing_key)])),
+        (format!("payload (max {SHOWN} bytes)"), text(shown)),
+    ]);
+    fields
+}

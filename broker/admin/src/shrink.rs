@@ -1,0 +1,115 @@
+//! Checks, from one node's view, whether a forced recovery of a queue from that node's replica is allowed.
+//!
+//! It is allowed only after quorum loss, and only from a replica that has all entries known to be committed.
+//! Unreachable replicas that are still running are fenced off by the group, and messages that they confirm meanwhile
+//! are lost.
+
+use warren_admin_api::status;
+use warren_cluster::NodeId;
+
+use super::local::Replica;
+
+/// Why a forced recovery is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("the node has no replica of it")]
+    NotHere,
+    #[error("the nodes of a majority of its replicas run: see shrink and delete_member")]
+    MajorityRuns,
+    #[error("what the node held of it is lost, and nothing would be left")]
+    LostHere,
+    #[error("node {0} has a more recent replica: run the command there")]
+    HeldElsewhere(NodeId),
+}
+
+impl Refusal {
+    pub(super) fn status(self) -> u8 {
+        match self {
+            Self::NotHere => status::DATA,
+            Self::MajorityRuns | Self::LostHere | Self::HeldElsewhere(_) => status::SOFTWARE,
+        }
+    }
+}
+
+/// Whether a majority of these replicas is on reachable nodes.
+pub(super) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool {
+    let heard = replicas.iter().filter(|node| running.contains(node)).count();
+    2 * heard > replicas.len()
+}
+
+/// Checks that a queue may be recovered from the replica on node `own`. `replicas`: the queue's placement. `running`:
+/// the reachable nodes, including this one. `known`: the replicas that those nodes report.
+pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known: &[Replica]) -> Result<(), Refusal> {
+    if !replicas.contains(&own) {
+        return Err(Refusal::NotHere);
+    }
+    if reaches_majority(replicas, running) {
+        return Err(Refusal::MajorityRuns);
+    }
+    let is_intact = |replica: &&Replica| !replica.may_have_lost_log && replica.last_index.is_some();
+    let here = known.iter().find(|replica| replica.node == own);
+    let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
+    // If another survivor has committed entries that this replica lacks, the recovery must start from that one.
+    let is_ahead = |other: &&Replica| other.commit > here.last_index;
+    match known.iter().find(is_ahead) {
+        Some(other) => Err(Refusal::HeldElsewhere(other.node)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(node: NodeId, last_index: u64, commit: u64) -> Replica {
+        Replica {
+            node,
+            last_index: Some(last_index),
+            commit: Some(commit),
+            ..Replica::default()
+        }
+    }
+
+    #[test]
+    fn an_intact_survivor_may_recover() {
+        assert_eq!(check(1, &[1, 2, 3], &[1, 4], &[replica(1, 9, 7)]), Ok(()));
+        // Two of five replicas survive, and node 1 has every entry that node 2 knows to be committed.
+        let both = [replica(1, 9, 7), replica(2, 12, 9)];
+        assert_eq!(check(1, &[1, 2, 3, 4, 5], &[1, 2], &both), Ok(()));
+    }
+
+    #[test]
+    fn recovery_is_refused_while_a_majority_runs() {
+        let here = [replica(1, 9, 7)];
+        for running in [&[1, 2][..], &[1, 2, 3], &[2, 3]] {
+            assert_eq!(check(1, &[1, 2, 3], running, &here), Err(Refusal::MajorityRuns));
+        }
+        // Half of the replicas are not a majority.
+        assert_eq!(check(1, &[1, 2], &[1], &here), Ok(()));
+    }
+
+    #[test]
+    fn recovery_is_refused_after_log_loss() {
+        let fresh = Replica {
+            may_have_lost_log: true,
+            ..replica(1, 0, 0)
+        };
+        assert_eq!(check(1, &[1, 2, 3], &[1], &[fresh]), Err(Refusal::LostHere));
+        assert_eq!(check(1, &[1, 2, 3], &[1], &[]), Err(Refusal::LostHere));
+        assert_eq!(check(4, &[1, 2, 3], &[4], &[]), Err(Refusal::NotHere));
+    }
+
+    #[test]
+    fn only_the_most_up_to_date_survivor_may_recover() {
+        let both = [replica(1, 9, 7), replica(2, 12, 10)];
+        let all = [1, 2, 3, 4, 5];
+        assert_eq!(check(1, &all, &[1, 2], &both), Err(Refusal::HeldElsewhere(2)));
+        assert_eq!(check(2, &all, &[1, 2], &both), Ok(()));
+    }
+
+    #[test]
+    fn refusals_have_the_status_that_scripts_know() {
+        assert_eq!(Refusal::NotHere.status(), status::DATA);
+        assert_eq!(Refusal::MajorityRuns.status(), status::SOFTWARE);
+    }
+}

@@ -1,0 +1,59 @@
+//! Plugins of RabbitMQ whose features are built into Warren.
+//!
+//! Install scripts enable these plugins and then check that they are enabled, so they are listed under their names.
+
+use std::collections::BTreeSet;
+
+use crate::erlang;
+
+/// The name of the file that lists the enabled plugins.
+pub const FILE: &str = "enabled_plugins";
+
+/// Name and description of each built-in plugin, sorted by name.
+pub const BUILT_IN: [(&str, &str); 14] = [
+    (
+        "rabbitmq_auth_mechanism_ssl",
+        "Login by a client's certificate (EXTERNAL)",
+    ),
+    (
+        "rabbitmq_consistent_hash_exchange",
+        "Exchanges of type x-consistent-hash",
+    ),
+    (
+        "rabbitmq_delayed_message_exchange",
+        "Exchanges of type x-delayed-message",
+    ),
+    ("rabbitmq_jms_topic_exchange", "Exchanges of type x-jms-topic"),
+    ("rabbitmq_management", "Management"),
+    ("rabbitmq_management_agent", "Management of this node"),
+    ("rabbitmq_message_deduplication", "De-duplication of messages in queues"),
+    ("rabbitmq_peer_discovery_common", "Peer discovery"),
+    (
+        "rabbitmq_peer_discovery_k8s",
+        "Peer discovery among the pods of a StatefulSet",
+    ),
+    ("rabbitmq_prometheus", "Metrics"),
+    ("rabbitmq_random_exchange", "Exchanges of type x-random"),
+    ("rabbitmq_recent_history_exchange", "Exchanges of type x-recent-history"),
+    ("rabbitmq_sharding", "Exchanges of type x-modulus-hash"),
+    ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
+];
+
+/// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
+pub const IMPLICIT: [&str; 3] = [
+    "rabbitmq_management_agent",
+    "rabbitmq_peer_discovery_common",
+    "rabbitmq_web_dispatch",
+];
+
+/// Whether this plugin is built in.
+pub fn is_built_in(name: &str) -> bool {
+    BUILT_IN.iter().any(|(known, _)| *known == name)
+}
+
+/// The plugins in the text of such a file, `[rabbitmq_management,rabbitmq_mqtt].`
+pub fn listed(text: &str) -> BTreeSet<String> {
+    let code = erlang::without_comments(text);
+    let names = code.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-');
+    names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
+}

@@ -1,0 +1,516 @@
+//! Reads RabbitMQ's files and variables. Whatever their syntax, settings become [`Entry`]s with the keys of
+//! `rabbitmq.conf`, in ascending order of precedence. See <https://www.rabbitmq.com/docs/configure>.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use regex::{Captures, Regex};
+
+use super::Translation;
+use crate::erlang::{self, Expr};
+use crate::{Error, Origin};
+
+/// The list of the nodes that form a cluster.
+pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
+
+/// Variables that stand for one key, without their prefix. The official image refuses most of them by now.
+const VARIABLE_KEYS: [(&str, &str); 12] = [
+    ("DEFAULT_USER", "default_user"),
+    ("DEFAULT_PASS", "default_pass"),
+    ("DEFAULT_VHOST", "default_vhost"),
+    ("LOG", "log.console.level"),
+    ("SSL_CACERTFILE", "ssl_options.cacertfile"),
+    ("SSL_CERTFILE", "ssl_options.certfile"),
+    ("SSL_KEYFILE", "ssl_options.keyfile"),
+    ("SSL_VERIFY", "ssl_options.verify"),
+    ("SSL_FAIL_IF_NO_PEER_CERT", "ssl_options.fail_if_no_peer_cert"),
+    ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
+    ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
+    ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
+];
+
+/// What those variables imply, unless a file says otherwise: the variable, a key and its value.
+const IMPLIED: [(&str, &str, &str); 4] = [
+    ("SSL_CERTFILE", "listeners.ssl.default", "5671"),
+    ("SSL_CACERTFILE", "ssl_options.verify", "verify_peer"),
+    ("SSL_CACERTFILE", "ssl_options.fail_if_no_peer_cert", "true"),
+    ("MANAGEMENT_SSL_CERTFILE", "management.ssl.port", "15671"),
+];
+
+/// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.
+const SILENT: [&str; 4] = ["DATA_DIR", "HOME", "PID_FILE", "VERSION"];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) key: String,
+    pub(super) value: String,
+    pub(super) origin: Origin,
+}
+
+impl Entry {
+    /// Another entry from the same place.
+    fn with(&self, key: &str, value: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+            origin: self.origin.clone(),
+        }
+    }
+
+    /// The error for a wrong value. Not for secrets, because it shows the value.
+    pub(super) fn wrong(&self, reason: &str) -> Error {
+        Error::Value {
+            origin: self.origin.clone(),
+            key: self.key.clone(),
+            value: self.value.clone(),
+            reason: reason.to_owned(),
+        }
+    }
+}
+
+/// The variables `RABBITMQ_*` and those of `rabbitmq-env.conf`, by their names without that prefix. An empty one counts
+/// as unset.
+pub(super) struct Variables<'a> {
+    env: &'a BTreeMap<String, String>,
+    entries: BTreeMap<String, Entry>,
+    used: BTreeSet<String>,
+}
+
+impl<'a> Variables<'a> {
+    pub(super) fn read(config_dir: &Path, env: &'a BTreeMap<String, String>) -> Result<Self, Error> {
+        let mut all = Vec::new();
+        let path = config_dir.join("rabbitmq-env.conf");
+        for (line, text) in (1..).zip(read_if_present(&path)?.unwrap_or_default().lines()) {
+            let text = text
+                .trim()
+                .trim_start_matches("export ")
+                .trim_start_matches("readonly ");
+            if let Some((key, value)) = text.split_once('=').filter(|_| !text.starts_with('#')) {
+                let value = expand(value.split(" #").next().unwrap_or_default().trim(), env);
+                all.push((
+                    key.to_owned(),
+                    value.trim_matches(['"', '\'']).to_owned(),
+                    at(&path, line),
+                ));
+            }
+        }
+        // Kubernetes and Docker's links describe a service called `rabbitmq` in variables with the same prefix.
+        let is_of_service = |name: &str, value: &str| {
+            value.starts_with("tcp://") || name.contains("_SERVICE_") || name.contains("_TCP")
+        };
+        for (name, value) in env {
+            if name.starts_with("RABBITMQ_") && !is_of_service(name, value) {
+                all.push((name.clone(), value.clone(), Origin::Variable(name.clone())));
+            }
+        }
+        let entries = all.into_iter().filter(|(_, value, _)| !value.is_empty());
+        let entries = entries.map(|(key, value, origin)| {
+            let name = key.trim_start_matches("RABBITMQ_").to_owned();
+            (name, Entry { key, value, origin })
+        });
+        Ok(Self {
+            env,
+            entries: entries.collect(),
+            used: SILENT.map(str::to_owned).into(),
+        })
+    }
+
+    /// Looks a variable up, and marks it as used.
+    pub(super) fn take(&mut self, name: &str) -> Option<Entry> {
+        self.used.insert(name.to_owned());
+        self.entries.get(name).cloned()
+    }
+
+    pub(super) fn unused(&self) -> Vec<&str> {
+        let unused = self.entries.iter().filter(|(name, _)| !self.used.contains(*name));
+        unused.map(|(_, entry)| entry.key.as_str()).collect()
+    }
+
+    /// The flags for the Erlang runtime, each with its arguments.
+    pub(super) fn erlang_flags(&mut self) -> Vec<(Entry, Vec<String>)> {
+        let mut flags: Vec<(Entry, Vec<String>)> = Vec::new();
+        for name in ["SERVER_ERL_ARGS", "SERVER_ADDITIONAL_ERL_ARGS", "SERVER_START_ARGS"] {
+            let Some(variable) = self.take(name) else { continue };
+            for word in words(&variable.value) {
+                match flags.last_mut() {
+                    Some((_, arguments)) if !word.starts_with(['-', '+']) => arguments.push(word),
+                    Some((flag, arguments)) if flag.key == "-setcookie" && arguments.is_empty() => arguments.push(word),
+                    _ => flags.push((variable.with(&word, ""), Vec::new())),
+                }
+            }
+        }
+        flags
+    }
+}
+
+/// Replaces variables and calls of `hostname` as a shell would. Any other code stays as it is.
+fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
+    let pattern = Regex::new(r"\$\{(\w+)\}|\$(\w+)|\$\(hostname( -s)?\)|`hostname( -s)?`").expect("it is valid");
+    let value = |found: &Captures<'_>| match found.get(1).or_else(|| found.get(2)).map(|name| name.as_str()) {
+        None | Some("HOSTNAME") => warren_host::process::host_name(),
+        Some(name) => env.get(name).cloned().unwrap_or_default(),
+    };
+    pattern.replace_all(text, value).into_owned()
+}
+
+/// Reads everything that has a key in `rabbitmq.conf`.
+pub(super) fn read(
+    config_dir: &Path,
+    variables: &mut Variables<'_>,
+    out: &mut Translation,
+) -> Result<Vec<Entry>, Error> {
+    let mut entries = Vec::new();
+    for (name, key, value) in IMPLIED {
+        entries.extend(variables.take(name).map(|variable| variable.with(key, value)));
+    }
+    // Files with Erlang terms override all others.
+    let mut terms = Vec::new();
+    for path in files(config_dir, variables, out)? {
+        if path.is_dir() {
+            let place = path.display();
+            out.warn(format!(
+                "{place} is a directory: Docker makes one when the file to mount is missing"
+            ));
+        } else if let Some(text) = read_if_present(&path)? {
+            let text = text.trim_start_matches('\u{feff}');
+            // Like RabbitMQ, tell the syntax by the content and not by the name.
+            if erlang::without_comments(text).trim_start().starts_with('[') {
+                read_terms(&path, text, &mut terms)?;
+            } else {
+                read_conf(&path, text, variables.env, &mut entries)?;
+            }
+        }
+    }
+    entries.extend(terms);
+    read_flags(variables, &mut entries, out);
+    // Ignoring an encrypted password would leave the default one.
+    let is_encrypted = |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
+    if let Some(entry) = entries.iter().find(is_encrypted) {
+        return Err(entry.with(&entry.key, "").wrong("encrypted values are not supported"));
+    }
+    read_variables(variables, &mut entries)?;
+    Ok(entries)
+}
+
+/// The configuration files, which need not exist.
+fn files(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation) -> Result<Vec<PathBuf>, Error> {
+    let named = variables.take("CONFIG_FILE");
+    let main = named.as_ref().map(|entry| PathBuf::from(&entry.value));
+    let main = main.unwrap_or_else(|| config_dir.join("rabbitmq"));
+    let mut files = match main.is_file() {
+        true => vec![main],
+        false => [".conf", ".config"]
+            .map(|ending| format!("{}{ending}", main.display()).into())
+            .to_vec(),
+    };
+    if let Some(named) = named.filter(|_| !files.iter().any(|file| file.exists())) {
+        out.warn(format!("{}: there is no file {}", named.origin, named.value));
+    }
+    let more = variables.take("CONFIG_FILES");
+    let more = more.map_or_else(|| config_dir.join("conf.d"), |entry| entry.value.into());
+    let is_pattern = more.to_string_lossy().contains('*');
+    match std::fs::read_dir(more.parent().filter(|_| is_pattern).unwrap_or(&more)) {
+        Ok(listed) => {
+            let listed = listed.flatten().map(|entry| entry.path());
+            let sorted: BTreeSet<PathBuf> = listed
+                .filter(|path| path.extension() == Some("conf".as_ref()))
+                .collect();
+            files.extend(sorted);
+        }
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            files.push(more)
+        }
+        Err(error) => {
+            let path = more.display().to_string();
+            return Err(Error::Unreadable { path, error });
+        }
+    }
+    let advanced = variables.take("ADVANCED_CONFIG_FILE");
+    files.push(advanced.map_or_else(|| config_dir.join("advanced.config"), |entry| entry.value.into()));
+    Ok(files)
+}
+
+/// Reads lines of the form `key = value`.
+fn read_conf(path: &Path, text: &str, env: &BTreeMap<String, String>, entries: &mut Vec<Entry>) -> Result<(), Error> {
+    for (line, text) in (1..).zip(text.lines().map(str::trim)) {
+        if text.is_empty() || text.starts_with('#') {
+            continue;
+        }
+        let wrong = |reason: String| Error::Syntax {
+            path: path.display().to_string(),
+            line,
+            reason,
+        };
+        let (key, value) = text
+            .split_once('=')
+            .ok_or_else(|| wrong("expected KEY = VALUE".into()))?;
+        let quoted = value
+            .trim_start()
+            .strip_prefix('\'')
+            .and_then(|rest| rest.rsplit_once('\''));
+        let (value, _) = quoted.unwrap_or_else(|| (value.split('#').next().unwrap_or_default().trim(), ""));
+        entries.push(Entry {
+            key: substitute(key.trim(), env).map_err(wrong)?,
+            value: substitute(value, env).map_err(wrong)?,
+            origin: at(path, line),
+        });
+    }
+    Ok(())
+}
+
+/// Replaces each `$(NAME)` by that variable.
+fn substitute(mut text: &str, env: &BTreeMap<String, String>) -> Result<String, String> {
+    let mut done = String::new();
+    while let Some((before, rest)) = text.split_once("$(")
+        && let Some((name, after)) = rest.split_once(')')
+    {
+        let value = env.get(name).ok_or_else(|| format!("the variable {name} is not set"))?;
+        done.extend([before, value]);
+        text = after;
+    }
+    Ok(done + text)
+}
+
+/// Reads a file of the form `[{application, [{key, value}]}].`
+fn read_terms(path: &Path, text: &str, entries: &mut Vec<Entry>) -> Result<(), Error> {
+    let code = erlang::without_comments(text);
+    let line_at = |offset: usize| 1 + code[..offset].matches('\n').count();
+    let wrong = |offset| Error::Syntax {
+        path: path.display().to_string(),
+        line: line_at(offset),
+        reason: "expected Erlang terms: [{application, [{key, value}]}].".to_owned(),
+    };
+    let terms = erlang::parse(&code).map_err(wrong)?;
+    // Terms do not know their place, so each key is looked for after the previous one.
+    let mut offset = 0;
+    let mut origin = |key: &str| {
+        offset += code[offset..].find(key).unwrap_or(0);
+        at(path, line_at(offset))
+    };
+    for (application, settings) in terms.first().and_then(pairs).ok_or_else(|| wrong(0))? {
+        origin(application);
+        for (key, term) in pairs(settings).ok_or_else(|| wrong(0))? {
+            flatten(&conf_key(application, key), term, origin(key), &mut origin, entries);
+        }
+    }
+    Ok(())
+}
+
+/// The pairs of a list like `[{key, value}]`.
+fn pairs(term: &Expr) -> Option<Vec<(&str, &Expr)>> {
+    let Expr::List(items) = term else { return None };
+    items.iter().map(pair).collect()
+}
+
+fn pair(term: &Expr) -> Option<(&str, &Expr)> {
+    let Expr::Tuple(items) = term else { return None };
+    let [Expr::Atom(key), value] = items.as_slice() else {
+        return None;
+    };
+    Some((key, value))
+}
+
+/// The key in `rabbitmq.conf` for a setting of an Erlang application.
+fn conf_key(application: &str, key: &str) -> String {
+    let key = match key {
+        "tcp_listeners" => "listeners.tcp",
+        "ssl_listeners" => "listeners.ssl",
+        "tcp_config" => "tcp",
+        "ssl_config" => "ssl",
+        "cluster_nodes" => NODES,
+        "quorum_cluster_size" => "quorum_queue.initial_cluster_size",
+        other => other,
+    };
+    match application {
+        "rabbit" => key.to_owned(),
+        other => format!("{}.{key}", other.trim_start_matches("rabbitmq_")),
+    }
+}
+
+/// Appends the entries for a term: nested keys are joined with dots, and the items of a list are numbered.
+fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) -> Origin, entries: &mut Vec<Entry>) {
+    let mut push = |key: String, value: String| {
+        let origin = origin.clone();
+        entries.push(Entry { key, value, origin });
+    };
+    match (key, term) {
+        ("loopback_users", Expr::List(users)) => {
+            push(key.to_owned(), "none".to_owned());
+            users
+                .iter()
+                .for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
+        }
+        ("listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | NODES, Expr::List(items)) => {
+            push(key.to_owned(), String::new());
+            (1..)
+                .zip(items)
+                .for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
+        }
+        ("vm_memory_high_watermark", Expr::Float(_) | Expr::Integer(_)) => push(format!("{key}.relative"), text(term)),
+        ("disk_free_limit", Expr::Text(_) | Expr::Integer(_)) => push(format!("{key}.absolute"), text(term)),
+        (NODES, Expr::Tuple(parts)) if !parts.is_empty() => {
+            flatten(key, &parts[0], origin, locate, entries);
+        }
+        (_, Expr::List(items)) => {
+            for (nth, item) in (1..).zip(items) {
+                match pair(item) {
+                    Some(_) => flatten(key, item, origin.clone(), locate, entries),
+                    None => flatten(&format!("{key}.{nth}"), item, origin.clone(), locate, entries),
+                }
+            }
+        }
+        _ => match pair(term) {
+            Some((name, value)) => {
+                let key = format!("{key}.{}", name.trim_start_matches("mem_"));
+                flatten(&key, value, locate(name), locate, entries);
+            }
+            None => push(key.to_owned(), text(term)),
+        },
+    }
+}
+
+/// A value as `rabbitmq.conf` writes it. A tuple is a host and a port.
+fn text(term: &Expr) -> String {
+    match term {
+        Expr::Atom(text) | Expr::Text(text) => text.clone(),
+        Expr::Integer(number) => number.to_string(),
+        Expr::Float(number) => format!("{number:?}"),
+        Expr::Tuple(parts) | Expr::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
+        Expr::Call { function, .. } => function.clone(),
+    }
+}
+
+/// Reads flags of the form `-APPLICATION KEY VALUE...`.
+fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut Translation) {
+    for (flag, arguments) in variables.erlang_flags() {
+        if let Some(application) = flag.key.strip_prefix('-').filter(|name| name.starts_with("rabbit")) {
+            for [key, value] in arguments.as_chunks().0 {
+                let value = value.replace("\\\"", "\"");
+                let value = value.trim_matches('\'');
+                let term = erlang::parse(&format!("{value}."))
+                    .ok()
+                    .and_then(|mut terms| terms.pop());
+                let term = term.unwrap_or_else(|| Expr::Text(value.to_owned()));
+                let (key, origin) = (conf_key(application, key), flag.origin.clone());
+                flatten(&key, &term, origin, &mut |_| flag.origin.clone(), entries);
+            }
+        } else if flag.key == "-proto_dist" && arguments.concat().contains("tls") {
+            let text = "-proto_dist has no effect: links between nodes are only encrypted with Warren's cluster.tls_*";
+            out.error(format!("{}: {text}", flag.origin));
+        } else if !["-setcookie", "-proto_dist"].contains(&flag.key.as_str()) {
+            out.warn(format!("{}: {} has no effect", flag.origin, flag.key));
+        }
+    }
+}
+
+/// Splits at white space that is not within brackets or double quotes.
+fn words(text: &str) -> Vec<String> {
+    let (mut depth, mut is_quoted) = (0, false);
+    let words = text.split(|c: char| {
+        match c {
+            '"' => is_quoted = !is_quoted,
+            '[' | '{' => depth += 1,
+            ']' | '}' => depth -= 1,
+            _ => {}
+        }
+        c.is_whitespace() && depth <= 0 && !is_quoted
+    });
+    let words = words.filter(|word| !word.is_empty());
+    // In a compose file's list of variables, quotes around the whole value become a part of it.
+    match text.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')) {
+        Some(inner) => self::words(inner),
+        None => words.map(str::to_owned).collect(),
+    }
+}
+
+fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Result<(), Error> {
+    for (name, key) in VARIABLE_KEYS {
+        entries.extend(variables.take(name).map(|variable| variable.with(key, &variable.value)));
+    }
+    for (name, key) in [
+        ("DEFAULT_USER_FILE", "default_user"),
+        ("DEFAULT_PASS_FILE", "default_pass"),
+    ] {
+        if let Some(variable) = variables.take(name) {
+            let text = std::fs::read_to_string(&variable.value);
+            let text = text.map_err(|error| variable.wrong(&format!("cannot be read: {error}")))?;
+            entries.push(variable.with(key, text.trim_end_matches(['\r', '\n'])));
+        }
+    }
+    if let Some(variable) = variables.take("VM_MEMORY_HIGH_WATERMARK") {
+        let percent = variable
+            .value
+            .strip_suffix('%')
+            .and_then(|text| text.parse::<f64>().ok());
+        let value = percent.map_or_else(|| variable.value.clone(), |percent| format!("{:?}", percent / 100.0));
+        let kind = if value.contains('.') { "relative" } else { "absolute" };
+        entries.push(variable.with(&format!("vm_memory_high_watermark.{kind}"), &value));
+    }
+    let (host, port) = (variables.take("NODE_IP_ADDRESS"), variables.take("NODE_PORT"));
+    if let Some(variable) = port.as_ref().or(host.as_ref()) {
+        let host = host.as_ref().map(|host| format!("{}:", host.value)).unwrap_or_default();
+        let address = host + port.as_ref().map_or("5672", |port| &port.value);
+        entries.extend([
+            variable.with("listeners.tcp", ""),
+            variable.with("listeners.tcp.default", &address),
+        ]);
+    }
+    if variables.entries.get("LOGS").is_some_and(|logs| logs.value == "-") {
+        variables.take("LOGS");
+    }
+    Ok(())
+}
+
+fn at(path: &Path, line: usize) -> Origin {
+    let path = path.display().to_string();
+    Origin::File { path, line }
+}
+
+pub(super) fn read_if_present(path: &Path) -> Result<Option<String>, Error> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => {
+            let path = path.display().to_string();
+            Err(Error::Unreadable { path, error })
+        }
+    }
+}
+
+/// Removes and returns the entries whose key is `prefix` or lies below it.
+pub(super) fn take_below(entries: &mut Vec<Entry>, prefix: &str) -> Vec<Entry> {
+    let is_below = |entry: &mut Entry| {
+        let rest = entry.key.strip_prefix(prefix);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    entries.extract_if(.., is_below).collect()
+}
+
+/// Removes the list `key`, and returns its items and the origin of its last entry; `None` if it is not set. An item
+/// overrides an earlier one with its key. The key itself with `none` empties the list for good, and without a value
+/// begins a new one.
+pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Origin)> {
+    let all = take_below(entries, key);
+    let origin = all.last()?.origin.clone();
+    let (mut items, mut is_none) = (Vec::<Entry>::new(), false);
+    for entry in all {
+        if entry.key == key && ["", "none"].contains(&entry.value.as_str()) {
+            is_none = entry.value == "none";
+            items.clear();
+        } else if !is_none {
+            items.retain(|item| item.key != entry.key);
+            items.push(entry);
+        }
+    }
+    Some((items, origin))
+}
+
+/// Removes and returns the last entry with one of the keys, which are separated by spaces. The entries that it overrides
+/// are removed too, but not those that have another of the keys and another value.
+pub(super) fn take(entries: &mut Vec<Entry>, keys: &str) -> Option<Entry> {
+    let has_key = |entry: &Entry| keys.split(' ').any(|key| key == entry.key);
+    let last = entries.iter().rfind(|entry| has_key(entry))?.clone();
+    entries.retain(|entry| entry.key != last.key && !(has_key(entry) && entry.value == last.value));
+    Some(last)
+}

@@ -1,0 +1,226 @@
+//! Erlang expressions that change something: declarations of queues, exchanges and bindings, and settings.
+
+use serde_json::{Map, Value, json};
+use warren_admin_api::{NodeCall, Request};
+use warren_config::erlang::Expr;
+
+/// The request for these expressions, if they are supported: any number of declarations, or one setting.
+pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
+    if let [expression] = expressions
+        && let Some(call) = setting(expression)
+    {
+        return Some(Request::Node(call));
+    }
+    let mut definitions = json!({"queues": [], "exchanges": [], "bindings": []});
+    for expression in expressions {
+        let (section, entry) = declaration(expression)?;
+        definitions[section].as_array_mut()?.push(entry);
+    }
+    Some(Request::ImportDefinitions {
+        vhost: None,
+        definitions: definitions.to_string(),
+    })
+}
+
+fn setting(expression: &Expr) -> Option<NodeCall> {
+    let Expr::Call { function, arguments } = expression else {
+        return None;
+    };
+    let (name, value) = match (function.as_str(), arguments.as_slice()) {
+        ("application:set_env", [app, name, value]) if app.as_text() == Some("rabbit") => (name.as_text()?, value),
+        ("vm_memory_monitor:set_vm_memory_high_watermark", [value]) => ("vm_memory_high_watermark", value),
+        ("rabbit_disk_monitor:set_disk_free_limit", [value]) => ("disk_free_limit", value),
+        _ => return None,
+    };
+    let whole = |value: &Expr| match value {
+        Expr::Integer(value) => u64::try_from(*value).ok(),
+        Expr::Atom(_) | Expr::Float(_) | Expr::Text(_) | Expr::List(_) | Expr::Tuple(_) | Expr::Call { .. } => None,
+    };
+    match (name, value) {
+        ("vm_memory_high_watermark", Expr::Float(part)) if (0.0..=1.0).contains(part) => {
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 1,000")]
+            let thousandths = (part * 1_000.0).round() as u16;
+            Some(NodeCall::SetMemoryPart { thousandths })
+        }
+        ("vm_memory_high_watermark", Expr::Tuple(parts)) => match parts.as_slice() {
+            [kind, bytes] if kind.as_text() == Some("absolute") => {
+                whole(bytes).map(|bytes| NodeCall::SetMemoryBytes { bytes })
+            }
+            _ => None,
+        },
+        ("disk_free_limit", bytes) => whole(bytes).map(|bytes| NodeCall::SetDiskFreeLimit { bytes }),
+        ("consumer_timeout", Expr::Atom(_)) => Some(NodeCall::SetConsumerTimeout { timeout_ms: 0 }),
+        ("consumer_timeout", timeout) => whole(timeout).map(|timeout_ms| NodeCall::SetConsumerTimeout { timeout_ms }),
+        _ => None,
+    }
+}
+
+/// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions document. Returns
+/// the name of the document's section, and the entry.
+fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
+    let Expr::Call { function, arguments } = expression else {
+        return None;
+    };
+    // Later versions of RabbitMQ have further arguments: the acting user, and the node.
+    match (function.as_str(), arguments.as_slice()) {
+        ("rabbit_amqqueue:declare", [queue, durable, auto_delete, arguments, owner, ..])
+            if owner.as_text() == Some("none") =>
+        {
+            let (vhost, name) = resource(queue, "queue")?;
+            let entry = json!({
+                "vhost": vhost,
+                "name": name,
+                "durable": flag(durable)?,
+                "auto_delete": flag(auto_delete)?,
+                "arguments": table(arguments)?,
+            });
+            Some(("queues", entry))
+        }
+        ("rabbit_exchange:declare", [exchange, kind, durable, auto_delete, internal, arguments, ..]) => {
+            let (vhost, name) = resource(exchange, "exchange")?;
+            let entry = json!({
+                "vhost": vhost,
+                "name": name,
+                "type": kind.as_text()?,
+                "durable": flag(durable)?,
+                "auto_delete": flag(auto_delete)?,
+                "internal": flag(internal)?,
+                "arguments": table(arguments)?,
+            });
+            Some(("exchanges", entry))
+        }
+        ("rabbit_binding:add", [Expr::Tuple(parts), ..]) => {
+            let [record, source, key, destination, arguments] = parts.as_slice() else {
+                return None;
+            };
+            if record.as_text() != Some("binding") {
+                return None;
+            }
+            let (vhost, source) = resource(source, "exchange")?;
+            let to_queue = resource(destination, "queue").map(|(_, name)| (name, "queue"));
+            let to = || resource(destination, "exchange").map(|(_, name)| (name, "exchange"));
+            let (destination, kind) = to_queue.or_else(to)?;
+            let entry = json!({
+                "vhost": vhost,
+                "source": source,
+                "destination": destination,
+                "destination_type": kind,
+                "routing_key": key.as_text()?,
+                "arguments": table(arguments)?,
+            });
+            Some(("bindings", entry))
+        }
+        _ => None,
+    }
+}
+
+/// The virtual host and the name in `{resource, <<"vhost">>, kind, <<"name">>}` or in a call of `rabbit_misc:r`.
+fn resource<'a>(expression: &'a Expr, kind: &str) -> Option<(&'a str, &'a str)> {
+    let parts = match expression {
+        Expr::Tuple(parts) if parts.first()?.as_text() == Some("resource") => &parts[1..],
+        Expr::Call { function, arguments } if function == "rabbit_misc:r" => arguments,
+        Expr::Atom(_)
+        | Expr::Integer(_)
+        | Expr::Float(_)
+        | Expr::Text(_)
+        | Expr::List(_)
+        | Expr::Tuple(_)
+        | Expr::Call { .. } => return None,
+    };
+    match parts {
+        [vhost, own, name] if own.as_text() == Some(kind) => Some((vhost.as_text()?, name.as_text()?)),
+        _ => None,
+    }
+}
+
+fn flag(expression: &Expr) -> Option<bool> {
+    expression.as_text()?.parse().ok()
+}
+
+/// Converts arguments of the form `[{<<"name">>, type, value}]` to JSON.
+fn table(expression: &Expr) -> Option<Value> {
+    let Expr::List(items) = expression else {
+        return None;
+    };
+    let mut table = Map::new();
+    for item in items {
+        let Expr::Tuple(parts) = item else {
+            return None;
+        };
+        let [name, _, value] = parts.as_slice() else {
+            return None;
+        };
+        let value = match value {
+            Expr::Integer(value) => json!(value),
+            Expr::Float(value) => json!(value),
+            Expr::Text(value) => json!(value),
+            Expr::Atom(value) => json!(value.parse::<bool>().ok()?),
+            Expr::List(_) | Expr::Tuple(_) | Expr::Call { .. } => return None,
+        };
+        table.insert(name.as_text()?.to_owned(), value);
+    }
+    Some(Value::Object(table))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use warren_config::erlang::parse as read;
+
+    #[test]
+    fn declarations_become_definitions() {
+        let code = "rabbit_amqqueue:declare(rabbit_misc:r(<<\"/\">>, queue, <<\"q\">>), true, false, \
+            [{<<\"x-queue-type\">>, longstr, <<\"quorum\">>}], none, <<\"guest\">>), \
+            rabbit_exchange:declare({resource, <<\"/\">>, exchange, <<\"e\">>}, topic, true, false, false, []), \
+            rabbit_binding:add({binding, {resource, <<\"/\">>, exchange, <<\"e\">>}, <<\"a.#\">>, \
+            {resource, <<\"/\">>, queue, <<\"q\">>}, []}, <<\"guest\">>).";
+        let Some(Request::ImportDefinitions { definitions, .. }) = request(&read(code).expect(code)) else {
+            panic!("not read");
+        };
+        let definitions: Value = serde_json::from_str(&definitions).expect("JSON");
+        assert_eq!(
+            definitions,
+            json!({
+                "queues": [{"vhost": "/", "name": "q", "durable": true, "auto_delete": false,
+                    "arguments": {"x-queue-type": "quorum"}}],
+                "exchanges": [{"vhost": "/", "name": "e", "type": "topic", "durable": true, "auto_delete": false,
+                    "internal": false, "arguments": {}}],
+                "bindings": [{"vhost": "/", "source": "e", "destination": "q", "destination_type": "queue",
+                    "routing_key": "a.#", "arguments": {}}],
+            })
+        );
+    }
+
+    #[test]
+    fn settings_become_calls() {
+        let timeout = |timeout_ms| NodeCall::SetConsumerTimeout { timeout_ms };
+        for (code, expected) in [
+            (
+                "application:set_env(rabbit, consumer_timeout, 36000000).",
+                timeout(36_000_000),
+            ),
+            ("application:set_env(rabbit, consumer_timeout, undefined).", timeout(0)),
+            (
+                "vm_memory_monitor:set_vm_memory_high_watermark(0.3).",
+                NodeCall::SetMemoryPart { thousandths: 300 },
+            ),
+            (
+                "application:set_env(rabbit, vm_memory_high_watermark, {absolute, 7}).",
+                NodeCall::SetMemoryBytes { bytes: 7 },
+            ),
+        ] {
+            assert_eq!(
+                request(&read(code).expect(code)),
+                Some(Request::Node(expected)),
+                "{code}"
+            );
+        }
+        for code in [
+            "application:set_env(rabbit, nosuch, 1).",
+            "rabbit_amqqueue:delete(1).",
+            "application:set_env(rabbit, consumer_timeout, 1), ok.",
+        ] {
+            assert_eq!(request(&read(code).expect(code)), None, "{code}");
+        }
+    }
+}

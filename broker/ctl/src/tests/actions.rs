@@ -1,0 +1,50 @@
+//! The commands that declare, bind, publish and replay.
+
+use serde_json::json;
+use warren_admin_api::{Request, status};
+
+use super::{check, parse};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').chain(["--user=ann"]).collect()
+}
+
+#[test]
+fn options_become_the_body_of_the_http_request() {
+    for (line, body) in [
+        (
+            "declare_queue n --transient",
+            json!({"durable": false, "arguments": {}}),
+        ),
+        (
+            r#"delete_binding n q --routing-key=-k --arguments={"a":1}"#,
+            json!({"routing_key": "-k", "arguments": {"a": 1}}),
+        ),
+        (
+            "replay_messages n --to-origin --per-second=5",
+            json!({"to": "origin", "per_second": 5}),
+        ),
+        ("replay_messages n --to-queue=q", json!({"to": "queue", "queue": "q"})),
+        (
+            "replay_messages n --discard --digests=a,b",
+            json!({"to": "nowhere", "digests": "a,b"}),
+        ),
+    ] {
+        let invocation = parse(&words(line), &[]).expect("the line is valid");
+        let sent = serde_json::to_string(invocation.request()).expect("requests are plain data");
+        let Ok(Request::Act(call)) = serde_json::from_str::<Request>(&sent) else {
+            panic!("{line} sends {sent}");
+        };
+        assert_eq!((call.user.as_str(), call.name.as_str()), ("ann", "n"), "{line}");
+        assert_eq!(call.body, body, "{line}");
+    }
+}
+
+#[test]
+fn a_replay_needs_exactly_one_target_and_prints_its_id() {
+    for line in ["replay_messages n", "replay_messages n --to-origin --discard"] {
+        let exit = parse(&words(line), &[]).expect_err("the line is invalid");
+        assert_eq!(exit.status, status::USAGE, "{line}");
+    }
+    check(&words("-s replay_messages n --discard"), &json!([{"id": 7}]), "7\n");
+}

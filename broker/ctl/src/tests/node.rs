@@ -1,0 +1,312 @@
+//! Commands about one node: their requests and their output.
+
+use serde_json::{Value, json};
+
+use super::{check, parse, shown};
+use crate::{Exit, Failure, Next};
+
+/// Asserts that the command line produces this request.
+#[track_caller]
+fn asks(line: &[&str], expected: &Value) {
+    let invocation = match parse(line, &[]) {
+        Ok(invocation) => invocation,
+        Err(exit) => panic!("{line:?}: {exit:?}"),
+    };
+    let request = serde_json::to_value(invocation.request()).expect("plain data");
+    assert_eq!(&request, expected, "{line:?}");
+}
+
+#[test]
+fn lines_become_calls() {
+    let node = |call: Value| {
+        let mut call = call;
+        call["verb"] = json!("node");
+        call
+    };
+    for (line, expected) in [
+        (&["stop"][..], node(json!({"call": "stop"}))),
+        (&["stop", "/run/rabbit.pid"], node(json!({"call": "stop"}))),
+        (&["shutdown", "--no-wait"], node(json!({"call": "stop"}))),
+        (&["stop_app"], node(json!({"call": "stop_app"}))),
+        (&["start_app"], node(json!({"call": "start_app"}))),
+        (&["reset"], node(json!({"call": "reset", "force": false}))),
+        (&["force_reset"], node(json!({"call": "reset", "force": true}))),
+        (&["force_boot"], node(json!({"call": "force_boot"}))),
+        (&["environment"], node(json!({"call": "environment"}))),
+        (&["report"], node(json!({"call": "report"}))),
+        (
+            &["set_log_level", "debug"],
+            node(json!({"call": "set_log_level", "level": "debug"})),
+        ),
+        (
+            &["clear_password", "u"],
+            node(json!({"call": "clear_password", "user": "u"})),
+        ),
+        (
+            &["set_vm_memory_high_watermark", "0.4"],
+            node(json!({"call": "set_memory_part", "thousandths": 400})),
+        ),
+        (
+            &["set_vm_memory_high_watermark", "0.0000001"],
+            node(json!({"call": "set_memory_part", "thousandths": 0})),
+        ),
+        (
+            &["set_vm_memory_high_watermark", "absolute", "2GB"],
+            node(json!({"call": "set_memory_bytes", "bytes": 2_000_000_000_u64})),
+        ),
+        (
+            &["set_disk_free_limit", "50MB"],
+            node(json!({"call": "set_disk_free_limit", "bytes": 50_000_000})),
+        ),
+        (
+            &["set_disk_free_limit", "-1"],
+            node(json!({"call": "set_disk_free_limit", "bytes": 0})),
+        ),
+        (
+            &["set_disk_free_limit", "mem_relative", "1.5"],
+            node(json!({"call": "set_disk_free_part", "thousandths": 1_500})),
+        ),
+        (&["suspend_listeners"], node(json!({"call": "suspend_listeners"}))),
+        (&["resume_listeners"], node(json!({"call": "resume_listeners"}))),
+        (
+            &["trace_on", "-p", "v"],
+            node(json!({"call": "trace", "vhost": "v", "on": true})),
+        ),
+        (
+            &["trace_off"],
+            node(json!({"call": "trace", "vhost": "/", "on": false})),
+        ),
+        (
+            &["list_unresponsive_queues", "--local", "--queue-timeout", "100"],
+            node(json!({"call": "list_unresponsive_queues", "vhost": "/", "timeout_ms": 100, "local": true})),
+        ),
+        (
+            &["set_cluster_name", "prod-mq"],
+            json!({"verb": "set_parameter", "vhost": "", "component": "", "name": "cluster_name",
+                   "value": "\"prod-mq\""}),
+        ),
+        (
+            &["list_queues", "--online"],
+            json!({"verb": "list_queues", "vhost": "/", "columns": ["name", "messages"], "only": "online"}),
+        ),
+        (
+            &["list_queues", "--offline", "name"],
+            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"], "only": "offline"}),
+        ),
+        (
+            &["list_queues", "--local", "name"],
+            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"], "only": "local"}),
+        ),
+        (
+            &["list_queues", "--online", "--offline", "name"],
+            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"]}),
+        ),
+    ] {
+        asks(line, &expected);
+    }
+}
+
+#[test]
+fn invalid_values_differ_from_usage_errors() {
+    for (line, status, text) in [
+        (&["set_vm_memory_high_watermark", "bogus"][..], 65, "Bad argument."),
+        (&["set_vm_memory_high_watermark", "40%"], 65, "Bad argument."),
+        (
+            &["set_vm_memory_high_watermark", "1.5"],
+            65,
+            "The threshold should be a fraction between 0.0 and 1.0",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "-1"],
+            65,
+            "The threshold should be a fraction between 0.0 and 1.0",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "absolute", "bogus"],
+            65,
+            "Bad argument.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "absolute"],
+            64,
+            "not enough arguments.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "relative", "0.5"],
+            64,
+            "too many arguments.",
+        ),
+        (&["set_vm_memory_high_watermark"], 64, ""),
+        (&["set_disk_free_limit", "bogus"], 65, "Bad argument."),
+        (&["set_disk_free_limit", "mem_relative"], 64, "not enough arguments."),
+        (&["set_disk_free_limit", "mem_relative", "x"], 65, "Bad argument."),
+        (&["set_disk_free_limit"], 64, ""),
+        (&["set_log_level"], 64, ""),
+        (&["set_cluster_name"], 64, ""),
+        (
+            &["list_queues", "name", "bogus"],
+            64,
+            "Info key(s) bogus are not supported",
+        ),
+        (
+            &["list_feature_flags", "bogus"],
+            64,
+            "Info key(s) bogus are not supported",
+        ),
+    ] {
+        let Err(exit) = parse(line, &[]) else {
+            panic!("{line:?} was taken")
+        };
+        assert_eq!(exit.status, status, "{line:?}: {}", exit.text);
+        assert!(exit.text.contains(text), "{line:?}: {}", exit.text);
+    }
+}
+
+#[test]
+fn banners_and_results_are_rabbitmqctls() {
+    let none = json!([]);
+    for (line, expected) in [
+        (
+            &["stop_app", "-n", "a"][..],
+            "Stopping rabbit application on node a ...\n",
+        ),
+        (&["start_app", "-n", "a"], "Starting node a ...\n"),
+        (&["reset", "-n", "a"], "Resetting node a ...\n"),
+        (
+            &["set_vm_memory_high_watermark", "0.4", "-n", "a"],
+            "Setting memory threshold on a to 0.4 ...\n",
+        ),
+        (
+            &["set_disk_free_limit", "mem_relative", "1.5", "-n", "a"],
+            "Setting disk free limit on a to 1.5 times the total RAM ...\n",
+        ),
+        (&["set_log_level", "debug"], "Setting log level to \"debug\" ...\n"),
+        (
+            &["set_cluster_name", "prod-mq"],
+            "Setting cluster name to prod-mq ...\n",
+        ),
+        (&["clear_password", "anna"], "Clearing password for user \"anna\" ...\n"),
+        (
+            &["trace_on"],
+            "Starting tracing for vhost \"/\" ...\nTrace enabled for vhost /\n",
+        ),
+        (
+            &["trace_off", "-p", "v"],
+            "Stopping tracing for vhost \"v\" ...\nTrace disabled for vhost v\n",
+        ),
+        (
+            &["list_unresponsive_queues"],
+            "Listing unresponsive queues for vhost / ...\n",
+        ),
+    ] {
+        let line: Vec<&str> = ["-c", "file.toml"].iter().chain(line).copied().collect();
+        check(&line, &none, expected);
+    }
+}
+
+#[test]
+fn a_cluster_is_joined_by_any_name_of_its_node() {
+    for (existing, address) in [
+        ("b", "10.0.0.2:7101"),
+        ("10.0.0.9:7101", "10.0.0.9:7101"),
+        ("x=10.0.0.9:7101", "10.0.0.9:7101"),
+        // As in RabbitMQ, a node's name contains its host. The port is assumed to be the same as this node's.
+        ("rabbit@mq9", "mq9:7109"),
+    ] {
+        let line = ["-c", "file.toml", "join_cluster", existing];
+        let mut invocation = parse(&line, &[]).expect("the line means something");
+        assert!(invocation.is_order() && invocation.joins().is_some());
+        assert_eq!(invocation.node, address, "{existing}");
+        assert_eq!(invocation.own_address(), "127.0.0.1:7109");
+        // The node's process is running, so it performs the join itself.
+        invocation.set_node("127.0.0.1:7109");
+        assert!(invocation.is_order() && invocation.joins().is_none());
+        assert_eq!(invocation.node, "127.0.0.1:7109");
+        let request = serde_json::to_value(invocation.request()).expect("plain data");
+        assert_eq!(request, json!({"verb": "node", "call": "join", "address": address}));
+    }
+}
+
+#[test]
+fn a_process_that_is_to_end_is_waited_for() {
+    let process = json!({"node": "a", "pid": 7, "started": 4_711});
+    let next = |line: &[&str]| {
+        let invocation = parse(line, &[]).expect("the line means something");
+        (invocation.judge(Ok(vec![process.clone()])), invocation.banner())
+    };
+    let (Next::AwaitEnd(ending, exit), banner) = next(&["shutdown"]) else {
+        panic!("it ends without waiting")
+    };
+    assert_eq!((ending.pid, ending.started), (7, 4_711));
+    assert_eq!(exit.text, "RabbitMQ node a running at PID 7 successfully shut down\n");
+    assert_eq!(banner.as_deref(), Some("Shutting down node warren ...\n"));
+    let (Next::AwaitEnd(_, exit), banner) = next(&["stop"]) else {
+        panic!("it ends without waiting")
+    };
+    assert_eq!((exit.status, exit.text.as_str()), (0, ""));
+    assert_eq!(banner.as_deref(), Some("Stopping and halting node warren ...\n"));
+    assert!(matches!(
+        next(&["shutdown", "--no-wait"]).0,
+        Next::Exit(Exit { status: 0, .. })
+    ));
+
+    let away = |line: &[&str]| {
+        let invocation = parse(line, &[]).expect("the line means something");
+        match invocation.judge(Err(Failure::Unreachable("nobody is there".to_owned()))) {
+            Next::Exit(exit) => exit,
+            other => panic!("{line:?}: {other:?}"),
+        }
+    };
+    assert_eq!(away(&["stop"]).status, 69);
+    assert_eq!(away(&["shutdown"]).status, 69);
+    let exit = away(&["stop", "--idempotent"]);
+    assert_eq!(
+        (exit.status, exit.text.as_str()),
+        (0, "Node warren is no longer running\n")
+    );
+}
+
+#[test]
+fn settings_are_found_line_by_line_and_as_json() {
+    let row = json!([{"rabbit": {"consumer_timeout": 1_800_000, "default_user": "guest", "heartbeat": 60,
+                                 "loopback_users": ["a\"b"], "vhost_max": "infinity"},
+                      "warren": {"definitions_path": null}}]);
+    check(
+        &["environment"],
+        &row,
+        "Application environment ...\n\
+         [{rabbit,\n     [{consumer_timeout,1800000},\n      {default_user,<<\"guest\">>},\n      {heartbeat,60},\n      \
+         {loopback_users,[<<\"a\\\"b\">>]},\n      {vhost_max,infinity}]},\n \
+         {warren,\n     [{definitions_path,undefined}]}]\n",
+    );
+    let text = shown(&["environment", "--formatter", "json"], &row);
+    assert_eq!(text, format!("{}\n", row[0]));
+}
+
+#[test]
+fn a_report_has_everything_under_headings() {
+    let parts = json!([
+        {"status": {"node": "a", "pid": 7}},
+        {"cluster_status": {"node": "a", "cluster_name": "blue", "cluster_tags": {"env": "prod", "n": 5}}},
+        {"environment": {"rabbit": {"heartbeat": 60}}},
+        {"listing": {"title": "Listing users ...", "columns": ["user", "tags"]}},
+        {"row": {"user": "guest", "tags": ["administrator"]}},
+        {"listing": {"title": "Listing queues for vhost / ...", "columns": ["name"]}},
+        {"listing": {"title": "Listing queues for vhost v ...", "columns": ["name"]}},
+        {"row": {"name": "q"}},
+    ]);
+    let text = shown(&["-q", "report"], &parts);
+    assert!(
+        text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("\n\nCluster status of node a ...\nBasics\n\nCluster name: blue\n"),
+        "{text}"
+    );
+    assert!(text.contains("\nCluster Tags\n\nenv: prod\nn: 5\n"), "{text}");
+    assert!(text.contains("{heartbeat,60}"), "{text}");
+    let end = "\nListing users ...\nuser\ttags\nguest\t[administrator]\n\nListing queues for vhost / ...\n\n\
+        Listing queues for vhost v ...\nname\nq\n\n";
+    assert!(text.ends_with(end), "{text}");
+}

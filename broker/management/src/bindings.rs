@@ -1,0 +1,296 @@
+//! Bindings. A `properties_key` identifies a binding among those with the same source and destination.
+//!
+//! | routing key and arguments | `properties_key` |
+//! |---|---|
+//! | both empty | `~` |
+//! | no arguments | the routing key, escaped |
+//! | arguments | the routing key, escaped, `~`, and a digest of the arguments |
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use warren_admin::definitions::arguments::to_json;
+use warren_admin_api::Arguments;
+use warren_core::metadata::{Binding, Catalog, Destination};
+use warren_core::model::Table;
+use warren_core::name::{ExchangeName, QueueName};
+use warren_runtime::session::topology::without_line_breaks;
+
+use super::answer::{Answer, Answered};
+use super::client::short;
+use super::request::Call;
+use super::{Api, list, queues};
+
+/// A binding in a list. Every queue is implicitly bound to the default exchange.
+#[derive(Clone, Debug)]
+enum Bound {
+    Declared(Arc<Binding>),
+    Implied { vhost: String, queue: String },
+}
+
+impl Bound {
+    fn row(&self) -> Value {
+        match self {
+            Self::Declared(binding) => json!({
+                "source": binding.source.as_str(),
+                "vhost": binding.vhost.as_str(),
+                "destination": binding.destination.name(),
+                "destination_type": binding.destination.kind(),
+                "routing_key": binding.routing_key.as_str(),
+                "arguments": to_json(&binding.arguments.unpack()),
+                "properties_key": self.key(),
+            }),
+            Self::Implied { vhost, queue } => json!({
+                "source": "",
+                "vhost": vhost,
+                "destination": queue,
+                "destination_type": "queue",
+                "routing_key": queue,
+                "arguments": {},
+                "properties_key": self.key(),
+            }),
+        }
+    }
+
+    fn destination(&self) -> &str {
+        match self {
+            Self::Declared(binding) => binding.destination.name(),
+            Self::Implied { queue, .. } => queue,
+        }
+    }
+
+    fn key(&self) -> String {
+        match self {
+            Self::Declared(binding) => properties_key(&binding.routing_key, &binding.arguments.unpack()),
+            Self::Implied { queue, .. } => escaped(queue),
+        }
+    }
+}
+
+/// Form encoding: keeps letters, digits, `.`, `-` and `_`, writes a space as `+` and everything else as `%XX`.
+fn escaped(text: &str) -> String {
+    text.bytes().fold(String::new(), |out, byte| match byte {
+        b' ' => out + "+",
+        byte => push(out, byte, b".-_"),
+    })
+}
+
+/// Percent-encodes a path segment. Unlike [`escaped`], it writes a space as `%20` and keeps `~`.
+fn in_path(text: &str) -> String {
+    text.bytes().fold(String::new(), |out, byte| push(out, byte, b".-_~"))
+}
+
+fn push(mut out: String, byte: u8, plain: &[u8]) -> String {
+    if byte.is_ascii_alphanumeric() || plain.contains(&byte) {
+        out.push(byte.into());
+    } else {
+        out.push_str(&format!("%{byte:02X}"));
+    }
+    out
+}
+
+/// The id of a binding in URLs, built from its routing key and arguments. It is the same on every node.
+fn properties_key(routing_key: &str, arguments: &Table) -> String {
+    if arguments.is_empty() {
+        return if routing_key.is_empty() {
+            "~".to_owned()
+        } else {
+            escaped(routing_key)
+        };
+    }
+    let mut fields = Arguments::from(arguments).0;
+    fields.sort_by(|one, other| one.0.cmp(&other.0));
+    let text = serde_json::to_string(&fields).expect("arguments are plain data");
+    let digest = Sha256::digest(text);
+    format!("{}~{}", escaped(routing_key), URL_SAFE_NO_PAD.encode(&digest[..4]))
+}
+
+fn implied(catalog: &Catalog, vhost: &str) -> Vec<Bound> {
+    let bound = |queue: &Arc<warren_core::metadata::Queue>| Bound::Implied {
+        vhost: vhost.to_owned(),
+        queue: queue.name.to_string(),
+    };
+    catalog.queues(vhost).map(bound).collect()
+}
+
+async fn answer(call: &Call, rows: Vec<Bound>) -> Answered {
+    list::answer(call, rows, Bound::destination, Bound::row).await
+}
+
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let mut rows = Vec::new();
+    for vhost in queues::vhosts(&catalog, &call)? {
+        rows.extend(implied(&catalog, &vhost));
+        rows.extend(catalog.bindings(&vhost).cloned().map(Bound::Declared));
+    }
+    answer(&call, rows).await
+}
+
+pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently` relies on that.
+    let Ok(queue) = queues::known(&catalog, &call) else {
+        return answer(&call, Vec::new()).await;
+    };
+    let vhost = queue.vhost.to_string();
+    let own = Bound::Implied {
+        vhost: vhost.clone(),
+        queue: queue.name.to_string(),
+    };
+    let destination = Destination::Queue(queue.name.clone());
+    let others = catalog.bindings_to(&vhost, &destination);
+    let rows = std::iter::once(own).chain(others.cloned().map(Bound::Declared));
+    answer(&call, rows.collect()).await
+}
+
+pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
+    let rows = match exchange {
+        "" => implied(&catalog, vhost),
+        exchange => catalog
+            .bindings_from(vhost, exchange)
+            .cloned()
+            .map(Bound::Declared)
+            .collect(),
+    };
+    answer(&call, rows).await
+}
+
+pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let destination = Destination::Exchange(ExchangeName::from(call.exchange("exchange")));
+    let rows = catalog.bindings_to(call.name("vhost"), &destination);
+    answer(&call, rows.cloned().map(Bound::Declared).collect()).await
+}
+
+/// The destination named in the path.
+fn destination(call: &Call) -> Destination {
+    match call.names.iter().any(|(key, _)| *key == "queue") {
+        true => Destination::Queue(QueueName::from(call.name("queue"))),
+        false => Destination::Exchange(ExchangeName::from(call.exchange("exchange"))),
+    }
+}
+
+/// The bindings between the source and the destination in the path.
+fn found(api: &Api, call: &Call) -> Vec<Bound> {
+    let catalog = api.admin.catalog();
+    let (vhost, source) = (call.name("vhost"), call.exchange("source"));
+    let destination = destination(call);
+    if source.is_empty() {
+        let is_bound = matches!(&destination, Destination::Queue(queue) if catalog.queue(vhost, queue).is_some());
+        let (vhost, queue) = (vhost.to_owned(), destination.name().to_owned());
+        return is_bound
+            .then_some(Bound::Implied { vhost, queue })
+            .into_iter()
+            .collect();
+    }
+    let all = catalog.bindings_to(vhost, &destination);
+    all.filter(|binding| *binding.source == *source)
+        .cloned()
+        .map(Bound::Declared)
+        .collect()
+}
+
+pub(super) async fn between(api: Rc<Api>, call: Call) -> Answered {
+    let rows = found(&api, &call);
+    answer(&call, rows).await
+}
+
+fn named(api: &Api, call: &Call) -> Result<Bound, Answer> {
+    let wanted = call.name("properties");
+    let found = found(api, call).into_iter().find(|bound| bound.key() == wanted);
+    found.ok_or_else(Answer::not_found)
+}
+
+/// Like [`unbind`], but the body has the routing key and arguments, as for [`bind`]. They are compared as JSON, which
+/// does not keep the types that a `properties_key` depends on.
+pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Answered {
+    let fields = call.fields()?;
+    let (routing_key, arguments) = (fields.text("routing_key")?, Value::Object(fields.object("arguments")?));
+    let bound = found(&api, &call).into_iter().find(|bound| {
+        let row = bound.row();
+        row["routing_key"] == routing_key && row["arguments"] == arguments
+    });
+    let key = bound.ok_or_else(Answer::not_found)?.key();
+    call.names.push(("properties", key));
+    Box::pin(unbind(api, call)).await
+}
+
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
+    Ok(Answer::json(&named(&api, &call)?.row()))
+}
+
+pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let vhost = catalog.vhost(call.name("vhost"));
+    vhost.ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    let fields = call.fields()?;
+    let arguments = api.arguments(&fields)?;
+    let routing_key = fields.text("routing_key")?;
+    let key = properties_key(routing_key, &arguments);
+    let (destination, source) = (destination(&call), short(call.exchange("source"))?);
+    let (name, routing_key) = (short(destination.name())?, short(routing_key)?);
+    let destination = match destination {
+        Destination::Queue(_) => Destination::Queue(QueueName::from(&*without_line_breaks(&name))),
+        Destination::Exchange(_) => Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name))),
+    };
+    let with = (routing_key.as_str(), &arguments);
+    api.ask(&call, |session, channel| {
+        session.bind(channel, &source, destination, with, true)
+    })
+    .await?;
+    let location = format!("{}/{}", in_path(&name), in_path(&key));
+    Ok(Answer::put(true).with("location", location))
+}
+
+pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
+    let Bound::Declared(binding) = named(&api, &call)? else {
+        return Err(Answer::not_authorised("Access refused."));
+    };
+    let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
+    let with = (binding.routing_key.as_str(), &arguments);
+    api.ask(&call, |session, channel| {
+        session.bind(channel, &binding.source, destination, with, false)
+    })
+    .await?;
+    Ok(Answer::done())
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::model::Value as Field;
+
+    use super::*;
+
+    #[test]
+    fn keys_are_rabbitmqs() {
+        let none = Table::new();
+        for (routing_key, expected) in [
+            ("", "~"),
+            ("a.b-c_1", "a.b-c_1"),
+            ("a b~c", "a+b%7Ec"),
+            ("#", "%23"),
+            ("a\0b", "a%00b"),
+            ("ä/+", "%C3%A4%2F%2B"),
+        ] {
+            assert_eq!(properties_key(routing_key, &none), expected, "{routing_key}");
+        }
+        assert_eq!(in_path("a+b%7Ec"), "a%2Bb%257Ec");
+        assert_eq!(in_path("~ x"), "~%20x");
+    }
+
+    #[test]
+    fn the_order_of_arguments_does_not_matter() {
+        let (one, other) = (("a".into(), Field::I64(1)), ("b".into(), Field::Bool(true)));
+        let forth = properties_key("k", &Table(vec![one.clone(), other.clone()]));
+        assert_eq!(forth, properties_key("k", &Table(vec![other, one.clone()])));
+        assert_ne!(forth, properties_key("k", &Table(vec![one])));
+        assert!(forth.starts_with("k~") && forth.len() == 8, "{forth}");
+    }
+}

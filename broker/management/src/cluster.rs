@@ -1,0 +1,459 @@
+//! The cluster as a whole and its nodes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::join;
+use serde_json::{Map, Value, json};
+use warren_admin::NodeFacts;
+use warren_admin_api::DEPRECATED;
+use warren_admin_api::{Listener, NodeCall, QueueKind, Request};
+use warren_cluster::NodeId;
+use warren_config::plugins::BUILT_IN;
+use warren_core::RABBITMQ_VERSION;
+use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::exchange::Kind;
+use warren_core::metadata::Queue;
+use warren_runtime::contain::contain_future;
+use warren_runtime::statistics::{Host, LoginRow, NodeRow, Protocol, Reading, RowKind, Spans, StatsQuery, VhostRow};
+
+use super::access::{is_monitor, may_list, user_of};
+use super::answer::{Answer, Answered};
+use super::objects::fields;
+use super::outage::need_majority;
+use super::request::Call;
+use super::{Api, figures, list};
+
+/// A placeholder, because clients parse Erlang's major version.
+pub(super) const ERLANG_VERSION: &str = "27";
+const ERLANG_FULL_VERSION: &str = concat!("Warren ", env!("CARGO_PKG_VERSION"), ", which needs no Erlang");
+const CRYPTO: &str = "rustls";
+/// The reported retention periods for samples, in seconds.
+const RETENTION: [u64; 4] = [600, 3_600, 28_800, 86_400];
+
+fn exchange_types() -> Value {
+    let kind = |kind: Kind| json!({"name": kind.name(), "description": "", "enabled": true});
+    Kind::ALL.into_iter().map(kind).collect()
+}
+
+/// The HTTP listeners, as RabbitMQ's web contexts.
+fn contexts(listeners: &[Listener]) -> Value {
+    let http = listeners
+        .iter()
+        .filter(|listener| listener.protocol.starts_with("http"));
+    let context = |listener: &Listener| {
+        let (node, port) = (&listener.node, listener.port.to_string());
+        json!({"node": node, "description": listener.purpose, "path": "/", "ip": listener.interface, "port": port})
+    };
+    http.map(context).collect()
+}
+
+fn listener(listener: &Listener) -> Value {
+    json!({
+        "node": listener.node,
+        "protocol": listener.protocol,
+        "ip_address": listener.interface,
+        "port": listener.port,
+        "socket_opts": {},
+        "tls": matches!(listener.protocol.as_str(), "amqp/ssl" | "https" | "https/prometheus"),
+    })
+}
+
+pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let spans = figures::spans(&call)?;
+    let seen: Vec<_> = catalog
+        .vhosts()
+        .filter(|vhost| may_list(user, &vhost.name, &catalog))
+        .collect();
+    let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
+    let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
+    let nodes = api.node_facts.get(api.admin.node_facts());
+    let (nodes, figures) = join(nodes, api.node_figures(spans)).await;
+    let mut totals = NodeRow::default();
+    figures.values().for_each(|node| totals.add(node));
+    if !is_monitor(user) {
+        // Count only the objects that the user may see.
+        let vhosts = api.vhost_figures(spans).await;
+        let mut sum = VhostRow::default();
+        let seen_figures = seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str()));
+        seen_figures.for_each(|vhost| sum.add(vhost));
+        totals.messages = sum.messages;
+        totals.lengths = sum.lengths;
+        let mut own = api.admin.connections().await;
+        own.retain(|connection| connection.user == *user.name);
+        totals.connections = own.len() as u64;
+        totals.channels = own.iter().map(|connection| connection.channels).sum();
+        let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name)).collect();
+        let leaders = api.leaders_of(&call, &queues).await?;
+        let counted = queues.iter().filter_map(|queue| leaders.get(&queue.group));
+        totals.consumers = counted.map(|led| led.row.gauges.consumers).sum();
+    }
+    let tags = catalog.global_parameter("cluster_tags").filter(Value::is_object);
+    let mut overview = fields(json!({
+        "management_version": RABBITMQ_VERSION,
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "product_name": "RabbitMQ",
+        "product_version": RABBITMQ_VERSION,
+        "erlang_version": ERLANG_VERSION,
+        "erlang_full_version": ERLANG_FULL_VERSION,
+        "crypto_lib_version": CRYPTO,
+        "cluster_name": api.admin.cluster_name(),
+        "cluster_tags": tags.unwrap_or_else(|| json!({})),
+        "node_tags": {},
+        "rates_mode": "basic",
+        "default_queue_type": api.admin.default_queue_type(),
+        "exchange_types": exchange_types(),
+        "sample_retention_policies": {"global": RETENTION, "basic": RETENTION, "detailed": RETENTION},
+        "disable_stats": call.is_set("disable_stats"),
+        "enable_queue_totals": call.is_set("enable_queue_totals"),
+        "is_op_policy_updating_enabled": true,
+        "require_definition_json_extension": false,
+        "statistics_db_event_queue": 0,
+        "message_stats": totals.messages.to_json(),
+        "churn_rates": totals.churn.to_json(),
+        "queue_totals": totals.lengths.to_json(),
+        "object_totals": {
+            "channels": totals.channels,
+            "connections": totals.connections,
+            "consumers": totals.consumers,
+            "exchanges": exchanges,
+            "queues": queues,
+        },
+    }));
+    if is_monitor(user) {
+        let listeners: Vec<Listener> = nodes.iter().flat_map(|node| node.listeners.clone()).collect();
+        overview.insert("node".to_owned(), api.admin.own_name().into());
+        overview.insert("listeners".to_owned(), listeners.iter().map(listener).collect());
+        overview.insert("contexts".to_owned(), contexts(&listeners));
+    }
+    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(overview))))
+}
+
+/// A node's name and, if it responds, its status and statistics.
+type Node = (String, Option<(NodeFacts, NodeRow)>);
+
+async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Answer> {
+    let spans = figures::spans(call)?;
+    let (facts, figures) = join(api.admin.node_facts(), api.node_figures(spans)).await;
+    let mut names: Vec<String> = api.admin.nodes().into_values().collect();
+    names.sort();
+    let of = |name: String| {
+        let facts = facts.iter().find(|facts| facts.name == name).cloned();
+        let figures = figures.get(&name).cloned().unwrap_or_default();
+        (name, facts.map(|facts| (facts, figures)))
+    };
+    Ok(names.into_iter().map(of).collect())
+}
+
+fn node_row((name, known): &Node) -> Value {
+    let Some((facts, figures)) = known else {
+        return json!({"name": name, "type": "disc", "running": false, "being_drained": false});
+    };
+    let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")]
+        .into_iter()
+        .chain(BUILT_IN);
+    let application =
+        |(name, description)| json!({"name": name, "description": description, "version": RABBITMQ_VERSION});
+    let plugins: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
+    let mechanisms = ["PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"];
+    let mechanisms = mechanisms.map(|name| json!({"name": name, "description": "", "enabled": true}));
+    let mut row = fields(json!({
+        "name": name,
+        "type": "disc",
+        "running": true,
+        "being_drained": facts.is_draining,
+        "os_pid": facts.pid.to_string(),
+        "uptime": facts.uptime_ms,
+        "rates_mode": "basic",
+        "processors": facts.processors,
+        "run_queue": facts.run_queue,
+        "mem_limit": facts.memory_max,
+        "mem_alarm": facts.memory_alarm,
+        "mem_calculation_strategy": "rss",
+        "disk_free_limit": facts.disk_free_min,
+        "disk_free_alarm": facts.disk_alarm,
+        "log_sync_ms": facts.sync_us as f64 / 1_000.0,
+        "commit_ms": facts.commit_us as f64 / 1_000.0,
+        "fd_total": facts.descriptors_max,
+        "sockets_total": facts.connections_max,
+        "proc_total": facts.threads_max,
+        "partitions": [],
+        "cluster_links": [],
+        "net_ticktime": 60,
+        "enabled_plugins": plugins,
+        "applications": applications.map(application).collect::<Vec<_>>(),
+        "exchange_types": exchange_types(),
+        "auth_mechanisms": mechanisms,
+        "contexts": contexts(&facts.listeners),
+        "log_files": ["<stderr>"],
+        "db_dir": facts.data_dir,
+        "config_files": [],
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "erlang_version": ERLANG_VERSION,
+        "erlang_full_version": ERLANG_FULL_VERSION,
+        "crypto_lib_version": CRYPTO,
+    }));
+    let host = Reading {
+        now: Host {
+            mem_used: facts.memory,
+            disk_free: facts.disk_free,
+            fd_used: facts.descriptors,
+            sockets_used: facts.connections,
+            proc_used: facts.threads,
+        },
+        ..figures.host.clone()
+    };
+    host.write(&mut row);
+    figures.churn.write(&mut row);
+    Value::Object(row)
+}
+
+pub(super) async fn nodes(api: Rc<Api>, call: Call) -> Answered {
+    list::answer(
+        &call,
+        all_nodes(&api, &call).await?,
+        |(name, _)| name.as_str(),
+        node_row,
+    )
+    .await
+}
+
+async fn named(api: &Api, call: &Call) -> Result<Node, Answer> {
+    let mut nodes = all_nodes(api, call).await?.into_iter();
+    let named = nodes.find(|(name, _)| name == call.name("node"));
+    named.ok_or_else(Answer::not_found)
+}
+
+pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
+    let node = named(&api, &call).await?;
+    let mut row = fields(node_row(&node));
+    if call.is_set("memory") {
+        row.insert("memory".to_owned(), memory_of(&node));
+    }
+    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+}
+
+/// RabbitMQ's memory breakdown. The categories that Warren does not measure are 0.
+fn memory_of((_, known): &Node) -> Value {
+    let Some((facts, _)) = known else {
+        return json!("not_available");
+    };
+    let parts = [
+        "connection_readers",
+        "connection_writers",
+        "connection_channels",
+        "connection_other",
+        "queue_procs",
+        "quorum_queue_procs",
+        "quorum_queue_dlx_procs",
+        "stream_queue_procs",
+        "stream_queue_replica_reader_procs",
+        "stream_queue_coordinator_procs",
+        "plugins",
+        "metadata_store",
+        "other_proc",
+        "metrics",
+        "mgmt_db",
+        "mnesia",
+        "quorum_ets",
+        "metadata_store_ets",
+        "other_ets",
+        "binary",
+        "msg_index",
+        "code",
+        "atom",
+        "allocated_unused",
+        "reserved_unallocated",
+    ];
+    let mut memory: Map<String, Value> = parts.into_iter().map(|part| (part.to_owned(), 0.into())).collect();
+    for part in &facts.memory_parts {
+        memory.insert(part.name.clone(), part.bytes.into());
+    }
+    memory.insert("strategy".to_owned(), "rss".into());
+    let total = json!({"rss": facts.memory, "allocated": facts.memory, "erlang": facts.memory});
+    memory.insert("total".to_owned(), total);
+    memory.into()
+}
+
+pub(super) async fn memory(api: Rc<Api>, call: Call) -> Answered {
+    let memory = memory_of(&named(&api, &call).await?);
+    Ok(Answer::json(&json!({"memory": memory})))
+}
+
+pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Answered {
+    let mut memory = memory_of(&named(&api, &call).await?);
+    if let Some(parts) = memory.as_object_mut() {
+        parts.retain(|_, value| value.is_number());
+        let total = parts.values().filter_map(Value::as_u64).sum::<u64>().max(1);
+        for value in parts.values_mut() {
+            *value = ((value.as_u64().unwrap_or(0) * 100 + total / 2) / total).into();
+        }
+        parts.insert("total".to_owned(), 100.into());
+    }
+    Ok(Answer::json(&json!({"memory": memory})))
+}
+
+pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Answered {
+    let user = user_of(&call)?;
+    Ok(Answer::json(
+        &json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true}),
+    ))
+}
+
+pub(super) async fn name(api: Rc<Api>, _: Call) -> Answered {
+    Ok(Answer::json(&json!({"name": api.admin.cluster_name()})))
+}
+
+pub(super) async fn set_name(api: Rc<Api>, call: Call) -> Answered {
+    let fields = call.fields()?;
+    fields.need(&["name"])?;
+    let request = Request::SetParameter {
+        vhost: String::new(),
+        component: String::new(),
+        name: "cluster_name".to_owned(),
+        value: json!(fields.text("name")?).to_string(),
+    };
+    api.admin.perform(request).await?;
+    Ok(Answer::done())
+}
+
+pub(super) async fn version(_: Rc<Api>, _: Call) -> Answered {
+    Ok(Answer::json(&json!(RABBITMQ_VERSION)))
+}
+
+pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Answered {
+    Ok(Answer::text("[]"))
+}
+
+/// An empty list, for features that Warren lacks. Monitors request these lists and treat 404 as a failure.
+pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
+    let vhost = call.name("vhost");
+    if !vhost.is_empty() {
+        api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
+    }
+    list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
+}
+
+pub(super) async fn missing(_: Rc<Api>, _: Call) -> Answered {
+    Err(Answer::not_found())
+}
+
+pub(super) async fn feature_flags(api: Rc<Api>, call: Call) -> Answered {
+    let flags = api.admin.perform(Request::ListFeatureFlags).await?;
+    list::answer(
+        &call,
+        flags,
+        |flag| flag["name"].as_str().unwrap_or_default(),
+        Value::clone,
+    )
+    .await
+}
+
+pub(super) async fn enable_feature_flag(api: Rc<Api>, call: Call) -> Answered {
+    let name = call.name("flag").to_owned();
+    api.admin.perform(Request::EnableFeatureFlag { name }).await?;
+    Ok(Answer::done())
+}
+
+pub(super) async fn deprecated_features(_: Rc<Api>, call: Call) -> Answered {
+    let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
+    list::answer(&call, DEPRECATED.to_vec(), |feature| feature.0, row).await
+}
+
+/// Responds that OAuth is disabled: Warren has no single sign-on.
+pub(super) async fn auth(_: Rc<Api>, _: Call) -> Answered {
+    Ok(Answer::json(&json!({"oauth_enabled": false})))
+}
+
+/// The id of the node named in the request's path.
+fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
+    let nodes = api.admin.nodes();
+    let named = nodes.into_iter().find(|(_, name)| name == call.name("node"));
+    named.map(|(node, _)| node).ok_or_else(Answer::not_found)
+}
+
+async fn logins(api: &Api, call: &Call) -> Result<Vec<LoginRow>, Answer> {
+    let node = node_id(api, call)?;
+    let (what, spans) = (RowKind::Logins, Spans::default());
+    Ok(api
+        .admin
+        .statistics(StatsQuery { what, spans })
+        .await
+        .remove(&node)
+        .unwrap_or_default())
+}
+
+pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
+    let rows = logins(&api, &call).await?;
+    let of = |protocol: Protocol| {
+        let rows = rows.iter().filter(|row| row.protocol == protocol);
+        let (failed, succeeded) = rows.fold((0, 0), |(failed, succeeded), row| {
+            (failed + row.failed, succeeded + row.succeeded)
+        });
+        json!({
+            "protocol": protocol.name(),
+            "auth_attempts": failed + succeeded,
+            "auth_attempts_failed": failed,
+            "auth_attempts_succeeded": succeeded,
+        })
+    };
+    Ok(Answer::json(&json!([of(Protocol::Http), of(Protocol::Amqp091)])))
+}
+
+pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answered {
+    let rows = logins(&api, &call).await?.into_iter();
+    let row = |row: LoginRow| {
+        json!({
+            "remote_address": row.address,
+            "username": row.user,
+            "protocol": row.protocol.name(),
+            "auth_attempts": row.failed + row.succeeded,
+            "auth_attempts_failed": row.failed,
+            "auth_attempts_succeeded": row.succeeded,
+        })
+    };
+    Ok(Answer::json(&rows.map(row).collect()))
+}
+
+pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Answered {
+    let node = node_id(&api, &call)?;
+    api.admin.reset_login_counts(node).await;
+    Ok(Answer::done())
+}
+
+pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Answered {
+    let hash = PasswordHash::new(Algorithm::Sha256, rand::random(), call.name("password").as_bytes());
+    Ok(Answer::json(&json!({"ok": hash.to_base64()})))
+}
+
+pub(super) async fn effective_config(api: Rc<Api>, _: Call) -> Answered {
+    let rows = api.admin.perform(Request::Node(NodeCall::Environment)).await?;
+    Ok(Answer::json(rows.first().unwrap_or(&Value::Null)))
+}
+
+/// Does nothing: statistics cover a day in fixed-size buffers, so there is no memory to reclaim.
+pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
+    if !call.name("node").is_empty() {
+        named(&api, &call).await?;
+    }
+    Ok(Answer::done())
+}
+
+/// Responds at once and rebalances in the background.
+pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
+    need_majority(&api)?;
+    actix_rt::spawn(async move {
+        let request = Request::Rebalance {
+            kind: QueueKind::All,
+            vhost_pattern: ".*".to_owned(),
+            queue_pattern: ".*".to_owned(),
+        };
+        match contain_future(api.admin.perform(request)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(failure)) => tracing::warn!(reason = failure.text, "the leaders of queues were not rebalanced"),
+            Err(panic) => tracing::error!(%panic, "the rebalancing of leaders has crashed"),
+        }
+    });
+    Ok(Answer::done())
+}

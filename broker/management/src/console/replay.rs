@@ -1,0 +1,525 @@
+//! Moves messages from a dead-letter queue back to their original queue or to another queue, or discards them.
+//!
+//! ```text
+//!   queue ── delivery ──▶ chosen? ──── put ────▶ target
+//!     ▲                      │no                   │
+//!     │                      ▼                     ▼
+//!     └── requeued ◀──── held until the end     confirm ── acknowledge ──▶ gone from the queue
+//! ```
+//!
+//! A message is acked only after a majority has its copy. If this node crashes in between, the message is in both
+//! queues: nothing is lost, and at worst a few messages are duplicated. The replay runs with the permissions of the
+//! requesting user.
+//!
+//! The copy is the message as it was first published, with its deaths: see [`Revived`].
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+
+use serde_json::{Map, Value, json};
+use tokio::time::{Duration, Instant, sleep_until, timeout};
+use warren_admin::browse::{Contents, check_search, words};
+use warren_admin_api::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
+use warren_core::metadata::Access;
+use warren_core::name::UserName;
+use warren_proto::record::Outcome as Settlement;
+use warren_runtime::clock;
+use warren_runtime::contain::contain_future;
+use warren_runtime::queue::Revived;
+use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
+
+use crate::access::{is_administrator, may_see, user_of};
+use crate::answer::{Answer, Answered};
+use crate::client::{Client, Received};
+use crate::permits::Permits;
+use crate::request::{Call, Fields};
+use crate::{Api, queues};
+
+/// How many republished messages may wait for their confirms at a time.
+const UNCONFIRMED_MAX: usize = 256;
+/// The limit for skipped messages. They stay unacked until the end, so that the queue does not redeliver them.
+const KEPT_MAX: u64 = 500_000;
+/// The replay ends if no delivery arrives for this long. Longer than a leader election.
+const IDLE: Duration = Duration::from_secs(15);
+const CATCH_UP: Duration = Duration::from_millis(20);
+const CONSUMER_TAG: &str = "console-replay";
+/// The interval between progress reports.
+const PROGRESS: Duration = Duration::from_millis(200);
+/// The maximum number of running replays on a node.
+const RUNNING_MAX: usize = 32;
+/// How long a request waits for a running replay to end. A replay must not start after its user has given up.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits for the body of a replay request, without its `digests`, because every node keeps a copy: its length as JSON,
+/// and the number of its values.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+const REQUEST_VALUES_MAX: usize = 32;
+
+#[derive(Clone, Debug, PartialEq)]
+enum Target {
+    /// The queue that first dead-lettered the message.
+    Origin,
+    Queue(String),
+    /// The messages are discarded.
+    Nowhere,
+}
+
+/// Which messages to move, where to, and how fast.
+#[derive(Clone, Debug)]
+struct Plan {
+    scan: Scan,
+    words: Vec<String>,
+    /// How many messages remain to be moved for each digest. `None` selects all that match the filter.
+    chosen: Option<HashMap<String, u64>>,
+    target: Target,
+    limit: u64,
+    /// The time between two messages.
+    pace: Option<Duration>,
+}
+
+impl Plan {
+    fn read(fields: &Fields) -> Result<Self, Answer> {
+        let natural = |key: &str| match fields.integer(key)? {
+            None => Ok(None),
+            Some(number) => match u64::try_from(number) {
+                Ok(number) if number > 0 => Ok(Some(number)),
+                _ => Err(Answer::bad_request(format!("{key} must be positive, not {number}"))),
+            },
+        };
+        let origin = match fields.get("origin") {
+            None => None,
+            Some(value) => {
+                let read = serde_json::from_value::<Origin>(value.clone());
+                Some(read.map_err(|error| Answer::bad_request(format!("origin: {error}")))?)
+            }
+        };
+        let scan = Scan {
+            search: check_search(fields.text("search")?)?.to_owned(),
+            origin,
+            ..Scan::default()
+        };
+        let chosen = match fields.get("digests") {
+            None => None,
+            Some(_) => {
+                let mut chosen = HashMap::new();
+                for digest in fields.list("digests")? {
+                    *chosen.entry(digest).or_default() += 1;
+                }
+                Some(chosen)
+            }
+        };
+        let target = match fields.text("to")? {
+            "origin" => Target::Origin,
+            "queue" => {
+                fields.need(&["queue"])?;
+                Target::Queue(fields.text("queue")?.to_owned())
+            }
+            "nowhere" => Target::Nowhere,
+            other => {
+                let text = format!("to must be origin, queue or nowhere, not '{other}'");
+                return Err(Answer::bad_request(text));
+            }
+        };
+        let per_second = natural("per_second")?;
+        Ok(Self {
+            words: words(&scan),
+            scan,
+            chosen,
+            target,
+            limit: natural("limit")?.unwrap_or(u64::MAX),
+            pace: per_second.map(|per_second| Duration::from_secs(1) / u32::try_from(per_second).unwrap_or(u32::MAX)),
+        })
+    }
+
+    /// Whether to move this message. If it was selected by digest, decrements that digest's count.
+    fn takes(&mut self, got: &Received) -> bool {
+        let contents = Contents {
+            exchange: &got.exchange,
+            routing_key: &got.routing_key,
+            properties: &got.properties,
+            body: &got.body,
+        };
+        if !contents.is_meant(&self.scan, &self.words) {
+            return false;
+        }
+        let Some(chosen) = &mut self.chosen else { return true };
+        match chosen.get_mut(&contents.digest()) {
+            Some(left) if *left > 0 => {
+                *left -= 1;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the limit is reached or all selected messages have been found.
+    fn is_done(&self) -> bool {
+        self.limit == 0
+            || self
+                .chosen
+                .as_ref()
+                .is_some_and(|chosen| chosen.values().all(|left| *left == 0))
+    }
+
+    /// The message's target queue, or empty if it has none.
+    fn queue_for(&self, got: &Received) -> String {
+        match &self.target {
+            Target::Nowhere => String::new(),
+            Target::Queue(name) => name.clone(),
+            Target::Origin => {
+                let headers = got.properties.headers.as_ref();
+                let queue = headers.and_then(|headers| headers.get("x-first-death-queue")?.as_str());
+                queue.unwrap_or_default().to_owned()
+            }
+        }
+    }
+}
+
+/// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two sessions, so all
+/// replays together take about half of them.
+pub(crate) fn permits(sessions: usize) -> Permits<UserName> {
+    let total = (sessions / 4).clamp(2, RUNNING_MAX);
+    Permits::new(total, total.div_ceil(2))
+}
+
+/// The body of a replay request in the form that [`ReplayRow::request`] stores: a list of `digests` becomes `true`.
+fn summary(mut fields: Fields) -> Result<Map<String, Value>, Answer> {
+    if fields.get("digests").is_some() {
+        fields.0.insert("digests".to_owned(), true.into());
+    }
+    let text = serde_json::to_string(&fields.0).expect("it was parsed from JSON");
+    if text.len() > REQUEST_BYTES_MAX || warren_admin_api::json::shape(&text).values > REQUEST_VALUES_MAX {
+        return Err(Answer::bad_request(format!(
+            "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and {REQUEST_VALUES_MAX} values"
+        )));
+    }
+    Ok(fields.0)
+}
+
+/// Starts a replay in the background and responds with its id.
+pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let queue = queues::known(&catalog, &call)?;
+    let fields = call.fields()?;
+    let plan = Plan::read(&fields)?;
+    let request = summary(fields)?;
+    if let Target::Queue(name) = &plan.target {
+        let missing = || Answer::missing(format!("queue_not_found: {name}"));
+        let target = catalog.queue(&queue.vhost, name).ok_or_else(missing)?;
+        if target.group == queue.group {
+            return Err(Answer::bad_request("the messages are in that queue already"));
+        }
+    }
+    let user = user_of(&call)?.name.clone();
+    let permit = timeout(START_TIMEOUT, api.replays.acquire(user, 1)).await;
+    let permit = permit.map_err(|_| Answer::unavailable("too many replays are running"))?;
+    let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
+    let mut client = api.client(&call, &vhost).await?;
+    let counts = client.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
+    let session::Answer::Queue { ready, .. } = counts.await? else {
+        return Err(Answer::unavailable("the queue did not answer"));
+    };
+    let target = api.client(&call, &vhost).await?;
+    client.consume(&name, CONSUMER_TAG).await?;
+    let row = ReplayRow {
+        id: rand::random::<u32>(),
+        node: api.admin.own_name().to_owned(),
+        vhost,
+        queue: name,
+        target: match &plan.target {
+            Target::Origin => "the original queues".to_owned(),
+            Target::Queue(name) => name.clone(),
+            Target::Nowhere => "nowhere".to_owned(),
+        },
+        total: ready,
+        started_at: clock::wall_ms(),
+        request,
+        ..ReplayRow::default()
+    };
+    let id = row.id;
+    api.admin.add_replay(row.clone());
+    actix_rt::spawn(async move {
+        let mut replay = Replay {
+            api: api.clone(),
+            plan,
+            row,
+            noted: Instant::now(),
+            source: client,
+            target,
+            unconfirmed: BTreeMap::new(),
+            published: 0,
+            kept: 0,
+        };
+        let outcome = match contain_future(replay.run()).await {
+            Ok(outcome) => outcome.map_err(|refusal| refusal.text),
+            Err(panic) => {
+                tracing::error!(%panic, "a replay has crashed");
+                Err(format!("The replay has crashed: {panic}"))
+            }
+        };
+        let row = replay.end(outcome).await;
+        drop(permit);
+        api.admin.note_replay(&row);
+        api.invalidate_caches().await;
+    });
+    Ok(Answer::json(&json!({"id": id})).with_status(202))
+}
+
+struct Replay {
+    api: Rc<Api>,
+    plan: Plan,
+    row: ReplayRow,
+    noted: Instant,
+    /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
+    source: Client,
+    target: Client,
+    /// Maps the publish sequence number of each unconfirmed copy to the original's delivery tag.
+    unconfirmed: BTreeMap<u64, u64>,
+    published: u64,
+    /// The number of skipped messages. They stay unacked until the replay ends.
+    kept: u64,
+}
+
+impl Replay {
+    async fn run(&mut self) -> Result<(), Refusal> {
+        let mut outcome = self.move_messages().await;
+        // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
+        while !self.unconfirmed.is_empty() {
+            let confirm = self.target.confirm().await;
+            let confirm = confirm.map_err(|refusal| outcome.clone().err().unwrap_or(refusal))?;
+            let settled = self.settle(confirm);
+            outcome = outcome.and(settled);
+        }
+        outcome
+    }
+
+    async fn move_messages(&mut self) -> Result<(), Refusal> {
+        let mut next = Instant::now();
+        while self.row.looked_at < self.row.total && !self.plan.is_done() {
+            if self.kept == KEPT_MAX {
+                self.row.reason = format!("A replay skips at most {KEPT_MAX} messages");
+                self.row.state = ReplayState::Stopped;
+                break;
+            }
+            let Some(got) = self.source.delivery(IDLE).await? else {
+                self.row.reason = "The queue delivered no more messages".to_owned();
+                self.row.state = ReplayState::Stopped;
+                break;
+            };
+            self.row.looked_at += 1;
+            if self.plan.takes(&got) {
+                if let Some(pace) = self.plan.pace {
+                    sleep_until(next).await;
+                    // At high rates the timer's resolution is coarser than `pace`, so let the replay make up for a
+                    // delay of up to `CATCH_UP`.
+                    next = (next + pace).max(Instant::now() - CATCH_UP);
+                }
+                self.plan.limit -= 1;
+                self.pass_on(got).await?;
+            } else {
+                self.kept += 1;
+            }
+            self.settle_confirmed().await?;
+            if self.noted.elapsed() > PROGRESS {
+                self.noted = Instant::now();
+                if !self.api.admin.note_replay(&self.row) {
+                    self.row.state = ReplayState::Stopped;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn pass_on(&mut self, got: Received) -> Result<(), Refusal> {
+        let queue = self.plan.queue_for(&got);
+        if self.plan.target == Target::Nowhere {
+            self.row.moved += 1;
+            return self.source.settle(Tags::One(got.delivery_tag), Settlement::Ack);
+        }
+        if self.api.admin.view().queue(&self.row.vhost, &queue).is_none() {
+            // The message stays in the source queue.
+            self.row.left += 1;
+            self.row.reason = match queue.as_str() {
+                "" => "Some messages have no original queue".to_owned(),
+                name => format!("The queue '{name:.255}' does not exist any more"),
+            };
+            self.kept += 1;
+            return Ok(());
+        }
+        let copy = Revived::new(&got.stored, &queue);
+        let copy = copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
+        self.target.put(&queue, copy.as_publish()).await?;
+        self.published += 1;
+        self.unconfirmed.insert(self.published, got.delivery_tag);
+        Ok(())
+    }
+
+    /// Handles the confirms that have arrived, and waits for more until another copy may be sent.
+    async fn settle_confirmed(&mut self) -> Result<(), Refusal> {
+        while let Some(confirm) = self.target.try_confirm()? {
+            self.settle(confirm)?;
+        }
+        while self.unconfirmed.len() >= UNCONFIRMED_MAX {
+            let confirm = self.target.confirm().await?;
+            self.settle(confirm)?;
+        }
+        Ok(())
+    }
+
+    /// Acks the originals of the confirmed copies.
+    fn settle(&mut self, confirm: Confirm) -> Result<(), Refusal> {
+        let safe: Vec<u64> = match confirm {
+            Confirm::Ack { tag, multiple: true } => {
+                let later = self.unconfirmed.split_off(&(tag + 1));
+                std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
+            }
+            Confirm::Ack { tag, .. } => self.unconfirmed.remove(&tag).into_iter().collect(),
+            Confirm::Nack { tag } => {
+                self.unconfirmed.remove(&tag);
+                let text = "The target refuses messages: it may be full";
+                return Err(Refusal::new(Reason::PreconditionFailed, text));
+            }
+        };
+        self.row.moved += safe.len() as u64;
+        for delivery_tag in safe {
+            self.source.settle(Tags::One(delivery_tag), Settlement::Ack)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the final progress report.
+    async fn end(mut self, outcome: Result<(), String>) -> ReplayRow {
+        if let Err(reason) = outcome {
+            self.row.reason = reason;
+            self.row.state = ReplayState::Failed;
+        } else if self.row.state == ReplayState::Running {
+            self.row.state = ReplayState::Done;
+        }
+        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them
+        // over the queue's delivery limit. If this call fails, the session has ended and the queue requeues them
+        // itself.
+        drop(self.source.requeue_and_close().await);
+        self.row
+    }
+}
+
+/// The replays of virtual hosts that the user may see.
+async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Answer> {
+    let (user, catalog) = (user_of(call)?, api.admin.catalog());
+    let mut rows = api.admin.perform(Request::Inspect(InspectCall::Replays)).await?;
+    rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
+    Ok(rows)
+}
+
+pub(crate) async fn list(api: Rc<Api>, call: Call) -> Answered {
+    Ok(Answer::json(&visible(&api, &call).await?.into()))
+}
+
+/// Stops a replay, if the user is an administrator or may read its source queue.
+pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Answered {
+    let id: u32 = call.name("replay").parse().map_err(|_| Answer::not_found())?;
+    let rows = visible(&api, &call).await?;
+    let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Answer::not_found)?;
+    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let permission = catalog.permission(&user.name, row["vhost"].as_str().unwrap_or_default());
+    let queue = row["queue"].as_str().unwrap_or_default();
+    let may_read = permission.is_some_and(|permission| permission.allows(Access::Read, queue));
+    if !may_read && !is_administrator(user) {
+        return Err(Answer::not_authorised("Access refused."));
+    }
+    api.admin
+        .perform(Request::Inspect(InspectCall::StopReplay { id }))
+        .await?;
+    Ok(Answer::done())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use warren_core::model::{Properties, Table};
+
+    use super::*;
+
+    fn plan(body: Value) -> Result<Plan, Answer> {
+        let fields = match body {
+            Value::Object(fields) => fields,
+            _ => Map::new(),
+        };
+        Plan::read(&Fields(fields))
+    }
+
+    fn message(body: &'static [u8], queue: &str) -> Received {
+        let mut headers = Table::new();
+        headers.insert(
+            "x-first-death-queue",
+            warren_core::model::Value::LongStr(queue.to_owned().into()),
+        );
+        Received {
+            delivery_tag: 1,
+            redelivered: false,
+            exchange: "e".to_owned(),
+            routing_key: "k".to_owned(),
+            message_count: 0,
+            properties: Properties {
+                headers: Some(headers),
+                ..Properties::default()
+            },
+            body: body.into(),
+            stored: bytes::Bytes::new(),
+        }
+    }
+
+    #[test]
+    fn invalid_requests_are_refused_with_a_reason() {
+        for (body, reason) in [
+            (json!({}), "to must be origin, queue or nowhere, not ''"),
+            (json!({"to": "queue"}), "[{key_missing,queue}]"),
+            (json!({"to": "origin", "limit": 0}), "limit must be positive, not 0"),
+        ] {
+            let answer = plan(body).expect_err("it is wrong");
+            let body: Value = serde_json::from_slice(&answer.body).expect("an error is JSON");
+            assert_eq!(body["reason"], reason);
+        }
+    }
+
+    #[test]
+    fn only_a_short_request_is_kept() {
+        let kept = |body: Value| summary(Fields(crate::objects::fields(body))).ok().map(Value::Object);
+        let digests = vec!["digest"; 5_000];
+        assert_eq!(
+            kept(json!({"to": "origin", "resumes": 7, "digests": digests})),
+            Some(json!({"to": "origin", "resumes": 7, "digests": true}))
+        );
+        assert_eq!(kept(json!({"a": "x".repeat(REQUEST_BYTES_MAX)})), None);
+        assert_eq!(kept(json!({"a": vec![0; REQUEST_VALUES_MAX]})), None);
+    }
+
+    #[test]
+    fn replays_leave_sessions_for_other_requests() {
+        for sessions in [5, 14, 256] {
+            let permits = permits(sessions);
+            let start = |user: String| permits.acquire(user.into(), 1).now_or_never();
+            let own: Vec<_> = (0..sessions).filter_map(|_| start("greedy".to_owned())).collect();
+            let others: Vec<_> = (0..sessions).filter_map(|user| start(user.to_string())).collect();
+            assert!(!own.is_empty() && !others.is_empty(), "{sessions}");
+            assert!(2 * (own.len() + others.len()) < sessions, "{sessions}");
+        }
+    }
+
+    #[test]
+    fn each_digest_selects_one_of_several_identical_messages() {
+        let (one, other) = (message(b"1", "orders"), message(b"2", "orders"));
+        let digest = Contents {
+            exchange: &one.exchange,
+            routing_key: &one.routing_key,
+            properties: &one.properties,
+            body: &one.body,
+        }
+        .digest();
+        let mut plan = plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
+        let taken = [&one, &other, &one, &one].map(|got| plan.takes(got));
+        assert_eq!(taken, [true, false, true, false]);
+        assert!(plan.is_done());
+        assert_eq!(plan.queue_for(&one), "orders");
+    }
+}

@@ -1,0 +1,91 @@
+//! The HTTP API's handlers for exchanges.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use warren_admin::definitions::arguments::to_json;
+use warren_core::metadata::Exchange;
+use warren_runtime::session::topology::NewExchange;
+
+use super::answer::{Answer, Answered};
+use super::client::short;
+use super::objects::{fields, or_null};
+use super::request::Call;
+use super::{Api, figures, list, queues};
+
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let vhosts = queues::vhosts(&catalog, &call)?;
+    let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| catalog.exchanges(vhost)).collect();
+    let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
+    let figures = api.exchange_figures(vhost, None, figures::spans(&call)?).await;
+    let row = |exchange: &&Arc<Exchange>| row(exchange, &figures);
+    list::answer(&call, exchanges, |exchange| exchange.name.as_str(), row).await
+}
+
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
+    let catalog = api.admin.catalog();
+    let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
+    let exchange = catalog.exchange(vhost, name).ok_or_else(Answer::not_found)?;
+    let spans = figures::spans(&call)?;
+    let figures = api.exchange_figures(Some(vhost), Some(name), spans).await;
+    let mut row = fields(row(exchange, &figures));
+    row.insert("incoming".to_owned(), json!([]));
+    row.insert("outgoing".to_owned(), json!([]));
+    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+}
+
+fn row(exchange: &Exchange, figures: &figures::Exchanges) -> Value {
+    let figures = figures.get(&(exchange.vhost.to_string(), exchange.name.to_string()));
+    let policy = exchange.policies.user.as_ref().map(|policy| policy.set.name.as_str());
+    json!({
+        "name": exchange.name.as_str(),
+        "vhost": exchange.vhost.as_str(),
+        "type": exchange.kind.name(),
+        "durable": exchange.durable,
+        "auto_delete": exchange.auto_delete,
+        "internal": exchange.internal,
+        "arguments": to_json(&exchange.arguments.unpack()),
+        "policy": or_null(policy.unwrap_or_default()),
+        "message_stats": figures.cloned().unwrap_or_default().to_json(),
+    })
+}
+
+pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
+    let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
+    let fields = call.fields()?;
+    let catalog = api.admin.catalog();
+    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    let is_new = catalog.exchange(vhost, name).is_none();
+    let kind = match fields.text("type")? {
+        "" => "direct",
+        kind => kind,
+    };
+    let (name, kind, arguments) = (short(name)?, short(kind)?, api.arguments(&fields)?);
+    let new = NewExchange {
+        name: &name,
+        kind: &kind,
+        durable: fields.flag("durable")?,
+        auto_delete: fields.flag("auto_delete")?,
+        internal: fields.flag("internal")?,
+        arguments: &arguments,
+    };
+    api.ask(&call, |session, channel| session.declare_exchange(channel, &new))
+        .await?;
+    Ok(Answer::put(is_new))
+}
+
+pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
+    let name = call.exchange("exchange");
+    let catalog = api.admin.catalog();
+    catalog
+        .exchange(call.name("vhost"), name)
+        .ok_or_else(Answer::not_found)?;
+    let if_unused = call.is_set("if-unused");
+    api.ask(&call, |session, channel| {
+        session.delete_exchange(channel, name, if_unused)
+    })
+    .await?;
+    Ok(Answer::done())
+}

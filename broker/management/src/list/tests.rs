@@ -1,0 +1,143 @@
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use serde_json::json;
+
+use super::super::request::parameters;
+use super::*;
+
+fn call(query: &str) -> Call {
+    Call {
+        peer: IpAddr::from([127, 0, 0, 1]),
+        headers: hyper::HeaderMap::new(),
+        names: Vec::new(),
+        query: parameters(query),
+        body: Bytes::new(),
+        login: None,
+        outlet: crate::body::ChunkSink::default(),
+    }
+}
+
+fn ask(query: &str) -> (u16, String) {
+    let call = call(query);
+    let items = vec![("Apple", 3), ("banana", 10), ("cherry", 0)];
+    let row = |(name, len): &(&str, u64)| match len {
+        0 => json!({"name": name}),
+        len => json!({"name": name, "stats": {"len": len, "rate": 0.5}}),
+    };
+    let answered = answer(&call, items, |(name, _)| name, row);
+    let answer = answered.now_or_never().expect("so few rows are made without a pause");
+    let answer = answer.unwrap_or_else(|error| error);
+    (
+        answer.status,
+        String::from_utf8(answer.body.to_vec()).expect("JSON is text"),
+    )
+}
+
+#[test]
+fn lists_are_cut_sorted_and_searched() {
+    let paged = |filtered, count, page, pages, size, items| {
+        format!(
+            r#"{{"filtered_count":{filtered},"item_count":{count},"page":{page},"page_count":{pages},"page_size":{size},"total_count":3,"items":{items}}}"#
+        )
+    };
+    let names = |names: &[&str]| {
+        let names: Vec<String> = names.iter().map(|name| format!(r#"{{"name":"{name}"}}"#)).collect();
+        format!("[{}]", names.join(","))
+    };
+    let cases = [
+        ("columns=name", names(&["Apple", "banana", "cherry"])),
+        ("columns=name&name=an", names(&["Apple", "banana", "cherry"])),
+        ("columns=name&sort=stats.len", names(&["cherry", "Apple", "banana"])),
+        (
+            "columns=name&sort=stats.len&sort_reverse=true",
+            names(&["banana", "Apple", "cherry"]),
+        ),
+        (
+            "columns=name&sort=name&sort_reverse=true",
+            names(&["cherry", "banana", "Apple"]),
+        ),
+        ("columns=name&sort=", names(&["Apple", "banana", "cherry"])),
+        (
+            "columns=stats.len",
+            r#"[{"stats":{"len":3}},{"stats":{"len":10}},{}]"#.to_owned(),
+        ),
+        (
+            "columns=name&page=1",
+            paged(3, 3, 1, 1, 100, names(&["Apple", "banana", "cherry"])),
+        ),
+        (
+            "columns=name&page=2&page_size=2",
+            paged(3, 1, 2, 2, 2, names(&["cherry"])),
+        ),
+        ("columns=name&page=1&name=AP", paged(1, 1, 1, 1, 100, names(&["Apple"]))),
+        (
+            "columns=name&page=1&name=^[AB]&use_regex=true",
+            paged(2, 2, 1, 1, 100, names(&["Apple", "banana"])),
+        ),
+        (
+            "page=1&name=nothing&pagination=false",
+            paged(0, 0, 1, 0, 100, names(&[])),
+        ),
+    ];
+    for (query, expected) in cases {
+        assert_eq!(ask(query), (200, expected), "{query}");
+    }
+}
+
+#[test]
+fn wrong_pages_and_expressions_are_refused() {
+    let cases = [
+        (
+            "page=0",
+            "invalid_pagination_parameters",
+            "page number 0, page size undefined",
+        ),
+        (
+            "page=1&page_size=501",
+            "invalid_pagination_parameters",
+            "page number 1, page size 501",
+        ),
+        (
+            "page=9&page_size=1",
+            "page_out_of_range",
+            "Page out of range, page: 9 page size: 1, len: 3",
+        ),
+        ("page=x", "bad_request", "Pagination parameters are invalid"),
+        (
+            "page=1&use_regex=true&name=(",
+            "bad_request",
+            "name is no regular expression",
+        ),
+    ];
+    for (query, error, reason) in cases {
+        let (status, text) = ask(query);
+        assert_eq!(status, 400, "{query}");
+        assert!(
+            text.starts_with(&format!(r#"{{"error":"{error}""#)) && text.contains(reason),
+            "{query}: {text}"
+        );
+    }
+}
+
+#[test]
+fn a_nested_list_is_rendered_row_by_row() {
+    for (query, expected) in [
+        ("", r#"{"name":"q","list":[1,2]}"#),
+        ("columns=list", r#"{"list":[1,2]}"#),
+        ("columns=name", r#"{"name":"q"}"#),
+    ] {
+        let (call, object) = (call(query), fields(json!({"name": "q"})));
+        let answered = answer_nested(&call, object, "list", &[1, 2], |item| json!(item)).now_or_never();
+        assert_eq!(answered.expect("no pause").expect("no error").body, expected);
+    }
+    let rendered = std::cell::Cell::new(0);
+    let row = |_: &u8| {
+        rendered.set(rendered.get() + 1);
+        Value::from("x".repeat(CHUNK_LEN))
+    };
+    let unread = answer_nested(&call(""), Map::new(), "list", &[0; 10], row).now_or_never();
+    assert!(unread.is_none());
+    assert_eq!(rendered.get(), 1);
+}

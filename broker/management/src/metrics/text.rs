@@ -1,0 +1,167 @@
+//! Prometheus' text format, version 0.0.4. Output is streamed in chunks, so that many queues do not take much memory.
+
+use std::fmt::{self, Write as _};
+
+use crate::body::{CHUNK_LEN, ChunkSink};
+
+/// A Prometheus metric type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Type {
+    Counter,
+    Gauge,
+    Histogram,
+    Untyped,
+}
+
+impl Type {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+            Self::Untyped => "untyped",
+        }
+    }
+}
+
+/// The value of a series.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Number {
+    Integer(u64),
+    Float(f64),
+}
+
+impl fmt::Display for Number {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Integer(number) => number.fmt(out),
+            Self::Float(number) => number.fmt(out),
+        }
+    }
+}
+
+/// A streaming writer for the text format.
+pub(super) struct Text {
+    /// The default prefix of metric names.
+    prefix: &'static str,
+    /// The current metric's name, including its prefix.
+    name: String,
+    written: String,
+    outlet: ChunkSink,
+}
+
+impl Text {
+    pub(super) fn new(prefix: &'static str, outlet: ChunkSink) -> Self {
+        Self {
+            prefix,
+            name: String::new(),
+            written: String::with_capacity(CHUNK_LEN + 1_024),
+            outlet,
+        }
+    }
+
+    /// Begins a metric, whose series follow.
+    pub(super) fn metric(&mut self, name: &str, of: Type, help: &str) {
+        self.metric_with(self.prefix, name, of, help);
+    }
+
+    /// Like [`Self::metric`], with a different prefix.
+    pub(super) fn metric_with(&mut self, prefix: &str, name: &str, of: Type, help: &str) {
+        self.name.clear();
+        self.name.push_str(prefix);
+        self.name.push_str(name);
+        let (name, of) = (&self.name, of.name());
+        add(
+            &mut self.written,
+            format_args!("# TYPE {name} {of}\n# HELP {name} {help}\n"),
+        );
+    }
+
+    /// Writes one series. `labels` must be formatted by [`labels`].
+    pub(super) fn series(&mut self, labels: &str, value: Number) {
+        self.series_of("", labels, value);
+    }
+
+    /// Like [`Self::series`], with a suffix such as `_bucket` after the metric's name.
+    pub(super) fn series_of(&mut self, suffix: &str, labels: &str, value: Number) {
+        self.written.push_str(&self.name);
+        self.written.push_str(suffix);
+        if !labels.is_empty() {
+            self.written.push('{');
+            self.written.push_str(labels);
+            self.written.push('}');
+        }
+        // Fast path for 0: most values are 0, and formatting a number takes longer than writing the rest of the line.
+        if matches!(value, Number::Integer(0) | Number::Float(0.0)) {
+            self.written.push_str(" 0\n");
+        } else {
+            add(&mut self.written, format_args!(" {value}\n"));
+        }
+    }
+
+    /// Writes whole metrics that are in the text format already.
+    pub(super) fn append(&mut self, metrics: &str) {
+        self.written.push_str(metrics);
+    }
+
+    /// Sends the buffered text if it fills a chunk.
+    pub(super) async fn pass_on(&mut self) {
+        if self.written.len() >= CHUNK_LEN {
+            let next = String::with_capacity(CHUNK_LEN + 1_024);
+            self.outlet.pass_on(std::mem::replace(&mut self.written, next)).await;
+        }
+    }
+
+    /// Returns the unsent remainder.
+    pub(super) fn end(self) -> Vec<u8> {
+        self.written.into_bytes()
+    }
+}
+
+fn add(text: &mut String, more: fmt::Arguments<'_>) {
+    text.write_fmt(more).expect("text takes more text");
+}
+
+/// Formats Prometheus labels as `name="value",other="value"`.
+pub(super) fn labels<const N: usize>(pairs: [(&str, &str); N]) -> String {
+    let len = pairs
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + r#"="","#.len());
+    let mut labels = String::with_capacity(len.sum());
+    for (name, value) in pairs {
+        if !labels.is_empty() {
+            labels.push(',');
+        }
+        labels.push_str(name);
+        labels.push_str("=\"");
+        for character in value.chars() {
+            match character {
+                '\\' => labels.push_str("\\\\"),
+                '"' => labels.push_str("\\\""),
+                '\n' => labels.push_str("\\n"),
+                other => labels.push(other),
+            }
+        }
+        labels.push('"');
+    }
+    labels
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_what_prometheus_reads() {
+        let mut text = Text::new("rabbitmq_", ChunkSink::default());
+        text.metric("queue_messages", Type::Gauge, "All messages");
+        text.series(&labels([("vhost", "/"), ("queue", "a\"b\\c\nd")]), Number::Integer(3));
+        text.series("", Number::Float(0.5));
+        text.metric_with("", "up", Type::Untyped, "Whether");
+        text.series_of("_sum", "", Number::Float(2.0));
+        let expected = "# TYPE rabbitmq_queue_messages gauge\n# HELP rabbitmq_queue_messages All messages\n\
+            rabbitmq_queue_messages{vhost=\"/\",queue=\"a\\\"b\\\\c\\nd\"} 3\nrabbitmq_queue_messages 0.5\n\
+            # TYPE up untyped\n# HELP up Whether\nup_sum 2\n";
+        assert_eq!(String::from_utf8(text.end()).as_deref(), Ok(expected));
+    }
+}

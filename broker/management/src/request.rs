@@ -1,0 +1,292 @@
+//! A request as handlers see it: path, query and body, read as leniently as RabbitMQ reads them.
+//!
+//! A path is split at `/` before it is decoded, so that names may hold any character. One empty segment at its end is
+//! dropped; others stay, because an empty segment names the default exchange.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use warren_core::metadata::User;
+
+use super::answer::Answer;
+use super::body::ChunkSink;
+
+/// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take a hundred times as
+/// much memory as its text, so a limit on the body's size is not enough.
+const VALUES_MAX: usize = 10_000;
+const CONTAINERS_MAX: usize = 1_000;
+
+/// An HTTP request as handlers see it: path, query and body.
+#[derive(Clone, Debug)]
+pub(super) struct Call {
+    pub(super) peer: IpAddr,
+    pub(super) headers: hyper::HeaderMap,
+    /// The path parameters, keyed by their names in the route.
+    pub(super) names: Vec<(&'static str, String)>,
+    pub(super) query: Vec<(String, String)>,
+    pub(super) body: Bytes,
+    /// The authenticated user; `None` only on routes that need no credentials.
+    pub(super) login: Option<Login>,
+    /// The sink for streaming a response that is too large to buffer.
+    pub(super) outlet: ChunkSink,
+}
+
+/// The authenticated user of a request.
+#[derive(Clone, Debug)]
+pub(super) struct Login {
+    pub(super) user: Arc<User>,
+}
+
+impl Call {
+    /// The path parameter `key`, or empty if the route has no such parameter.
+    pub(super) fn name(&self, key: &str) -> &str {
+        let found = self.names.iter().find(|(name, _)| *name == key);
+        found.map_or("", |(_, value)| value)
+    }
+
+    /// Like [`Self::name`], but maps `amq.default` to the empty name of the default exchange.
+    pub(super) fn exchange(&self, key: &str) -> &str {
+        match self.name(key) {
+            "amq.default" => "",
+            name => name,
+        }
+    }
+
+    pub(super) fn query(&self, key: &str) -> Option<&str> {
+        let found = self.query.iter().find(|(name, _)| name == key);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.query(key) == Some("true")
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// The body's fields; none if it is empty or `null`.
+    pub(super) fn fields(&self) -> Result<Fields, Answer> {
+        let not_json = || Answer::bad_request("not_json");
+        let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
+        if text.trim().is_empty() {
+            return Ok(Fields::default());
+        }
+        let shape = warren_admin_api::json::shape(text);
+        if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
+            let text = format!("a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects");
+            return Err(Answer::bad_request(text));
+        }
+        match warren_admin_api::json::read(text).map_err(|_| not_json())? {
+            Value::Object(fields) => Ok(Fields(fields)),
+            Value::Null => Ok(Fields::default()),
+            _ => Err(not_json()),
+        }
+    }
+}
+
+/// The fields of a body. Some clients write booleans and numbers as text, and an empty object as a list.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Fields(pub(super) Map<String, Value>);
+
+impl Fields {
+    pub(super) fn get(&self, key: &str) -> Option<&Value> {
+        self.0.get(key).filter(|value| !value.is_null())
+    }
+
+    /// Fails if any of the keys is missing. The error lists all missing keys.
+    pub(super) fn need(&self, keys: &[&str]) -> Result<(), Answer> {
+        let missing = keys.iter().filter(|key| !self.0.contains_key(**key));
+        let missing: Vec<String> = missing.map(|key| format!("{{key_missing,{key}}}")).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // Match RabbitMQ's error text: one missing key per line if the list does not fit on a single line.
+        let in_line = missing.join(",");
+        let joined = if in_line.len() < 77 {
+            in_line
+        } else {
+            missing.join(",\n ")
+        };
+        Err(Answer::bad_request(format!("[{joined}]")))
+    }
+
+    /// A string field, or empty if it is absent.
+    pub(super) fn text(&self, key: &str) -> Result<&str, Answer> {
+        match self.get(key) {
+            None => Ok(""),
+            Some(Value::String(text)) => Ok(text),
+            Some(other) => Err(Answer::bad_request(format!("{key} must be a string, not {other}"))),
+        }
+    }
+
+    pub(super) fn flag(&self, key: &str) -> Result<bool, Answer> {
+        match self.get(key) {
+            None => Ok(false),
+            Some(Value::Bool(flag)) => Ok(*flag),
+            Some(Value::String(text)) if text == "true" => Ok(true),
+            Some(Value::String(text)) if text == "false" => Ok(false),
+            Some(other) => Err(Answer::bad_request(format!("{key} must be true or false, not {other}"))),
+        }
+    }
+
+    pub(super) fn integer(&self, key: &str) -> Result<Option<i64>, Answer> {
+        let not_integer = |value: &Value| Answer::bad_request(format!("{key} must be an integer, not {value}"));
+        match self.get(key) {
+            None => Ok(None),
+            Some(value) => {
+                let number = value.as_i64().or_else(|| value.as_str()?.trim().parse().ok());
+                number.map(Some).ok_or_else(|| not_integer(value))
+            }
+        }
+    }
+
+    pub(super) fn object(&self, key: &str) -> Result<Map<String, Value>, Answer> {
+        match self.get(key) {
+            None => Ok(Map::new()),
+            Some(Value::Object(fields)) => Ok(fields.clone()),
+            Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
+            Some(Value::String(text)) if text.is_empty() => Ok(Map::new()),
+            Some(other) => Err(Answer::bad_request(format!("{key} must be an object, not {other}"))),
+        }
+    }
+
+    /// A list of strings, given as an array or as one comma-separated string.
+    pub(super) fn list(&self, key: &str) -> Result<Vec<String>, Answer> {
+        let wrong = |value: &Value| Answer::bad_request(format!("{key} must be a list of strings, not {value}"));
+        let trimmed = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+        match self.get(key) {
+            None => Ok(Vec::new()),
+            Some(Value::String(text)) => Ok(text.split(',').filter_map(trimmed).collect()),
+            Some(value @ Value::Array(items)) => {
+                let texts = items.iter().map(|item| item.as_str().ok_or_else(|| wrong(value)));
+                let texts: Vec<&str> = texts.collect::<Result<_, _>>()?;
+                Ok(texts.into_iter().filter_map(trimmed).collect())
+            }
+            Some(other) => Err(wrong(other)),
+        }
+    }
+}
+
+/// The decoded segments of a path, or `None` if one has invalid UTF-8 or a malformed `%` escape.
+pub(super) fn segments(path: &str) -> Option<Vec<String>> {
+    let mut parts: Vec<&str> = path.strip_prefix('/').unwrap_or(path).split('/').collect();
+    if parts.last() == Some(&"") {
+        parts.pop();
+    }
+    parts.into_iter().map(|part| decode(part, false)).collect()
+}
+
+/// The parameters of a query, in order.
+pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .filter_map(|(name, value)| Some((decode(name, true)?, decode(value, true)?)))
+        .collect()
+}
+
+/// Percent-decodes `text`. With `is_form`, also decodes `+` as a space.
+pub(super) fn decode(text: &str, is_form: bool) -> Option<String> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.bytes();
+    while let Some(byte) = rest.next() {
+        bytes.push(match byte {
+            b'%' => {
+                let digits = [rest.next()?, rest.next()?];
+                if !digits.iter().all(u8::is_ascii_hexdigit) {
+                    return None;
+                }
+                u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
+            }
+            b'+' if is_form => b' ',
+            other => other,
+        });
+    }
+    String::from_utf8(bytes).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_split_before_they_are_decoded() {
+        let cases: [(&str, Option<&[&str]>); 10] = [
+            ("/queues/%2F/a%2Fb", Some(&["queues", "/", "a/b"])),
+            ("/queues/", Some(&["queues"])),
+            ("/exchanges/%2f//publish", Some(&["exchanges", "/", "", "publish"])),
+            ("/queues//", Some(&["queues", ""])),
+            ("/queues/v/a+b", Some(&["queues", "v", "a+b"])),
+            ("/queues/v/%c3%a4", Some(&["queues", "v", "ä"])),
+            ("/queues/v/%2561", Some(&["queues", "v", "%61"])),
+            ("/queues/v/%FF", None),
+            ("/queues/v/%4", None),
+            ("/queues/v/%+4", None),
+        ];
+        for (path, expected) in cases {
+            let found = segments(path);
+            let found: Option<Vec<&str>> = found.as_ref().map(|found| found.iter().map(String::as_str).collect());
+            assert_eq!(found.as_deref(), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn queries_are_forms() {
+        let expected = [("name", "a b&"), ("x", ""), ("y", "1=2")];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(parameters("name=a+b%26&x&&y=1=2&bad=%4"), expected);
+    }
+
+    fn call(body: &str) -> Call {
+        Call {
+            peer: IpAddr::from([127, 0, 0, 1]),
+            headers: hyper::HeaderMap::new(),
+            names: Vec::new(),
+            query: Vec::new(),
+            body: Bytes::copy_from_slice(body.as_bytes()),
+            login: None,
+            outlet: ChunkSink::default(),
+        }
+    }
+
+    #[test]
+    fn bodies_with_too_many_values_are_refused() {
+        for (item, count, is_accepted) in [
+            ("0", VALUES_MAX - 1, true),
+            ("0", VALUES_MAX, false),
+            ("[0]", CONTAINERS_MAX - 2, true),
+            ("[0]", CONTAINERS_MAX - 1, false),
+            (r#""[,{,""#, VALUES_MAX - 1, true),
+        ] {
+            let body = format!(r#"{{"a":[{}]}}"#, vec![item; count].join(","));
+            assert_eq!(call(&body).fields().is_ok(), is_accepted, "{count} times {item}");
+        }
+    }
+
+    #[test]
+    fn fields_are_read_leniently() {
+        for body in ["", " ", "null", "{}"] {
+            assert!(call(body).fields().expect("no fields").0.is_empty(), "{body}");
+        }
+        for body in ["[1]", "{\"a\":", "1", "\"a\""] {
+            assert_eq!(call(body).fields().expect_err("no object").status, 400, "{body}");
+        }
+        let fields = call(r#"{"a":"true","b":"12","c":[],"d":"x, y,","e":["x"],"f":null,"g":1.5}"#);
+        let fields = fields.fields().expect("an object");
+        assert!(fields.flag("a").expect("text will do"));
+        assert!(!fields.flag("f").expect("null is nothing"));
+        assert_eq!(fields.integer("b").expect("text will do"), Some(12));
+        assert!(fields.integer("g").is_err());
+        assert!(fields.object("c").expect("an empty list will do").is_empty());
+        assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
+        assert_eq!(fields.list("e").expect("a list"), ["x"]);
+        let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
+        assert_eq!(
+            missing.body,
+            r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
+        );
+    }
+}

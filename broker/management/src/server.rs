@@ -1,0 +1,551 @@
+//! The HTTP server: accepts connections, reads requests and writes responses.
+//!
+//! A request is authenticated before its body is read, so an unauthenticated client can make the node buffer only
+//! headers. The number of connections, the size of bodies and the time for each step are bounded. Expensive responses
+//! and large bodies wait for [`Permits`].
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, TcpListener as StdListener};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::ArbiterHandle;
+use anyhow::Context as _;
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{self, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{HeaderMap, Method, Request, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use warren_admin::Admin;
+use warren_cluster::admission::{Admission, Ticket, source_of};
+use warren_cluster::tls::Credentials;
+use warren_config::Config;
+use warren_core::name::UserName;
+use warren_runtime::contain::contain_future;
+use warren_runtime::files::Sockets;
+use warren_runtime::listener::InternalSessions;
+use warren_runtime::proxy;
+
+use super::access::Access;
+use super::answer::{Answer, Answered};
+use super::body::{self, Body, ChunkSink};
+use super::permits::{self, Permit, Permits};
+use super::request::{Call, parameters, segments};
+use super::routes::{self, Found, Route};
+use super::stream::{Repair, Stream};
+use super::{Api, actions, console, metrics};
+
+/// The size limit for the request line and all headers together. A larger request gets 431.
+const HEADER_BYTES_MAX: usize = 64 << 10;
+/// The timeout for reading a request's headers. It also closes idle connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout between two chunks of a request body.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a whole request body, including the wait for memory.
+const BODY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`], of which
+/// one user may hold [`BODY_MAX`].
+const UNCOUNTED_BODY: usize = 64 << 10;
+const LARGE_BODIES_BYTES: usize = 64 << 20;
+/// The request body size limit for endpoints that take neither messages nor definitions.
+const SMALL_BODY: usize = 1 << 20;
+/// The maximum size of a request body. Matches RabbitMQ's `management.http.max_body_size`.
+const BODY_MAX: usize = 20_000_000;
+/// How many responses of heavy routes may be in progress, in total and for one user.
+const HEAVY_MAX: usize = 8;
+const HEAVY_PER_USER_MAX: usize = 3;
+/// How many per-object scrapes may be in progress, in total and for one address.
+const SCRAPES_MAX: usize = 8;
+const SCRAPES_PER_ADDRESS_MAX: usize = 2;
+const BACK_OFF: Duration = Duration::from_millis(100);
+
+/// The service that a listener provides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Site {
+    Api,
+    /// Metrics for Prometheus, which need no credentials.
+    Metrics,
+}
+
+/// A listening socket.
+struct Listener {
+    site: Site,
+    socket: StdListener,
+    tls: Option<Credentials>,
+    /// Whether connections must begin with a header of the PROXY protocol.
+    expects_proxy: bool,
+}
+
+/// Serves the API and the metrics at the configured addresses. Runs on the given arbiter until the arbiter stops.
+pub fn start(
+    config: &Config,
+    tls: Option<&Credentials>,
+    admin: &Admin,
+    actions_rx: warren_admin::actions::Receiver,
+    internal_sessions: InternalSessions,
+    arbiter: &ArbiterHandle,
+) -> anyhow::Result<()> {
+    let (api, metrics) = (&config.management, &config.prometheus);
+    let sites = [
+        (Site::Api, &api.listen, None),
+        (Site::Api, &api.tls_listen, tls),
+        (Site::Metrics, &metrics.listen, None),
+        (Site::Metrics, &metrics.tls_listen, tls),
+    ];
+    let addresses = sites
+        .into_iter()
+        .flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
+    let mut listeners = Vec::new();
+    for (site, address, tls) in addresses {
+        let (protocol, purpose) = match (site, tls) {
+            (Site::Api, None) => ("http", "HTTP API"),
+            (Site::Api, Some(_)) => ("https", "HTTP API"),
+            (Site::Metrics, None) => ("http/prometheus", "Prometheus metrics"),
+            (Site::Metrics, Some(_)) => ("https/prometheus", "Prometheus metrics"),
+        };
+        let failed = || format!("cannot serve the {purpose} on {address}");
+        let socket = StdListener::bind(address.resolve()?).with_context(failed)?;
+        socket.set_nonblocking(true)?;
+        let bound = socket.local_addr()?;
+        admin.serves(protocol, bound, purpose);
+        tracing::info!(address = %bound, tls = tls.is_some(), "serving the {purpose}");
+        listeners.push(Listener {
+            site,
+            socket,
+            tls: tls.cloned(),
+            expects_proxy: site == Site::Api && api.proxy_protocol,
+        });
+    }
+    let (config, admin) = (config.clone(), admin.clone());
+    arbiter.spawn_fn(move || {
+        actix_rt::spawn(admin.clone().watch_events());
+        actix_rt::spawn(admin.clone().watch_sign_ins());
+        let sockets = Sockets::of_process();
+        let server = Rc::new(Server {
+            api: Rc::new(Api::new(&config, admin, internal_sessions)),
+            anonymous: Admission::new(sockets.http_anonymous),
+            authenticated: Arc::new(Semaphore::new(sockets.http)),
+            large_bodies: Permits::new(LARGE_BODIES_BYTES, BODY_MAX),
+            heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
+            scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
+            metrics_per_object: config.prometheus.return_per_object_metrics,
+        });
+        actix_rt::spawn(actions::serve(server.api.clone(), actions_rx));
+        for listener in listeners {
+            actix_rt::spawn(server.clone().accept(listener));
+        }
+    });
+    Ok(())
+}
+
+/// CSRF protection. Browsers attach cached credentials to requests from any site, so only this node's own pages may
+/// make changes. Other clients send neither `Origin` nor `Sec-Fetch-Site`, and are not affected.
+fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    // Browsers send `Sec-Fetch-Site` only over TLS and to localhost.
+    let is_foreign = match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        // The console sends this header, because a proxy may change `Host`. Another site's page would need a preflight
+        // request for it, which is never granted.
+        (None, Some(_)) if headers.contains_key("x-warren-console") => false,
+        (None, Some(origin)) => {
+            let host = origin.split_once("://").map_or(origin, |(_, host)| host);
+            let mut own = text("host").into_iter().chain(text("x-forwarded-host"));
+            !own.any(|own| own.eq_ignore_ascii_case(host))
+        }
+        (None, None) => false,
+    };
+    if is_foreign && !matches!(*method, Method::GET | Method::OPTIONS) {
+        let text = "A page of another site may not change anything here";
+        return Err(Answer::error(403, "forbidden", text));
+    }
+    Ok(())
+}
+
+fn body_timed_out() -> Answer {
+    Answer::error(408, "timeout", "the body did not come in time")
+}
+
+/// The client of one connection.
+struct Caller {
+    peer: IpAddr,
+    counted: RefCell<Counted>,
+    repair: Rc<Repair>,
+}
+
+/// Which of the two connection limits a connection counts against: unauthenticated or authenticated.
+enum Counted {
+    /// The limit for unauthenticated connections, which can be evicted.
+    Anonymous {
+        _ticket: Ticket,
+    },
+    Authenticated {
+        _permit: OwnedSemaphorePermit,
+    },
+}
+
+impl Caller {
+    /// Counts the connection as authenticated, which protects it from eviction, unless all `permits` are taken.
+    fn has_authenticated(&self, permits: &Arc<Semaphore>) {
+        let mut counted = self.counted.borrow_mut();
+        if let Counted::Anonymous { .. } = *counted
+            && let Ok(permit) = Arc::clone(permits).try_acquire_owned()
+        {
+            *counted = Counted::Authenticated { _permit: permit };
+        }
+    }
+}
+
+struct Server {
+    api: Rc<Api>,
+    anonymous: Admission,
+    authenticated: Arc<Semaphore>,
+    large_bodies: Permits<UserName>,
+    heavy: Permits<UserName>,
+    /// Permits for per-object scrapes. Separate from `heavy`, so that unauthenticated clients cannot use up the permits
+    /// of users.
+    scrapes: Permits<IpAddr>,
+    /// Whether `/metrics` has a series for each queue, exchange, connection and channel instead of totals.
+    metrics_per_object: bool,
+}
+
+impl Server {
+    async fn accept(self: Rc<Self>, listener: Listener) {
+        let socket = match TcpListener::from_std(listener.socket) {
+            Ok(socket) => socket,
+            Err(error) => return tracing::error!(%error, "the HTTP API is not served"),
+        };
+        loop {
+            match socket.accept().await {
+                Ok((mut stream, address)) => {
+                    let mut peer = address.ip().to_canonical();
+                    let (mut ticket, mut eviction) = self.anonymous.admit(peer).await;
+                    let (server, tls) = (self.clone(), listener.tls.clone());
+                    actix_rt::spawn(async move {
+                        if listener.expects_proxy {
+                            let ends = tokio::select! {
+                                ends = proxy::accept(&mut stream, (address, address)) => ends,
+                                Ok(()) = eviction => None,
+                            };
+                            let Some((client, _)) = ends else { return };
+                            drop(ticket);
+                            peer = client.ip().to_canonical();
+                            (ticket, eviction) = server.anonymous.admit(peer).await;
+                        }
+                        let caller = Caller {
+                            peer,
+                            counted: RefCell::new(Counted::Anonymous { _ticket: ticket }),
+                            repair: Rc::default(),
+                        };
+                        let served = tokio::select! {
+                            served = contain_future(server.greet(listener.site, stream, &caller, tls)) => served,
+                            Ok(()) = eviction => return,
+                        };
+                        match served {
+                            Ok(Ok(())) => {}
+                            Ok(Err(error)) => tracing::debug!(%peer, %error, "a caller of the HTTP API was lost"),
+                            Err(panic) => tracing::error!(%peer, %panic, "a request to the HTTP API has crashed"),
+                        }
+                    });
+                }
+                // Pause after a failed accept: usually the process has run out of file descriptors.
+                Err(error) => {
+                    tracing::warn!(%error, "a caller of the HTTP API could not be accepted");
+                    sleep(BACK_OFF).await;
+                }
+            }
+        }
+    }
+
+    async fn greet(
+        self: Rc<Self>,
+        site: Site,
+        stream: TcpStream,
+        caller: &Caller,
+        tls: Option<Credentials>,
+    ) -> anyhow::Result<()> {
+        stream.set_nodelay(true)?;
+        match tls {
+            None => self.serve(site, stream, caller).await,
+            Some(tls) => {
+                let accepting = TlsAcceptor::from(tls.server()).accept(stream);
+                let stream = timeout(HANDSHAKE_TIMEOUT, accepting).await;
+                let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+                self.serve(site, stream, caller).await
+            }
+        }
+    }
+
+    async fn serve(
+        self: Rc<Self>,
+        site: Site,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        caller: &Caller,
+    ) -> anyhow::Result<()> {
+        let service = service_fn(|request: Request<Incoming>| {
+            let server = self.clone();
+            caller.repair.request_began(request.body().is_end_stream());
+            async move { Ok::<_, Infallible>(server.respond(site, caller, request).await) }
+        });
+        let mut http = hyper::server::conn::http1::Builder::new();
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+        http.max_buf_size(HEADER_BYTES_MAX);
+        Ok(http
+            .serve_connection(TokioIo::new(Stream::new(stream, caller.repair.clone())), service)
+            .await?)
+    }
+
+    async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
+        let client = request.headers().clone();
+        let answer = match site {
+            Site::Api => self.answer(caller, request).await,
+            Site::Metrics => self.metrics(caller, &request).await,
+        };
+        let answer = answer.unwrap_or_else(|error| error);
+        let is_empty = answer.body.is_empty();
+        let mut response = Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
+        *response.status_mut() = hyper::StatusCode::from_u16(answer.status).expect("handlers use known statuses");
+        let is_compressed = response.body().is_compressed();
+        let headers = response.headers_mut();
+        if !is_empty {
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        if is_compressed {
+            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        if caller.repair.has_changed_bytes() {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, origin"));
+        for (name, value) in answer.headers {
+            // Omit a header if a name in its value contains characters that headers do not allow.
+            if let Ok(value) = HeaderValue::from_str(&value) {
+                headers.insert(name, value);
+            }
+        }
+        response
+    }
+
+    async fn metrics(&self, caller: &Caller, request: &Request<Incoming>) -> Answered {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return Err(Answer::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
+        }
+        let parameters = request.uri().query().map(parameters).unwrap_or_default();
+        let wanted = metrics::Selection::read(request.uri().path(), &parameters, self.metrics_per_object)?;
+        let permit = if wanted.per_object {
+            Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await))
+        } else {
+            None
+        };
+        let outlet = ChunkSink::default();
+        let written = metrics::write(self.api.clone(), wanted, outlet.clone());
+        let answer = permits::run(permit, body::begin(Box::pin(written), outlet)).await?;
+        Ok(answer.with("content-type", "text/plain; version=0.0.4"))
+    }
+
+    async fn answer(&self, caller: &Caller, request: Request<Incoming>) -> Answered {
+        let peer = caller.peer;
+        let path = request.uri().path().strip_prefix(self.api.path_prefix.as_str());
+        let path = path.ok_or_else(Answer::not_found)?;
+        if matches!(*request.method(), Method::GET | Method::HEAD) {
+            if path.is_empty() {
+                // The page's relative URLs need the trailing slash. The redirect is relative too, for proxies that add
+                // a prefix.
+                let last = self.api.path_prefix.rsplit('/').next().unwrap_or_default();
+                let answer = Answer::text(Bytes::new()).with_status(301);
+                return Ok(answer.with("location", format!("{last}/")));
+            }
+            // Load balancers request `/` without credentials and expect 200.
+            if let Some(file) = console::get(path, request.headers()) {
+                return Ok(file);
+            }
+        }
+        let path = path
+            .strip_prefix("/api")
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        // A second reading of the path, with each literal `+` as a space (`%2B` stays a plus sign). It is only a
+        // fallback for names that are not found as written.
+        let form_segments = path
+            .filter(|path| path.contains('+'))
+            .and_then(|path| segments(&path.replace('+', "%20")));
+        let segments = path.and_then(segments).ok_or_else(Answer::not_found)?;
+        let method = match *request.method() {
+            Method::HEAD => &Method::GET,
+            ref method => method,
+        };
+        check_origin(method, request.headers())?;
+        let (route, names) = match routes::find(method, &segments) {
+            Found::Route(route, names) => (route, names),
+            Found::Methods(methods) if method == Method::OPTIONS => {
+                return Ok(Answer::text(Bytes::new()).with("allow", methods));
+            }
+            Found::Methods(methods) => {
+                let answer = Answer::error(405, "method_not_allowed", "Method Not Allowed");
+                return Err(answer.with("allow", methods));
+            }
+            Found::Nothing => return Err(Answer::not_found()),
+        };
+        let uri = request.uri().clone();
+        let mut call = Call {
+            peer,
+            names,
+            query: Vec::new(),
+            headers: request.headers().clone(),
+            body: Bytes::new(),
+            login: None,
+            outlet: ChunkSink::default(),
+        };
+        self.name_default_vhost(&mut call);
+        let form_names = form_segments.and_then(|segments| match routes::find(method, &segments) {
+            Found::Route(_, names) => Some(names),
+            Found::Methods(_) | Found::Nothing => None,
+        });
+        if let Some(form_names) = &form_names {
+            self.resolve_form_names(route, &mut call, form_names);
+        }
+        // A large body's share of the memory budget, held while the request is handled.
+        let _large_body;
+        let mut permit = None;
+        if route.access != Access::Anybody {
+            let authorization = call.header("authorization");
+            let login = Box::pin(self.api.logins.login(&self.api.admin, peer, authorization)).await?;
+            route.access.check(&login.user, &call, &self.api.admin.catalog())?;
+            let user = login.user.name.clone();
+            call.login = Some(login);
+            caller.has_authenticated(&self.authenticated);
+            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
+            (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
+            caller.repair.request_ended();
+            if route.is_heavy {
+                permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
+            }
+        }
+        // Parse the query only after waiting for the body and the permit: the parsed parameters can take far more
+        // memory than the query's text.
+        call.query = uri.query().map(parameters).unwrap_or_default();
+        let run = |call: Call| {
+            let outlet = call.outlet.clone();
+            let handler = (route.handler)(self.api.clone(), call);
+            permits::run(permit.clone(), body::begin(handler, outlet))
+        };
+        let answer = run(call.clone()).await;
+        // Some clients form-encode names in the path, so retry with `+` decoded as a space.
+        if matches!(&answer, Err(answer) if answer.status == 404)
+            && let Some(names) = form_names
+        {
+            call.names = names;
+            self.name_default_vhost(&mut call);
+            if let Some(login) = &call.login {
+                route.access.check(&login.user, &call, &self.api.admin.catalog())?;
+            }
+            return run(call).await;
+        }
+        answer
+    }
+
+    /// Reads `+` as a space in the name of a virtual host or queue that exists only with spaces, unless the request may
+    /// create it. A retry after a 404 is not enough for such names: access is checked first, and some handlers answer
+    /// 400 or `[]`.
+    fn resolve_form_names(&self, route: &Route, call: &mut Call, form_names: &[(&'static str, String)]) {
+        let catalog = self.api.admin.catalog();
+        let creates_vhost = route.method == Method::PUT && route.path == "/vhosts/{vhost}";
+        for (key, spaced) in form_names {
+            let exists = |name: &str| match *key {
+                "vhost" if !creates_vhost => catalog.vhost(name).is_some(),
+                "queue" if route.method == Method::GET => catalog.queue(call.name("vhost"), name).is_some(),
+                _ => false,
+            };
+            let is_meant = exists(spaced) && !exists(call.name(key));
+            if is_meant && let Some((_, name)) = call.names.iter_mut().find(|(known, _)| known == key) {
+                name.clone_from(spaced);
+            }
+        }
+    }
+
+    /// Treats an empty virtual host name as `/`. The name ends up empty when a proxy decodes `%2F`.
+    fn name_default_vhost(&self, call: &mut Call) {
+        let vhost = call
+            .names
+            .iter_mut()
+            .find(|(key, name)| *key == "vhost" && name.is_empty());
+        if let Some((_, name)) = vhost
+            && !self.api.admin.view().vhost_exists("")
+        {
+            "/".clone_into(name);
+        }
+    }
+
+    async fn body(
+        &self,
+        mut body: Incoming,
+        route: &Route,
+        user: &UserName,
+    ) -> Result<(Bytes, Option<Permit>), Answer> {
+        let max = if route.takes_large_bodies { BODY_MAX } else { SMALL_BODY };
+        let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
+        let mut read = BytesMut::new();
+        let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
+        let mut place = None;
+        loop {
+            let frame = match timeout(CHUNK_TIMEOUT, body.frame()).await {
+                Ok(Some(Ok(frame))) => frame,
+                Ok(Some(Err(error))) => return Err(Answer::bad_request(format!("the body is broken: {error}"))),
+                Ok(None) => return Ok((read.freeze(), place)),
+                Err(_) => return Err(body_timed_out()),
+            };
+            let Ok(piece) = frame.into_data() else { continue };
+            if read.len() + piece.len() > max {
+                return Err(too_large());
+            }
+            if place.is_none() && read.len() + piece.len() > UNCOUNTED_BODY {
+                place = Some(self.large_bodies.acquire(user.clone(), expected).await);
+            }
+            read.extend_from_slice(&piece);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cross_site_writes_are_refused() {
+        for (more, method, is_allowed) in [
+            ("", Method::POST, true),
+            ("sec-fetch-site=same-origin origin=https://proxy", Method::DELETE, true),
+            ("sec-fetch-site=none", Method::PUT, true),
+            ("sec-fetch-site=cross-site", Method::GET, true),
+            ("sec-fetch-site=cross-site", Method::POST, false),
+            ("sec-fetch-site=same-site", Method::DELETE, false),
+            ("origin=http://node:15672", Method::POST, true),
+            ("origin=http://node:8080", Method::POST, false),
+            ("origin=null", Method::POST, false),
+            ("origin=http://proxy x-forwarded-host=proxy", Method::POST, true),
+            ("origin=http://proxy x-warren-console=1", Method::POST, true),
+        ] {
+            let fields = more.split(' ').filter_map(|field| field.split_once('='));
+            let mut headers = HeaderMap::new();
+            for (name, value) in fields.chain([("host", "node:15672")]) {
+                headers.insert(name, HeaderValue::from_static(value));
+            }
+            assert_eq!(
+                check_origin(&method, &headers).is_ok(),
+                is_allowed,
+                "{method} with {more}"
+            );
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! How nodes and the command line authenticate on a cluster port.
+
+use warren_cluster::tls::{self, ClientAuth, Credentials, Files};
+use warren_cluster::transport::Secret;
+use warren_config::Cluster;
+
+/// The secret that both ends prove to know.
+pub fn secret(cluster: &Cluster) -> Secret {
+    Secret::new(cluster.link_secret().to_owned())
+}
+
+/// Reads the credentials for mutual TLS; `None` if TLS is off.
+pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error> {
+    let files = || {
+        Some(Files {
+            cert: cluster.tls_cert_file.clone()?,
+            key: cluster.tls_key_file.clone()?,
+            ca: Some(cluster.tls_ca_file.clone()?),
+        })
+    };
+    files()
+        .map(|files| Credentials::read(files, ClientAuth::Verified))
+        .transpose()
+}

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::frame::{self, Frame, Kind};
-use warren_core::amqp::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
 use warren_core::metadata::Catalog;
 
 use super::checker::{Checker, MessageId, body};

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
-use warren_core::amqp::{Method, Table};
+use warren_codec::amqp091::{Method, Table};
 use warren_core::metadata::{Binding, Catalog, Destination};
 
 use super::checker::{MessageId, body, name};

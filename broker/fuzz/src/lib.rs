@@ -1,18 +1,20 @@
 //! The broker's AMQP codec by itself, without the rest of `warren_core`, so that the instrumented build is small.
 
-#[path = "../../core/src/amqp/content.rs"]
+#[path = "../../codec/src/amqp091/content.rs"]
 pub mod content;
-#[path = "../../core/src/amqp/frame.rs"]
+#[path = "../../codec/src/amqp091/frame.rs"]
 pub mod frame;
-#[path = "../../core/src/amqp/method.rs"]
+#[path = "../../codec/src/amqp091/method.rs"]
 pub mod method;
-#[path = "../../core/src/amqp/output.rs"]
-pub mod output;
-#[path = "../../core/src/amqp/reply_code.rs"]
+#[path = "../../codec/src/amqp091/reply_code.rs"]
 pub mod reply_code;
-#[path = "../../core/src/amqp/wire.rs"]
+#[path = "../../codec/src/amqp091/wire.rs"]
 pub mod wire;
 
+// This crate stands in for `warren_core`.
+extern crate self as warren_core;
+#[path = "../../core/src/output.rs"]
+pub mod output;
 #[path = "../../core/src/model"]
 pub mod model {
     pub mod encoding;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_admin::Failure;
-use warren_core::amqp::Fault;
+use warren_codec::amqp091::Fault;
 use warren_runtime::session::{Reason, Refusal};
 
 use super::body::Rest;
@@ -113,7 +113,7 @@ impl Answer {
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),
-            Reason::InternalError => Self::unavailable(refusal.text),
+            Reason::InternalError | Reason::Exhausted | Reason::Forced => Self::unavailable(refusal.text),
             _ if in_full => {
                 let fault = Fault::from(refusal);
                 Self::bad_request(format!("{} {fault}", fault.code.code()))

@@ -15,8 +15,8 @@ use tokio::{
     sync::oneshot,
     time::timeout,
 };
-use warren_core::amqp::frame::{FRAME_OVERHEAD, Kind, PROTOCOL_HEADER};
-use warren_core::amqp::{Method, ShortStr, Table, Value, put_method};
+use warren_codec::amqp091::frame::{FRAME_OVERHEAD, Kind, PROTOCOL_HEADER};
+use warren_codec::amqp091::{Method, ShortStr, Table, Value, put_method};
 
 use super::{
     Error,

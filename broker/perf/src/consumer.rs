@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::amqp::Method;
-use warren_core::amqp::frame::Kind;
+use warren_codec::amqp091::Method;
+use warren_codec::amqp091::frame::Kind;
 
 use super::{
     Error,

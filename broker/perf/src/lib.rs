@@ -2,7 +2,7 @@
 //!
 //! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
 //! and only its timestamp and sequence number are updated, and frames are parsed in place. Rare operations that must be
-//! exact (declarations, errors) use the regular codec in [`warren_core::amqp`].
+//! exact (declarations, errors) use the regular codec in [`warren_codec::amqp091`].
 //!
 //! ```text
 //! options -> run: declares, starts one task and one connection per publisher and per consumer
@@ -17,7 +17,7 @@
 use std::io;
 
 use tokio::runtime::{Builder, Runtime};
-use warren_core::amqp::{frame, method};
+use warren_codec::amqp091::{frame, method};
 
 pub mod check;
 mod connection;

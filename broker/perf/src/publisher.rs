@@ -6,8 +6,8 @@ use std::{
 };
 
 use tokio::{task::yield_now, time::timeout};
-use warren_core::amqp::Method;
-use warren_core::amqp::frame::Kind;
+use warren_codec::amqp091::Method;
+use warren_codec::amqp091::frame::Kind;
 
 use super::{
     Error,

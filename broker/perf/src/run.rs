@@ -8,7 +8,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
-use warren_core::amqp::{Method, ShortStr, Table, Value};
+use warren_codec::amqp091::{Method, ShortStr, Table, Value};
 
 use super::{
     Error,

@@ -1,10 +1,11 @@
 use bytes::Bytes;
 use clap::Parser;
 use proptest::prelude::*;
-use warren_core::amqp::content::{self, put_content};
-use warren_core::amqp::frame::{self, FRAME_MIN_SIZE, Kind};
-use warren_core::amqp::output::put_deliver;
-use warren_core::amqp::{Frame as Decoded, Method, Output, Properties, put_method};
+use warren_codec::amqp091::content::{self, put_content};
+use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, Kind};
+use warren_codec::amqp091::output::put_deliver;
+use warren_codec::amqp091::{Frame as Decoded, Method, Properties, put_method};
+use warren_core::output::Output;
 
 use super::{
     latency::Latencies,

@@ -1,9 +1,9 @@
 //! The protocol's hot path. Per-message frames are parsed in place, without copying or reference counting.
 
 use bytes::BytesMut;
-use warren_core::amqp::content::put_content;
-use warren_core::amqp::frame::{self, FRAME_END, FRAME_OVERHEAD, Kind};
-use warren_core::amqp::{Method, Properties, ShortStr, put_method};
+use warren_codec::amqp091::content::put_content;
+use warren_codec::amqp091::frame::{self, FRAME_END, FRAME_OVERHEAD, Kind};
+use warren_codec::amqp091::{Method, Properties, ShortStr, put_method};
 
 use super::options::STAMP_LEN;
 

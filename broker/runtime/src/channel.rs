@@ -13,10 +13,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use warren_core::amqp::content::BASIC_CLASS;
-use warren_core::amqp::frame::{Frame, Kind};
-use warren_core::amqp::method::peek_id;
-use warren_core::amqp::{Fault, Header, Method, ReplyCode, ShortStr};
+use warren_codec::amqp091::content::BASIC_CLASS;
+use warren_codec::amqp091::frame::{Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
+use warren_codec::amqp091::{Fault, Header, Method, ReplyCode, ShortStr};
 use warren_core::name::QueueName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{NumberRange, Outcome as Settlement};
@@ -500,7 +500,7 @@ impl Channel {
                     requeue: true,
                 },
             };
-            client.output.put_method(self.id.number, &method);
+            client.reply(self.id.number, &method);
         }
     }
 

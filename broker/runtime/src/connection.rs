@@ -19,13 +19,14 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
-use warren_core::amqp::frame::{self, Frame, Kind};
-use warren_core::amqp::method::peek_id;
-use warren_core::amqp::{Fault, Method, Output, ReplyCode};
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
+use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_core::exchange::TURN_STEPS_MAX;
 use warren_core::metadata::View;
 use warren_core::model::table::PackedTable;
 use warren_core::name::{UserName, VhostName};
+use warren_core::output::{Output, Sink as _};
 use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_proto::record::SessionId;
 
@@ -523,7 +524,7 @@ impl Connection {
                     self.hang_up();
                 } else if now_ms >= self.sent_ms + pause_ms.min(self.heartbeat_ms / 2) && self.client.output.is_empty()
                 {
-                    self.client.output.put_heartbeat();
+                    frame::put_heartbeat(self.client.output.buffer());
                     self.sent_ms = now_ms;
                 }
             }

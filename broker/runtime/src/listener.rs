@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
-use warren_core::amqp::{Fault, ReplyCode};
+use warren_codec::amqp091::{Fault, ReplyCode};
 
 use crate::alarms::Alarms;
 use crate::connection::actor::{ConnectionActor, Shared};

@@ -38,6 +38,7 @@ use warren_core::metadata::{Access, Catalog, Change, Kind, Permission, Queue, To
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::{ChannelId, RequestKind};
 use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
+pub use warren_core::refusal::{Reason, Refusal};
 use warren_proto::record::{Command, Outcome, SessionId};
 
 pub use self::confirm::Confirm;
@@ -50,7 +51,6 @@ pub use self::operation::{Answer, Operation, Progress};
 pub use self::queues::BatchSender;
 pub use self::queues::OutputBacklog;
 pub(crate) use self::queues::Queues;
-pub use self::refusal::{Reason, Refusal};
 use self::replies::RepliesInTransit;
 use self::routes::Routes;
 pub(crate) use self::unacked::UnackedMessage;
@@ -75,7 +75,6 @@ pub mod opening;
 mod operation;
 pub mod publish;
 mod queues;
-mod refusal;
 pub mod replies;
 mod routes;
 mod stream;

@@ -1,5 +1,5 @@
-use warren_core::amqp::Table;
 use warren_core::metadata::{Arguments, Placement};
+use warren_core::model::Table;
 
 use super::*;
 

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::amqp::{ShortStr, Value};
+use crate::model::{ShortStr, Value};
 
 pub(crate) mod cases;
 
@@ -329,7 +329,7 @@ proptest! {
 
 #[test]
 fn the_hash_uses_the_declared_header_or_property() {
-    let found = |arguments: &Table, properties: &crate::amqp::Properties| {
+    let found = |arguments: &Table, properties: &crate::model::Properties| {
         let mut matcher = Matcher::new(Kind::ConsistentHash, arguments);
         (0..64).for_each(|number| matcher.bind("1", &Table::new(), &queue(number)));
         let mut encoded = bytes::BytesMut::new();
@@ -343,7 +343,7 @@ fn the_hash_uses_the_declared_header_or_property() {
         matcher.matches(&arrival, &mut out);
         out.remove(0)
     };
-    let with = |name: &'static str, value: Value| crate::amqp::Properties {
+    let with = |name: &'static str, value: Value| crate::model::Properties {
         headers: Some(Table(vec![(name.into(), value)])),
         ..Default::default()
     };
@@ -358,7 +358,7 @@ fn the_hash_uses_the_declared_header_or_property() {
         found(&by_header, &with("x", Value::I8(8)))
     );
 
-    let of = |id: &str, seconds| crate::amqp::Properties {
+    let of = |id: &str, seconds| crate::model::Properties {
         message_id: ShortStr::new(id).ok(),
         correlation_id: ShortStr::new(id).ok(),
         timestamp: Some(seconds),

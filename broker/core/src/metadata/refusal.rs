@@ -21,6 +21,10 @@ pub enum Reason {
     NotAllowed,
     /// The broker, or this type of queue, has no such feature.
     NotSupported,
+    /// The client holds more of the node's memory than it may.
+    Exhausted,
+    /// The broker or an operator ends the session, through no fault of the client.
+    Forced,
     /// The cluster cannot perform the request at present.
     InternalError,
 }

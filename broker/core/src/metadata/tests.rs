@@ -7,10 +7,10 @@ use warren_proto::record::SessionId;
 use warren_proto::version;
 
 use super::*;
-use crate::amqp::{Table, Value};
 use crate::auth::{Algorithm, PasswordHash};
 use crate::exchange::tests::table;
 use crate::exchange::{Matcher, RoutingInput, Target};
+use crate::model::{Table, Value};
 
 mod cases;
 mod delays;

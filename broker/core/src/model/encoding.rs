@@ -30,7 +30,7 @@ impl From<short_str::Error> for Error {
 }
 
 /// A position in a buffer. Each read checks what is left first.
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     source: &'a Bytes,
     at: usize,
     /// The offset at which reading must stop, exclusive; at most `source.len()`.
@@ -42,7 +42,7 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     #[inline]
-    pub(crate) fn new(source: &'a Bytes) -> Self {
+    pub fn new(source: &'a Bytes) -> Self {
         Self {
             source,
             at: 0,
@@ -53,23 +53,23 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn at(&self) -> usize {
+    pub fn at(&self) -> usize {
         self.at
     }
 
     #[inline]
-    pub(crate) fn is_at_end(&self) -> bool {
+    pub fn is_at_end(&self) -> bool {
         self.at == self.end
     }
 
     #[inline]
-    pub(crate) fn finish(&self) -> Result<(), Error> {
+    pub fn finish(&self) -> Result<(), Error> {
         if self.is_at_end() { Ok(()) } else { Err(Error::Trailing) }
     }
 
     /// Skips the next `len` bytes and returns the offset at which they start.
     #[inline]
-    pub(crate) fn skip(&mut self, len: usize) -> Result<usize, Error> {
+    pub fn skip(&mut self, len: usize) -> Result<usize, Error> {
         self.bit = 0;
         if len > self.end - self.at {
             return Err(Error::Truncated);
@@ -88,27 +88,28 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn octet(&mut self) -> Result<u8, Error> {
+    pub fn octet(&mut self) -> Result<u8, Error> {
         self.array().map(u8::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn short(&mut self) -> Result<u16, Error> {
+    pub fn short(&mut self) -> Result<u16, Error> {
         self.array().map(u16::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn long(&mut self) -> Result<u32, Error> {
+    pub fn long(&mut self) -> Result<u32, Error> {
         self.array().map(u32::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn long_long(&mut self) -> Result<u64, Error> {
+    pub fn long_long(&mut self) -> Result<u64, Error> {
         self.array().map(u64::from_be_bytes)
     }
 
     /// Reads one bit. Consecutive bits share an octet, the first in its lowest bit.
-    pub(crate) fn bit(&mut self) -> Result<bool, Error> {
+    #[inline]
+    pub fn bit(&mut self) -> Result<bool, Error> {
         if self.bit == 0 {
             self.bits = self.octet()?;
             self.bit = 1;
@@ -126,28 +127,30 @@ impl<'a> Reader<'a> {
 
     /// Reads a short string without validating its UTF-8.
     #[inline]
-    pub(crate) fn short_bytes(&mut self) -> Result<Bytes, Error> {
+    pub fn short_bytes(&mut self) -> Result<Bytes, Error> {
         let len = self.octet()?;
         self.slice(len.into())
     }
 
-    pub(crate) fn short_str(&mut self) -> Result<ShortStr, Error> {
+    #[inline]
+    pub fn short_str(&mut self) -> Result<ShortStr, Error> {
         Ok(ShortStr::try_from(self.short_bytes()?)?)
     }
 
-    pub(crate) fn long_str(&mut self) -> Result<Bytes, Error> {
+    #[inline]
+    pub fn long_str(&mut self) -> Result<Bytes, Error> {
         let len = self.long()?;
         self.slice(len as usize)
     }
 
     /// Skips a short string without validating its UTF-8.
-    pub(crate) fn skip_short_str(&mut self) -> Result<(), Error> {
+    pub fn skip_short_str(&mut self) -> Result<(), Error> {
         let len = self.octet()?;
         self.skip(len.into()).map(drop)
     }
 
     /// Moves past a short string that must be UTF-8.
-    pub(crate) fn check_short_str(&mut self) -> Result<(), Error> {
+    pub fn check_short_str(&mut self) -> Result<(), Error> {
         let len = usize::from(self.octet()?);
         let start = self.skip(len)?;
         match std::str::from_utf8(&self.source[start..start + len]) {
@@ -157,7 +160,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a four-octet length and returns a reader for that many following bytes. `self` skips these bytes.
-    pub(crate) fn nested(&mut self) -> Result<Self, Error> {
+    pub fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let at = self.skip(len)?;
         Ok(Self {
@@ -172,13 +175,13 @@ impl<'a> Reader<'a> {
 
 /// Appends a short string. Validated names always fit; longer input is truncated so that the stream stays valid.
 #[inline]
-pub(crate) fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
+pub fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(LEN_MAX)];
     out.put_u8(bytes.len() as u8);
     out.put_slice(bytes);
 }
 
-pub(crate) fn put_long_bytes(out: &mut BytesMut, bytes: &[u8]) {
+pub fn put_long_bytes(out: &mut BytesMut, bytes: &[u8]) {
     let len = u32::try_from(bytes.len()).expect("no string is built near four gigabytes");
     out.put_u32(len);
     out.put_slice(bytes);

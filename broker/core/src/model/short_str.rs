@@ -86,7 +86,7 @@ impl ShortStr {
 }
 
 /// The longest prefix of `text` that has at most `len_max` bytes and ends between characters.
-pub(crate) fn cut_to(text: &str, len_max: usize) -> &str {
+pub fn cut_to(text: &str, len_max: usize) -> &str {
     let mut end = text.len().min(len_max);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -103,7 +103,7 @@ impl Table {
         read_fields(Reader::new(bytes), DEPTH_MAX)
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
+    pub fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
         read_fields(reader.nested()?, DEPTH_MAX)
     }
 

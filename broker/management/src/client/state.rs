@@ -377,10 +377,10 @@ impl State {
                 }
                 QueueNotice::ConsumerTimedOut(id) => {
                     if let Some(consumer) = self.session.consumers.remove(&id) {
-                        self.fail(Refusal::consumer_timed_out(&consumer));
+                        self.fail(warren_runtime::session::events::consumer_timed_out(&consumer));
                     }
                 }
-                QueueNotice::Forgotten => self.fail(Refusal::forgotten()),
+                QueueNotice::Forgotten => self.fail(warren_runtime::session::events::forgotten()),
                 // Only consumers with a prefetch limit get these notices.
                 QueueNotice::MoreWaits(_) | QueueNotice::ReaderLost(_) => {}
             }

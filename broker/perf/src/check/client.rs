@@ -10,8 +10,8 @@ use std::{
 };
 
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::amqp::frame::{FRAME_END, Kind};
-use warren_core::amqp::{Method, ShortStr};
+use warren_codec::amqp091::frame::{FRAME_END, Kind};
+use warren_codec::amqp091::{Method, ShortStr};
 
 use super::{
     Shared, State,

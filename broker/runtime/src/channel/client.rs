@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_core::amqp::{Fault, Method, Output, ReplyCode, Table, Value};
+use warren_codec::amqp091::{Method, Table, Value, put_method};
+use warren_core::output::{Output, Sink as _};
 
 use crate::alarms::ActiveAlarms;
 use crate::direct_reply::CountGuard;
-use crate::session::{Reason, Receipt, Refusal, Session};
+use crate::session::{Receipt, Session};
 
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
 #[derive(Clone, Copy, Debug, Default)]
@@ -93,7 +94,7 @@ impl Client {
 
     /// Sends a method to the client on this channel.
     pub(crate) fn reply(&mut self, channel: u16, method: &Method) {
-        self.output.put_method(channel, method);
+        put_method(self.output.buffer(), channel, method);
     }
 
     fn output_end(&self) -> u64 {
@@ -130,21 +131,5 @@ impl Client {
             self.unwritten_deliveries.pop_front();
             self.session.delivered(delivery.receipt);
         }
-    }
-}
-
-/// The only place that maps the session's refusals to AMQP reply codes.
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Self {
-        let code = match refusal.reason {
-            Reason::AccessRefused => ReplyCode::AccessRefused,
-            Reason::NotFound => ReplyCode::NotFound,
-            Reason::Locked => ReplyCode::ResourceLocked,
-            Reason::PreconditionFailed => ReplyCode::PreconditionFailed,
-            Reason::NotAllowed => ReplyCode::NotAllowed,
-            Reason::NotSupported => ReplyCode::NotImplemented,
-            Reason::InternalError => ReplyCode::InternalError,
-        };
-        Self::new(code, refusal.text)
     }
 }

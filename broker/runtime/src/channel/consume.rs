@@ -1,13 +1,13 @@
 //! basic.consume, basic.cancel, basic.get, deliveries to the client, and their settlement.
 
-use warren_core::amqp::{Fault, Method, ReplyCode, ShortStr, Table, output};
+use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, Table, output};
 use warren_proto::record::{Delivery, Outcome as Settlement};
 
 use super::Channel;
 use super::client::Client;
 use super::waiting::{Reply, Waiting};
 use crate::direct_reply::QUEUE;
-use crate::session::{Consumer, GetResult, Operation, Progress, Refusal, Tags, consume};
+use crate::session::{Consumer, GetResult, Operation, Progress, Tags, consume};
 
 /// The arguments of basic.consume.
 pub(super) struct Consume {
@@ -125,7 +125,7 @@ impl Channel {
             return Ok(());
         }
         self.consumers.remove(&*consumer.tag);
-        Err(Refusal::consumer_timed_out(consumer).into())
+        Err(crate::session::events::consumer_timed_out(consumer).into())
     }
 
     pub(super) fn get(&mut self, client: &mut Client, queue: &str, no_ack: bool) -> Result<(), Fault> {

@@ -2,7 +2,7 @@
 //! [`crate::direct_reply`].
 
 use bytes::Bytes;
-use warren_core::amqp::{Fault, Method, ReplyCode, ShortStr, output};
+use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, output};
 use warren_core::model::with_reply_to;
 use warren_core::name::QueueName;
 

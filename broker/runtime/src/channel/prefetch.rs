@@ -1,7 +1,7 @@
 //! basic.qos, and the messages that tell queues their share of a channel-wide limit. See
 //! [`ChannelPrefetch`](super::window).
 
-use warren_core::amqp::Method;
+use warren_codec::amqp091::Method;
 use warren_core::queue::client::RequestKind;
 use warren_proto::queue;
 use warren_proto::record::Command;

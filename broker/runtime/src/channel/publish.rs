@@ -1,7 +1,7 @@
 //! basic.publish, once the message is complete.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Fault, ReplyCode, output};
+use warren_codec::amqp091::{Fault, ReplyCode, output};
 use warren_core::message::MessageAttributes;
 use warren_core::model::peek_properties;
 

@@ -1,6 +1,6 @@
 //! Handles the methods of the classes exchange and queue.
 
-use warren_core::amqp::{Fault, Method, ShortStr, Table};
+use warren_codec::amqp091::{Fault, Method, ShortStr, Table};
 use warren_core::metadata::Destination;
 use warren_core::name::{ExchangeName, QueueName};
 use warren_proto::queue::Delete;

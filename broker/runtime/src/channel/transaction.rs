@@ -12,7 +12,7 @@
 //! took it.
 
 use bytes::Bytes;
-use warren_core::amqp::{Fault, Method, ReplyCode};
+use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_core::message::Copies;
 use warren_proto::record::{NumberRange, Outcome as Settlement};
 

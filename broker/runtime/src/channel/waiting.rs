@@ -1,6 +1,6 @@
 //! What a channel waits for. Frames that arrive meanwhile are held until the answer has come.
 
-use warren_core::amqp::{Fault, Method, ShortStr};
+use warren_codec::amqp091::{Fault, Method, ShortStr};
 use warren_core::metadata::Outcome;
 use warren_core::name::QueueName;
 use warren_core::queue::client::{QueueNotice, RequestKind};

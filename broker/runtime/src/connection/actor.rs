@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use warren_cluster::admission::{Eviction, Ticket};
 use warren_cluster::tls::Credentials;
-use warren_core::amqp::Fault;
+use warren_codec::amqp091::Fault;
 use warren_core::metadata::Change;
 use warren_core::queue::client::ChannelId;
 

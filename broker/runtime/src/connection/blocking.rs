@@ -2,8 +2,8 @@
 //!
 //! A connection is blocked between basic.publish and the content, so not even its first message is stored.
 
-use warren_core::amqp::frame::{Frame, Kind};
-use warren_core::amqp::{Method, ShortStr};
+use warren_codec::amqp091::frame::{Frame, Kind};
+use warren_codec::amqp091::{Method, ShortStr};
 
 use super::{Connection, Phase};
 use crate::alarms::ActiveAlarms;

@@ -1,9 +1,9 @@
 //! Channel 0: the methods of the class connection, and faults that close a channel or the connection.
 
 use bytes::{Buf as _, BytesMut};
-use warren_core::amqp::frame::{self, Frame, Kind};
-use warren_core::amqp::method::peek_id;
-use warren_core::amqp::{Fault, Method, ReplyCode, Table};
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
+use warren_codec::amqp091::{Fault, Method, ReplyCode, Table};
 use warren_core::queue::client::ChannelId;
 
 use super::counts::LimitUsage;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use warren_core::amqp::Table;
+use warren_codec::amqp091::Table;
 use warren_core::name::{UserName, VhostName};
 use warren_proto::record::SessionId;
 

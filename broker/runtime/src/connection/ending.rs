@@ -1,7 +1,7 @@
 //! Ends a session in three steps: its queues apply what they were sent, they are told that the session has ended, and
 //! its exclusive queues are deleted.
 
-use warren_core::amqp::Method;
+use warren_codec::amqp091::Method;
 
 use super::{CLOSE_OK_MS, Connection, Effect, Ending, Phase};
 use crate::session::events::LINGER_MS;

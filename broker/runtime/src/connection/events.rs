@@ -1,14 +1,14 @@
 //! Events that do not come from the socket: answers and deliveries of queues, new leaders, deleted queues, and outcomes
 //! of metadata changes.
 
-use warren_core::amqp::ReplyCode;
+use warren_codec::amqp091::ReplyCode;
 use warren_core::metadata::Outcome;
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice};
 use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::Connection;
 use crate::direct_reply::AcceptedReply;
-use crate::session::{PublishOutcome, Refusal};
+use crate::session::PublishOutcome;
 
 impl Connection {
     /// Confirms, answers and deliveries from a queue's leader.
@@ -201,7 +201,7 @@ impl Connection {
                     continue;
                 }
                 QueueNotice::Forgotten => {
-                    self.fault(0, Refusal::forgotten().into());
+                    self.fault(0, crate::session::events::forgotten().into());
                     continue;
                 }
                 QueueNotice::Answer(id, ..)

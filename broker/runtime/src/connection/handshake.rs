@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use warren_core::amqp::frame::FRAME_MIN_SIZE;
-use warren_core::amqp::{Fault, Method, ReplyCode, Table, Value};
+use warren_codec::amqp091::frame::FRAME_MIN_SIZE;
+use warren_codec::amqp091::{Fault, Method, ReplyCode, Table, Value};
 use warren_core::auth::LoginAttempt;
 use warren_core::auth::{Credentials, Mechanism, may_connect_from};
 use warren_core::metadata::Catalog;

@@ -1,6 +1,6 @@
 //! Counts what the node holds for one connection, and enforces the limits of `session/limits.rs`.
 
-use warren_core::amqp::{Fault, ReplyCode};
+use warren_codec::amqp091::{Fault, ReplyCode};
 
 use super::{Connection, Phase};
 use crate::session::OutputBacklog;

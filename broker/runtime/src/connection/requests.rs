@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use warren_core::amqp::frame::{Frame, Kind};
-use warren_core::amqp::method::peek_id;
+use warren_codec::amqp091::frame::{Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
 
 use super::Connection;
 use crate::channel::Channel;

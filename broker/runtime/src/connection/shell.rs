@@ -2,7 +2,7 @@
 //! end a turn. It uses no actor, no socket and no clock.
 
 use warren_cluster::GroupId;
-use warren_core::amqp::ReplyCode;
+use warren_codec::amqp091::ReplyCode;
 
 use super::Connection;
 use crate::directory::SessionEvent;

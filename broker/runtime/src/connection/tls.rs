@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use rustls::{CipherSuite, ProtocolVersion, ServerConfig, ServerConnection};
 use tokio::net::TcpStream;
-use warren_core::amqp::Output;
+use warren_core::output::Output;
 
 use super::certificate::Certificate;
 

@@ -143,19 +143,17 @@ impl Session {
     }
 }
 
-impl Refusal {
-    /// The error that ends a session after a queue has dropped its state ([`QueueNotice::Forgotten`]).
-    pub fn forgotten() -> Self {
-        Self::new(Reason::InternalError, "the cluster marked this node down")
-    }
+/// The error that ends a session after a queue has dropped its state ([`QueueNotice::Forgotten`]).
+pub fn forgotten() -> Refusal {
+    Refusal::new(Reason::InternalError, "the cluster marked this node down")
+}
 
-    /// The error after [`QueueNotice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.
-    pub fn consumer_timed_out(consumer: &Consumer) -> Self {
-        let text = format!(
-            "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
+/// The error after [`QueueNotice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.
+pub fn consumer_timed_out(consumer: &Consumer) -> Refusal {
+    let text = format!(
+        "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
              This timeout value can be configured, see consumers doc guide to learn more",
-            consumer.channel.number, consumer.timeout_ms
-        );
-        Self::new(Reason::PreconditionFailed, text)
-    }
+        consumer.channel.number, consumer.timeout_ms
+    );
+    Refusal::new(Reason::PreconditionFailed, text)
 }

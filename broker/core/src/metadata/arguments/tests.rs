@@ -1,8 +1,8 @@
 use super::*;
-use crate::amqp::ShortStr;
 use crate::exchange::tests::table;
 use crate::metadata::check_new_queue;
 use crate::metadata::{DeclareQueue, Placement};
+use crate::model::ShortStr;
 
 /// Checks the error for declaring a new queue `q` with these arguments. `expected` is empty if they are valid.
 #[track_caller]

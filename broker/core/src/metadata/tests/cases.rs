@@ -1,7 +1,6 @@
 use std::fmt::Write as _;
 
 use super::*;
-use crate::amqp::{Fault, ReplyCode};
 use crate::exchange::tests::cases;
 
 /// Runs the scripts in `metadata/tests/*.txt` against the metadata machine. In their commands, names come first, then
@@ -185,16 +184,17 @@ fn describe(effect: &Effect) -> Option<String> {
             ..
         } => {
             let code = match refusal.reason() {
-                Reason::AccessRefused => ReplyCode::AccessRefused,
-                Reason::NotFound => ReplyCode::NotFound,
-                Reason::Locked => ReplyCode::ResourceLocked,
-                Reason::PreconditionFailed => ReplyCode::PreconditionFailed,
-                Reason::NotAllowed => ReplyCode::NotAllowed,
-                Reason::NotSupported => ReplyCode::NotImplemented,
-                Reason::InternalError => ReplyCode::InternalError,
+                Reason::Forced => 320,
+                Reason::AccessRefused => 403,
+                Reason::NotFound => 404,
+                Reason::Locked => 405,
+                Reason::PreconditionFailed => 406,
+                Reason::Exhausted => 506,
+                Reason::NotAllowed => 530,
+                Reason::NotSupported => 540,
+                Reason::InternalError => 541,
             };
-            let fault = Fault::new(code, refusal.to_string());
-            format!("{} {}", fault.code.code(), fault.text)
+            format!("{code} {refusal}")
         }
         Effect::OutcomeUnknown(_) => "unknown".to_owned(),
         Effect::VhostDeleted(name) => format!("- vhost {name}"),

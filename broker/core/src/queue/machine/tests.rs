@@ -18,13 +18,13 @@ use super::*;
 /// Encoded properties with this deduplication key, if any.
 fn keyed_properties(key: Option<u8>) -> Bytes {
     let headers = key.map(|key| {
-        let mut headers = crate::amqp::Table::new();
-        headers.insert("x-deduplication-header", crate::amqp::Value::U8(key));
+        let mut headers = crate::model::Table::new();
+        headers.insert("x-deduplication-header", crate::model::Value::U8(key));
         headers
     });
-    let properties = crate::amqp::Properties {
+    let properties = crate::model::Properties {
         headers,
-        ..crate::amqp::Properties::default()
+        ..crate::model::Properties::default()
     };
     properties.to_bytes()
 }

@@ -1,7 +1,7 @@
 //! Limits on the memory that a client can make a node use.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Table, Value, frame, put_method};
+use warren_codec::amqp091::{Method, Properties, Table, Value, frame, put_method};
 
 use super::harness::{
     Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,

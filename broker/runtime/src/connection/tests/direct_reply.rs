@@ -1,7 +1,7 @@
 //! Direct reply-to between channels of one node, and with requesters on other nodes.
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Table, Value};
+use warren_codec::amqp091::{Method, Properties, Table, Value};
 use warren_core::metadata::{Change, NodeIncarnation};
 use warren_proto::record::SessionId;
 
@@ -110,7 +110,7 @@ fn inspect(queue: &str) -> Method {
         exclusive: false,
         auto_delete: false,
         no_wait: false,
-        arguments: warren_core::amqp::Table::new(),
+        arguments: warren_codec::amqp091::Table::new(),
     }
 }
 

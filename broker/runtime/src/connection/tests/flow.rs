@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
-use warren_core::amqp::frame::{Frame, Kind};
-use warren_core::amqp::{Method, Properties, Table, Value, put_method};
+use warren_codec::amqp091::frame::{Frame, Kind};
+use warren_codec::amqp091::{Method, Properties, Table, Value, put_method};
 
 use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short};
 use crate::alarms::ActiveAlarms;

@@ -14,13 +14,13 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
-use warren_core::amqp::frame::{self, Frame, Kind};
-use warren_core::amqp::method::{Source, builders};
-use warren_core::amqp::{Method, Properties, ShortStr, Table, Value, put_method};
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::method::{Source, builders};
+use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_method};
 
 use super::harness::{Broker, Received, declare, put_publish, short, start_ok};
 
-#[path = "../../../../core/src/amqp/tests/generate.rs"]
+#[path = "../../../../codec/src/amqp091/tests/generate.rs"]
 mod generate;
 
 struct RandomArguments(TestRunner);

@@ -11,9 +11,9 @@ use bytes::{Bytes, BytesMut};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use warren_cluster::machine::{Machine as _, Meta};
-use warren_core::amqp::content::Header;
-use warren_core::amqp::frame::{self, Kind};
-use warren_core::amqp::{Method, Properties, ShortStr, Table, put_content, put_method};
+use warren_codec::amqp091::content::Header;
+use warren_codec::amqp091::frame::{self, Kind};
+use warren_codec::amqp091::{Method, Properties, ShortStr, Table, put_content, put_method};
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::{
     self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
@@ -680,10 +680,10 @@ pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
         "connection.blocked",
         "consumer_cancel_notify",
     ] {
-        capabilities.insert(name, warren_core::amqp::Value::Bool(true));
+        capabilities.insert(name, warren_codec::amqp091::Value::Bool(true));
     }
     let mut client_properties = Table::new();
-    client_properties.insert("capabilities", warren_core::amqp::Value::Table(capabilities));
+    client_properties.insert("capabilities", warren_codec::amqp091::Value::Table(capabilities));
     Method::ConnectionStartOk {
         client_properties,
         mechanism: short(mechanism),

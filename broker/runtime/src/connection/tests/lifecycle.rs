@@ -1,6 +1,6 @@
 //! Handshake, tuning, faults, and how channels and connections end.
 
-use warren_core::amqp::{Method, Properties, Value, frame};
+use warren_codec::amqp091::{Method, Properties, Value, frame};
 use warren_core::metadata::Change;
 
 use super::harness::{
@@ -213,7 +213,7 @@ fn faults_close_the_channel_or_the_connection() {
             exclusive: false,
             auto_delete: false,
             no_wait: false,
-            arguments: warren_core::amqp::Table::new(),
+            arguments: warren_codec::amqp091::Table::new(),
         },
         (404, "NOT_FOUND - no queue '' in vhost '/'"),
     );
@@ -329,7 +329,7 @@ fn exclusive_queues_are_deleted_before_close_ok() {
         exclusive: true,
         auto_delete: false,
         no_wait: false,
-        arguments: warren_core::amqp::Table::new(),
+        arguments: warren_codec::amqp091::Table::new(),
     };
     let [Method::QueueDeclareOk { queue, .. }] = &broker.call(at, 1, &exclusive)[..] else {
         panic!("not declared");

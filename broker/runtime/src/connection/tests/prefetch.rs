@@ -1,6 +1,6 @@
 //! basic.qos with `global`, between a connection and its queues.
 
-use warren_core::amqp::Method;
+use warren_codec::amqp091::Method;
 
 use super::harness::{Broker, Received, ack, consume, declare, short};
 

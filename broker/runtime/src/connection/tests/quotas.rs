@@ -1,8 +1,8 @@
 //! Limits on connections and channels, which include the counts of other nodes, and on consumers.
 
 use bytes::BytesMut;
-use warren_core::amqp::frame::PROTOCOL_HEADER;
-use warren_core::amqp::{Method, Table, put_method};
+use warren_codec::amqp091::frame::PROTOCOL_HEADER;
+use warren_codec::amqp091::{Method, Table, put_method};
 use warren_core::metadata::{Change, Limits};
 
 use super::harness::{Broker, consume, declare, short, start_ok};

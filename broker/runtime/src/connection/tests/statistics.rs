@@ -1,7 +1,7 @@
 //! Connections and queues both count what clients do, and their counts agree.
 
 use bytes::BytesMut;
-use warren_core::amqp::{Method, Properties};
+use warren_codec::amqp091::{Method, Properties};
 
 use super::harness::{Broker, ack, consume, declare, get, put_publish, short};
 use crate::queue::report::{ReplicaStats, report};

@@ -1,5 +1,5 @@
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp::{Method, Properties, Table, Value};
+use warren_codec::amqp091::{Method, Properties, Table, Value};
 
 use super::harness::{Broker, ack, bind_to_fanout, declare, get, put_publish};
 

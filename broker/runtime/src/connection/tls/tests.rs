@@ -105,7 +105,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
         let mut at = 0;
         for step in [10, 5_000, 100, 70_000, 1].into_iter().cycle() {
             let end = (at + step).min(LEN);
-            warren_core::amqp::output::Sink::share(&mut output, all.slice(at..end));
+            warren_core::output::Sink::share(&mut output, all.slice(at..end));
             at = end;
             if at == LEN {
                 break;

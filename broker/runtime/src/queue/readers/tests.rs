@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
-use warren_core::amqp::{Properties, Table, Value};
+use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::client::{Accepted, ChannelId, QueueClient, RequestKind, Share};
 use warren_core::queue::machine::{Arguments, Config, Kind};
 use warren_proto::queue;

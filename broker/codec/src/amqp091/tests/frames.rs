@@ -5,9 +5,9 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::methods::any_method;
-use crate::amqp::frame::{Error, FRAME_END, Frame, Kind, decode, put_heartbeat};
-use crate::amqp::{put_content, put_method};
-use crate::model::Properties;
+use crate::amqp091::frame::{Error, FRAME_END, Frame, Kind, decode, put_heartbeat};
+use crate::amqp091::{put_content, put_method};
+use warren_core::model::Properties;
 
 const FRAME_MAX: u32 = 4096;
 
@@ -33,7 +33,7 @@ fn a_stream_split_at_any_byte_gives_the_same_frames() {
     put_method(
         &mut stream,
         1,
-        &crate::amqp::Method::BasicPublish {
+        &crate::amqp091::Method::BasicPublish {
             exchange: "logs".into(),
             routing_key: "a.b".into(),
             mandatory: true,
@@ -196,7 +196,7 @@ proptest! {
         buffer[at] = byte;
         if let Ok(Some(frame)) = decode(&mut buffer, FRAME_MAX) {
             // Any result is fine, as long as it does not panic.
-            let _ = crate::amqp::Method::decode(&frame.payload);
+            let _ = crate::amqp091::Method::decode(&frame.payload);
         }
     }
 }

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::generate::Generate;
-use crate::model::table::{DEPTH_MAX, Error, Table, Value};
+use warren_core::model::table::{DEPTH_MAX, Error, Table, Value};
 
 #[track_caller]
 fn check_bytes(value: Value, expected: &[u8]) {

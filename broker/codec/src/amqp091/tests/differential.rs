@@ -9,11 +9,11 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::generate::Generate;
-use crate::amqp::content::Header;
-use crate::amqp::frame::{self, Frame, Kind};
-use crate::amqp::method::strategies;
-use crate::amqp::{Method, ShortStr, Table, Value, put_method};
-use crate::model::Properties;
+use crate::amqp091::content::Header;
+use crate::amqp091::frame::{self, Frame, Kind};
+use crate::amqp091::method::strategies;
+use crate::amqp091::{Method, ShortStr, Table, Value, put_method};
+use warren_core::model::Properties;
 
 /// Converts a field to the corresponding type of the `amq-protocol` crate.
 trait Theirs {

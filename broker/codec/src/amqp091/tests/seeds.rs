@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::amqp::content::put_content;
-use crate::amqp::frame::{self, Frame, Kind};
-use crate::amqp::method::{ALL, Method, put_method};
-use crate::amqp::{Table, Value};
-use crate::model::Properties;
+use crate::amqp091::content::put_content;
+use crate::amqp091::frame::{self, Frame, Kind};
+use crate::amqp091::method::{ALL, Method, put_method};
+use crate::amqp091::{Table, Value};
+use warren_core::model::Properties;
 
 const FRAME_MAX: u32 = 4096;
 

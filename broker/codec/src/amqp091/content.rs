@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
 use super::frame::{self, FRAME_END, FRAME_MIN_SIZE, FRAME_OVERHEAD, Kind};
-use super::output::Sink;
-use crate::model::encoding::{Error, Reader};
+use warren_core::model::encoding::{Error, Reader};
+use warren_core::output::Sink;
 
 /// The class of every method that carries content.
 pub const BASIC_CLASS: u16 = 60;
@@ -21,7 +21,7 @@ pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
 pub struct Header {
     pub class: u16,
     pub body_size: u64,
-    /// The property flags and values exactly as on the wire; [`crate::model::peek_properties`] validates them.
+    /// The property flags and values exactly as on the wire; [`warren_core::model::peek_properties`] validates them.
     pub properties: Bytes,
 }
 

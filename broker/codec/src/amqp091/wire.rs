@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
-use crate::model::encoding::{Error, Reader, put_long_bytes, put_short_bytes};
-use crate::model::short_str::ShortStr;
-use crate::model::table::Table;
+use warren_core::model::encoding::{Error, Reader, put_long_bytes, put_short_bytes};
+use warren_core::model::short_str::ShortStr;
+use warren_core::model::table::Table;
 
 /// Writes a method's arguments. Tracks the octet into which consecutive bit arguments are packed.
 pub(super) struct Writer<'a> {

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use super::frame;
 use super::method::{self, Method};
-use crate::model::encoding;
-use crate::model::short_str::{LEN_MAX, ShortStr, cut_to};
+use warren_core::model::encoding;
+use warren_core::model::short_str::{LEN_MAX, ShortStr, cut_to};
 
 macro_rules! reply_codes {
     ($($name:ident = $code:literal $text:literal $hardness:ident;)*) => {

@@ -7,9 +7,9 @@ use warren_proto::buffer::Append;
 
 use super::frame;
 use super::wire::{Field, Writer};
-use crate::model::encoding::{self, Reader};
-use crate::model::short_str::ShortStr;
-use crate::model::table::Table;
+use warren_core::model::encoding::{self, Reader};
+use warren_core::model::short_str::ShortStr;
+use warren_core::model::table::Table;
 
 /// Why a method frame's payload cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

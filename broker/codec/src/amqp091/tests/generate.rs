@@ -1,4 +1,4 @@
-//! Random instances of everything that can be on the wire. The runtime's connection fuzzer includes this file too.
+//! Random instances of everything that can be on the wire.
 
 use bytes::Bytes;
 use proptest::collection::vec;

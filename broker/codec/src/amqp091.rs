@@ -7,7 +7,7 @@
 //!                                    | Kind::Method -> method::Method::decode
 //!                                    | Kind::Header -> content::Header::decode -> model::peek_properties
 //!                                    | Kind::Body   -> the payload is part of the message's body
-//! Method, Deliver ... -> output::Output -> slices for one vectored write
+//! Method, Deliver ... -> Output -> slices for one vectored write
 //! ```
 //!
 //! Invariants:
@@ -26,11 +26,29 @@ mod wire;
 pub use content::{Header, put_content};
 pub use frame::Frame;
 pub use method::{Method, put_method};
-pub use output::Output;
 pub use reply_code::{Fault, ReplyCode};
 
 // Methods and content headers carry these types of the data model.
-pub use crate::model::{Properties, ShortStr, Table, Value};
+pub use warren_core::model::{Properties, ShortStr, Table, Value};
+use warren_core::refusal::{Reason, Refusal};
+
+/// The only place that maps the session's refusals to AMQP reply codes.
+impl From<Refusal> for Fault {
+    fn from(refusal: Refusal) -> Self {
+        let code = match refusal.reason {
+            Reason::AccessRefused => ReplyCode::AccessRefused,
+            Reason::NotFound => ReplyCode::NotFound,
+            Reason::Locked => ReplyCode::ResourceLocked,
+            Reason::PreconditionFailed => ReplyCode::PreconditionFailed,
+            Reason::NotAllowed => ReplyCode::NotAllowed,
+            Reason::NotSupported => ReplyCode::NotImplemented,
+            Reason::Exhausted => ReplyCode::ResourceError,
+            Reason::Forced => ReplyCode::ConnectionForced,
+            Reason::InternalError => ReplyCode::InternalError,
+        };
+        Self::new(code, refusal.text)
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Why the broker refuses a client's request. Each protocol translates the reason into its own error codes.
 
-pub use warren_core::metadata::Reason;
-use warren_core::{message, metadata};
+pub use crate::metadata::Reason;
+use crate::{message, metadata};
 
 /// A refused request. It has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,12 +6,6 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
-use super::content::{self, BASIC_CLASS};
-use super::frame::{self, Kind};
-use super::method::{self, Method};
-use super::wire::Writer;
-use crate::model::encoding::put_short_bytes;
-
 /// Pieces of a body at least this long are not copied. For shorter pieces, a copy is cheaper than one more slice in a
 /// write.
 pub const SHARE_MIN: usize = 4096;
@@ -75,17 +69,6 @@ impl Output {
     #[inline]
     pub fn put_slice(&mut self, bytes: &[u8]) {
         self.tail.put_slice(bytes);
-    }
-
-    /// Appends a method frame.
-    #[inline]
-    pub fn put_method(&mut self, channel: u16, method: &Method) {
-        method::put_method(&mut self.tail, channel, method);
-    }
-
-    /// Appends a heartbeat.
-    pub fn put_heartbeat(&mut self) {
-        frame::put_heartbeat(&mut self.tail);
     }
 
     /// Fills `slices` with the next chunks to write, and returns how many it filled.
@@ -156,119 +139,4 @@ impl Sink for Output {
         self.chunked_len += bytes.len();
         self.chunks.push_back(bytes);
     }
-}
-
-const DELIVER: u16 = 60;
-const GET_OK: u16 = 71;
-const RETURN: u16 = 50;
-
-/// An upper bound for the size of a deliver, get-ok or return frame without its short strings: overhead, ids and
-/// fixed-size fields.
-const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
-
-/// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
-pub fn put_deliver(
-    out: &mut Output,
-    channel: u16,
-    consumer_tag: &[u8],
-    delivery_tag: u64,
-    redelivered: bool,
-    exchange: &[u8],
-    routing_key: &[u8],
-    properties: &[u8],
-    body: Bytes,
-    frame_max: u32,
-) {
-    reserve(
-        out,
-        consumer_tag.len() + exchange.len() + routing_key.len(),
-        properties,
-        &body,
-    );
-    put_basic(out, channel, DELIVER, |writer| {
-        put_short_bytes(writer.whole(), consumer_tag);
-        writer.whole().put_u64(delivery_tag);
-        writer.put_bit(redelivered);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
-    });
-    content::put_content(out, channel, properties, &body, frame_max);
-}
-
-/// Appends `basic.get-ok` with its content.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
-pub fn put_get_ok(
-    out: &mut Output,
-    channel: u16,
-    delivery_tag: u64,
-    redelivered: bool,
-    exchange: &[u8],
-    routing_key: &[u8],
-    message_count: u32,
-    properties: &[u8],
-    body: Bytes,
-    frame_max: u32,
-) {
-    reserve(out, exchange.len() + routing_key.len(), properties, &body);
-    put_basic(out, channel, GET_OK, |writer| {
-        writer.whole().put_u64(delivery_tag);
-        writer.put_bit(redelivered);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
-        writer.whole().put_u32(message_count);
-    });
-    content::put_content(out, channel, properties, &body, frame_max);
-}
-
-/// Appends `basic.return` with its content.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
-pub fn put_return(
-    out: &mut Output,
-    channel: u16,
-    reply_code: u16,
-    reply_text: &[u8],
-    exchange: &[u8],
-    routing_key: &[u8],
-    properties: &[u8],
-    body: Bytes,
-    frame_max: u32,
-) {
-    reserve(
-        out,
-        reply_text.len() + exchange.len() + routing_key.len(),
-        properties,
-        &body,
-    );
-    put_basic(out, channel, RETURN, |writer| {
-        writer.whole().put_u16(reply_code);
-        put_short_bytes(writer.whole(), reply_text);
-        put_short_bytes(writer.whole(), exchange);
-        put_short_bytes(writer.whole(), routing_key);
-    });
-    content::put_content(out, channel, properties, &body, frame_max);
-}
-
-/// Reserves space in the tail, so that appending a message allocates at most once.
-fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
-    let copied = if body.len() < SHARE_MIN { body.len() } else { 0 };
-    out.tail
-        .reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
-}
-
-fn put_basic(out: &mut Output, channel: u16, method: u16, fill: impl FnOnce(&mut Writer<'_>)) {
-    frame::put_framed(&mut out.tail, Kind::Method, channel, |out| {
-        out.put_u16(BASIC_CLASS);
-        out.put_u16(method);
-        fill(&mut Writer::new(out));
-    });
 }

@@ -5,11 +5,11 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::tables::nested;
-use crate::amqp::content::Header;
-use crate::amqp::{ShortStr, Table, Value};
-use crate::model::encoding::Error;
-use crate::model::table::DEPTH_MAX;
-use crate::model::{Properties, PropertySummary, peek_properties, with_headers};
+use crate::amqp091::content::Header;
+use crate::amqp091::{ShortStr, Table, Value};
+use warren_core::model::encoding::Error;
+use warren_core::model::table::DEPTH_MAX;
+use warren_core::model::{Properties, PropertySummary, peek_properties, with_headers};
 
 proptest! {
     #[test]

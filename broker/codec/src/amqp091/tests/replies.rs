@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use crate::amqp::reply_code::{Fault, ReplyCode};
-use crate::amqp::{Method, frame, method};
-use crate::model::encoding;
+use crate::amqp091::reply_code::{Fault, ReplyCode};
+use crate::amqp091::{Method, frame, method};
+use warren_core::model::encoding;
 
 #[test]
 fn codes_are_those_of_the_specification() {

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 
 use super::generate::Generate;
-use crate::amqp::method::{ALL, Error, Method, peek_id, put_method, strategies};
-use crate::amqp::{Table, Value, frame};
+use crate::amqp091::method::{ALL, Error, Method, peek_id, put_method, strategies};
+use crate::amqp091::{Table, Value, frame};
 
 /// A strategy that picks any AMQP method, each with the same probability.
 pub(super) fn any_method() -> impl Strategy<Value = Method> {
@@ -238,15 +238,15 @@ fn only_four_methods_carry_content() {
 proptest! {
     #[test]
     fn any_short_string_is_cut_to_fit(text in "\\PC{0,300}") {
-        let cut = crate::amqp::ShortStr::cut(&text);
+        let cut = crate::amqp091::ShortStr::cut(&text);
         prop_assert!(cut.len() <= 255 && text.starts_with(cut.as_str()));
-        prop_assert_eq!(text.len() <= 255, crate::amqp::ShortStr::new(&text).is_ok());
+        prop_assert_eq!(text.len() <= 255, crate::amqp091::ShortStr::new(&text).is_ok());
         prop_assert!(text.len() <= 255 || cut.len() > 255 - 4);
     }
 
     #[test]
     fn short_strings_order_and_hash_as_text_does(
-        one in crate::amqp::ShortStr::strategy(), other in crate::amqp::ShortStr::strategy(),
+        one in crate::amqp091::ShortStr::strategy(), other in crate::amqp091::ShortStr::strategy(),
     ) {
         use std::hash::BuildHasher;
         prop_assert_eq!(one.cmp(&other), one.as_str().cmp(other.as_str()));

@@ -7,11 +7,12 @@ use proptest::prelude::*;
 
 use super::generate::Generate;
 use super::methods::any_method;
-use crate::amqp::content::{Header, put_content};
-use crate::amqp::frame::{self, Frame, Kind};
-use crate::amqp::output::{Output, SHARE_MIN, Sink, put_deliver, put_get_ok, put_return};
-use crate::amqp::{Method, ShortStr};
-use crate::model::Properties;
+use crate::amqp091::content::{Header, put_content};
+use crate::amqp091::frame::{self, Frame, Kind};
+use crate::amqp091::output::{put_deliver, put_get_ok, put_return};
+use crate::amqp091::{Method, ShortStr};
+use warren_core::model::Properties;
+use warren_core::output::{Output, SHARE_MIN, Sink};
 
 const FRAME_MAX: u32 = 8192;
 
@@ -108,12 +109,12 @@ proptest! {
                     routing_key.as_bytes(), &properties, body.clone(), max,
                 ),
                 other => {
-                    output.put_method(channel, other);
+                    crate::amqp091::put_method(output.buffer(), channel, other);
                     put_content(&mut output, channel, &properties, &body, max);
                 }
             }
             // The specialised encoders must produce the same bytes as encoding the `Method`.
-            crate::amqp::put_method(&mut flat, channel, method);
+            crate::amqp091::put_method(&mut flat, channel, method);
             put_content(&mut flat, channel, &properties, &body, max);
         }
         prop_assert_eq!(output.len(), flat.len());
@@ -161,7 +162,7 @@ proptest! {
             }),
             (5, Method::BasicReturn { reply_code: 312, reply_text, exchange, routing_key }),
         ] {
-            crate::amqp::put_method(&mut expected, channel, &method);
+            crate::amqp091::put_method(&mut expected, channel, &method);
             put_content(&mut expected, channel, properties, &body, FRAME_MAX);
         }
         prop_assert_eq!(drain(&mut output, 4, usize::MAX), expected);
@@ -246,7 +247,7 @@ fn names_that_do_not_fit_are_cut_and_the_stream_stays_whole() {
 fn a_drained_output_can_be_used_again() {
     let mut output = Output::new();
     for round in 0..100 {
-        output.put_heartbeat();
+        frame::put_heartbeat(output.buffer());
         assert_eq!(output.len(), 8, "round {round}");
         output.advance(8);
     }

@@ -1,0 +1,3 @@
+//! The wire formats of the protocols that clients speak, for the broker and for its own clients.
+
+pub mod amqp091;

@@ -38,7 +38,16 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
         "core",
         "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 prost rustc-hash serde serde_json sha2 subtle thiserror",
     ),
-    ("perf", "warren-core bytes clap hdrhistogram serde thiserror tokio"),
+    ("codec", "warren-core warren-proto bytes thiserror"),
+    // Without actix and tokio, a protocol stays a pure translation.
+    (
+        "amqp091",
+        "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing",
+    ),
+    (
+        "perf",
+        "warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio",
+    ),
 ];
 
 /// Parts of a module that count as modules of their own, because they know nothing of the module around them.
@@ -47,7 +56,6 @@ const CORES: [&str; 2] = ["queue/client", "queue/machine"];
 /// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "files"),
-    ("amqp", "model"),
     ("budget", "metrics"),
     (
         "directory",
@@ -81,19 +89,13 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 /// The pure modules outside `core`, which must not contain [`IMPURE`]: the root, the module, and those of its
 /// submodules that are exempt because they are shells or edges.
 const PURE: [(&str, &str, &str); 6] = [
-    ("runtime/src", "channel", ""),
-    ("runtime/src", "connection", "actor linger registry socket tls"),
+    ("amqp091/src", "channel", ""),
+    ("amqp091/src", "connection", ""),
     ("runtime/src", "replicas", "actor exchange metadata owner"),
-    ("runtime/src", "session", "catch_up"),
+    ("runtime/src", "session", "catch_up host"),
     (CLUSTER, "group", "shell"),
     (CLUSTER, "liveness", ""),
 ];
-
-/// The modules, each with its submodules, that must not contain [`OF_AMQP`].
-const PROTOCOL_FREE: [&str; 3] = ["management/client", "model", "session"];
-
-/// Identifiers that reveal a use of AMQP: the codec's module, and its types in case another module re-exports them.
-const OF_AMQP: [&str; 6] = ["amqp", "Fault", "Frame", "Header", "Method", "ReplyCode"];
 
 fn broker() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -390,19 +392,11 @@ fn links_in_the_documents_lead_somewhere() {
 }
 
 #[test]
-fn the_session_knows_no_protocol() {
-    let sources: BTreeMap<_, _> = ROOTS.into_iter().flat_map(sources).collect();
-    let mut wrong = BTreeSet::new();
-    for module in PROTOCOL_FREE {
-        assert!(sources.contains_key(module), "there is no module {module}");
-        for (file, text) in sources.iter().filter(|(file, _)| is_within(file, module)) {
-            let named = words(text).filter(|word| OF_AMQP.contains(word));
-            wrong.extend(named.map(|word| format!("{file}.rs names {word}")));
-        }
-    }
+fn the_runtime_knows_no_protocol() {
+    let manifest = std::fs::read_to_string(broker().join("runtime/Cargo.toml")).expect("it has a manifest");
     assert!(
-        wrong.is_empty(),
-        "{wrong:?}: translate that in `channel` or `connection`"
+        !manifest.contains("warren-codec"),
+        "translate that in the protocol's crate"
     );
 }
 
@@ -416,9 +410,18 @@ fn impure_names_are_found_as_whole_words() {
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();
-    for package in [".", "core", "perf", "runtime", "../cluster", "../proto"]
-        .into_iter()
-        .chain(WHOLE_CRATES)
+    for package in [
+        ".",
+        "amqp091",
+        "codec",
+        "core",
+        "perf",
+        "runtime",
+        "../cluster",
+        "../proto",
+    ]
+    .into_iter()
+    .chain(WHOLE_CRATES)
     {
         let root = broker().join(package).join("src");
         let mut folders = vec![root.clone()];

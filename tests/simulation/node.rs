@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
+use warren_amqp091::Connection;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{Error, Options as GroupOptions};
@@ -24,9 +25,6 @@ use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_runtime::alarms::Watermark;
 use warren_runtime::alarms::{Alarms, Bounds};
-use warren_runtime::connection::counts::LimitUsage;
-use warren_runtime::connection::shell::Shell;
-use warren_runtime::connection::{Addresses, Connection, Effect, Limits};
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::metadata::client::MetadataClient;
@@ -39,7 +37,9 @@ use warren_runtime::queue::transient::{PagingFiles, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
 use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Round, Setup, Updates};
 use warren_runtime::replicas::owner::{Owner, Start};
+use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
+use warren_runtime::session::{self, Completion, Drive as _, Effect, Limits, Neighbours, Origin, Phase, Protocol as _};
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
@@ -623,9 +623,10 @@ impl NodeProcess {
     pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), now_us: u64) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let addresses = Addresses {
+        let origin = Origin {
             peer: address(40_000),
             local: address(5672),
+            connected_at_ms: 0,
         };
         let limits = Limits {
             unapplied_bytes_max: 100_000,
@@ -637,16 +638,20 @@ impl NodeProcess {
             members: self.members.clone(),
             ..Limits::default()
         };
-        let mut core = Connection::new(
+        let neighbours = Neighbours {
+            replies: self.directory.replies().clone(),
+            ..Neighbours::default()
+        };
+        let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
+        let core = Connection::new(session::Session::new(
             Arc::new(limits),
+            &neighbours,
             id,
-            addresses,
-            self.view.clone(),
-            StdRng::seed_from_u64(key),
+            origin,
+            view,
+            rng,
             1,
-            0,
-        );
-        core.share_replies(self.directory.replies().clone());
+        ));
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,
@@ -661,7 +666,7 @@ impl NodeProcess {
         self.sessions.insert(key, session);
     }
 
-    /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn through [`Shell`].
+    /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         let Self {
             sessions,
@@ -678,30 +683,33 @@ impl NodeProcess {
             Turn::Bytes(bytes) => session.input.extend_from_slice(&bytes),
             Turn::Lost => {
                 session.client = None;
-                session.core.on_lost();
+                session.core.act(session::Session::on_lost);
             }
             Turn::Tick => {
                 session.leaders.on_tick(now_ms);
-                session.core.on_tick();
+                session.core.act(session::Session::on_tick);
             }
-            Turn::Event(event) => session.dispatch(event),
+            Turn::Event(event) => {
+                session.leaders.observe(&event);
+                session.core.act(|session| session.on_event(event));
+            }
             Turn::Look => {}
         }
         let mut turned = Turned::default();
         // Whether reading from the socket was paused when the turn began.
-        let mut stalled = !session.core.wants_input();
+        let mut stalled = !session.core.session().wants_input();
         loop {
             session.outcomes_to_core();
             let waiting = session.input.len();
             if session.core.has_unfinished_work() {
-                session.core.on_input(&mut session.input, 0);
-            } else if session.core.wants_input() && waiting > 0 {
-                session.core.on_input(&mut session.input, waiting);
+                session.core.receive(&mut session.input, 0);
+            } else if session.core.session().wants_input() && waiting > 0 {
+                session.core.receive(&mut session.input, waiting);
             }
             let moved = session.input.len() < waiting;
             let gone = session.end_turn(&mut turned.output);
             // Input that was paused by back-pressure from the queues may be read now.
-            let reads = session.core.wants_input() && !session.input.is_empty();
+            let reads = session.core.session().wants_input() && !session.input.is_empty();
             if gone.is_empty()
                 && !session.core.has_unfinished_work()
                 && !(reads && (moved || std::mem::take(&mut stalled)))
@@ -709,17 +717,18 @@ impl NodeProcess {
                 break;
             }
             for group in gone {
-                session.core.on_queue_gone(group);
+                session
+                    .core
+                    .act(|session| session.on_event(SessionEvent::QueueGone { group }));
             }
         }
-        turned.hung_up = session.core.has_hung_up();
-        turned.over = session.core.is_over();
-        let reads = session.core.wants_input();
-        session.core.set_reading(reads);
+        turned.hung_up = session.core.session().phase() == Phase::Lost;
+        turned.over = session.core.session().is_over();
+        session.core.session_mut().decide_reading();
         let due = session.core.next_tick_ms();
         session.timer_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
         if turned.over {
-            directory.close_session(session.core.id());
+            directory.close_session(session.core.session().id());
             boxes.close(Target::Session(key));
             sessions.remove(&key);
         }
@@ -768,47 +777,55 @@ impl Session {
                 }
             };
             match channel {
-                Some(channel) => self.core.on_outcome(channel, result),
-                None => self.core.on_session_ended(),
+                Some(channel) => self.complete(Completion::Submit(channel, result)),
+                None => self.complete(Completion::EndExclusive),
             }
         }
         self.outcomes = waiting;
     }
-}
 
-impl Shell for Session {
-    /// The bytes that go to the client.
-    type Io = BytesMut;
-
-    fn parts(&mut self) -> (&mut Connection, &mut Leaders) {
-        (&mut self.core, &mut self.leaders)
+    fn complete(&mut self, completion: Completion) {
+        self.core.act(|session| session.complete(completion));
     }
 
-    fn perform(&mut self, _: &mut BytesMut) {
-        let (client, directory) = (&self.metadata, &self.directory);
-        for effect in self.core.take_effects() {
+    /// Takes the steps of the actor. Returns the queues that were found to be deleted.
+    fn end_turn(&mut self, out: &mut BytesMut) -> Vec<GroupId> {
+        self.core.end_turn(&mut self.leaders);
+        self.perform();
+        self.write(out);
+        self.core.flush(&mut self.leaders);
+        self.perform();
+        self.leaders.end_turn()
+    }
+
+    fn perform(&mut self) {
+        let (client, directory) = (self.metadata.clone(), self.directory.clone());
+        for effect in self.core.session_mut().take_effects() {
             match effect {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
                 // The simulation sets no connection limits, so report zero usage on other nodes.
-                Effect::CountConnections(channel) => self.core.on_other_counts(channel, LimitUsage::default()),
+                Effect::CountConnections(channel) => {
+                    self.complete(Completion::CountConnections(channel, LimitUsage::default()))
+                }
                 Effect::CheckPassword(attempt) => {
                     let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
-                    self.core.on_password_checked(is_right);
+                    self.complete(Completion::CheckPassword(is_right));
                 }
                 // No need to wait for the node's other connections to read their input: all run on one thread and have
                 // done so.
-                Effect::CatchUp(channel) => self.core.on_caught_up(channel),
+                Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
                 Effect::Reply(reply) => directory.send_reply(*reply),
                 Effect::AskReply(channel, token) => {
-                    directory.ask_reply(self.core.id(), channel, self.core.vhost(), &token);
+                    let vhost = self.core.describe().connection.vhost;
+                    directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
                 }
                 Effect::EndSession(groups) => {
                     for group in groups {
-                        directory.end_session_in(group, self.core.id());
+                        directory.end_session_in(group, self.core.session().id());
                     }
                 }
                 Effect::EndExclusive => {
-                    let session = self.core.id();
+                    let session = self.core.session().id();
                     self.outcomes.push((None, client.ask(Change::SessionEnded { session })));
                 }
             }
@@ -820,7 +837,7 @@ impl Shell for Session {
         loop {
             let written = {
                 let mut slices = [std::io::IoSlice::new(&[]); 16];
-                let count = self.core.output().chunks(&mut slices);
+                let count = self.core.session().output().chunks(&mut slices);
                 for slice in &slices[..count] {
                     out.extend_from_slice(slice);
                 }
@@ -829,7 +846,7 @@ impl Shell for Session {
             if written == 0 {
                 return;
             }
-            self.core.on_written(written);
+            self.core.session_mut().on_written(written);
         }
     }
 }

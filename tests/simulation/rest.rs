@@ -5,6 +5,7 @@ use warren_cluster::log::LogStore as _;
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
 use warren_runtime::queue::replica::IDLE_LOG_BYTES_MAX;
+use warren_runtime::session::Drive as _;
 
 use super::client::Purpose;
 use super::node::NodeProcess;

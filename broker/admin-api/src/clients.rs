@@ -40,6 +40,8 @@ pub struct ConnectionRow {
     pub channels: u64,
     /// The AMQP version, as an Erlang tuple: `{0,9,1}`.
     pub protocol: String,
+    /// The protocol as the HTTP API names it: `AMQP 0-9-1`.
+    pub protocol_title: String,
     /// Always empty: only AMQP 1.0 connections have a container id.
     pub container_id: String,
     pub auth_mechanism: String,

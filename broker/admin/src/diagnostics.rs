@@ -39,7 +39,7 @@ impl Inner {
             } else {
                 (String::new(), String::new())
             };
-            let sum = sums.entry((row.protocol.name(), source)).or_default();
+            let sum = sums.entry((row.protocol, source)).or_default();
             sum.0 += row.failed;
             sum.1 += row.succeeded;
         }

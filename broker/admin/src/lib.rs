@@ -164,6 +164,7 @@ struct NodeInfo {
 struct Open {
     address: SocketAddr,
     is_tls: bool,
+    protocols: &'static [warren_runtime::session::Offer],
     registry: Registry,
     door: listener::ListenerControl,
 }
@@ -323,6 +324,7 @@ impl Admin {
             .map(|listener| Open {
                 address: listener.address(),
                 is_tls: listener.is_tls(),
+                protocols: listener.protocols(),
                 registry: listener.registry().clone(),
                 door: listener.door().clone(),
             })
@@ -391,16 +393,17 @@ impl Inner {
             ));
         }
         for open in self.open_listeners() {
-            let (protocol, purpose) = if open.is_tls {
-                ("amqp/ssl", "AMQP 0-9-1 over TLS")
+            let titles: Vec<_> = open.protocols.iter().map(|offer| offer.name.title).collect();
+            let (protocol, over) = if open.is_tls {
+                ("amqp/ssl", " over TLS")
             } else {
-                ("amqp", "AMQP 0-9-1")
+                ("amqp", "")
             };
             rows.push(row(
                 protocol,
                 open.address.ip().to_string(),
                 open.address.port(),
-                purpose,
+                &(titles.join(" and ") + over),
             ));
         }
         let others = self.other_listeners.lock();

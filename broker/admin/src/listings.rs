@@ -15,7 +15,7 @@ use warren_core::model::Table;
 use warren_host::resources::Watermark;
 use warren_host::resources::{self, resident_bytes};
 use warren_runtime::clock;
-use warren_runtime::connection::Certificate;
+use warren_runtime::session::Certificate;
 
 use super::local::{Question, Replica};
 use super::{Failure, Inner, Rows, json};

@@ -8,9 +8,10 @@ use warren_admin_api::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
 use warren_runtime::clock;
-use warren_runtime::connection::{Certificate, Description as Connection, TlsInfo};
 use warren_runtime::directory::{Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
+use warren_runtime::session::Certificate;
+use warren_runtime::session::describe::{Description as Connection, TlsInfo};
 use warren_runtime::session::hold::Hold;
 use warren_runtime::statistics::StatsQuery;
 
@@ -399,7 +400,8 @@ impl Inner {
             .to_owned(),
             flow_reason: connection.hold.map_or("", Hold::name).to_owned(),
             channels: u64::from(connection.channels),
-            protocol: "{0,9,1}".to_owned(),
+            protocol: connection.protocol.version.to_owned(),
+            protocol_title: connection.protocol.title.to_owned(),
             container_id: String::new(),
             auth_mechanism: connection.auth_mechanism.to_owned(),
             ssl: tls.is_some(),

@@ -22,7 +22,7 @@ use warren_proto::record::{Outcome as Settlement, Publish};
 use warren_runtime::alarms::Alarms;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::consume::Consume;
-use warren_runtime::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags, opening};
+use warren_runtime::session::{Answer, Confirm, Limits, Progress, Reason, Refusal, Session, Tags};
 
 use self::state::{Reply, State};
 use self::task::Handle;
@@ -65,26 +65,15 @@ impl Client {
         let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
         let permit = internal_sessions.admit().await;
         let permit = permit.map_err(|error| unavailable(format!("the node does not serve clients: {error}")))?;
-        let (shared, user) = (internal_sessions.shared(), &login.user.name);
-        let catalog = shared.metadata.view().catalog();
-        let vhost = opening::check_vhost(&catalog, user, vhost)?;
-        let mut counted = shared.counts.add(vhost.clone(), user.clone());
-        opening::check_connection_limits(&catalog, user, &vhost, counted.count())?;
-        opening::check_node_channels(&shared.limits, &shared.counts)?;
-        counted.set_channels(1);
-        if opening::connections_max(&catalog, user, &vhost) != (None, None)
-            || opening::channels_max(&catalog, user).is_some()
-        {
-            let others = shared.other_nodes.count(vhost.clone(), user.clone()).await;
-            let count = counted.count() + others;
-            opening::check_connection_limits(&catalog, user, &vhost, count)?;
-            opening::check_channel_limit(&catalog, user, count)?;
-        }
-        Ok(Self {
-            handle: task::start(shared.clone(), user.clone(), vhost, call.peer, counted),
+        let shared = internal_sessions.shared();
+        let client = Self {
+            handle: Handle::start(shared, login.user.name.clone(), call.peer),
             alarms: Arc::clone(&shared.alarms),
             _permit: permit,
-        })
+        };
+        client.handle.with(|state| state.session.open(vhost))?;
+        client.wait(State::take_reply).await??;
+        Ok(client)
     }
 
     /// Makes a request to the session and waits for its answer.
@@ -158,11 +147,14 @@ impl Client {
             is_mover: true,
             arguments: Table::new(),
         };
+        let mut id = None;
         let attach = self.ask(|session, channel| {
             let consumer = session.check_consumer(channel, queue, consume)?;
-            Ok(Progress::Pending(session.attach(channel, tag, consumer, 0, None)))
+            id = Some(consumer.id);
+            Ok(session.attach(channel, tag, consumer, None))
         });
-        attach.await.map(drop)
+        attach.await?;
+        self.handle.with(|state| state.consumer = id)
     }
 
     /// Waits for the consumer's next delivery; `None` if none arrives in time.
@@ -178,21 +170,18 @@ impl Client {
     /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain close, this does not
     /// count as a failed delivery of those messages.
     pub(super) async fn requeue_and_close(self) -> Result<(), Refusal> {
-        self.update(|state| {
-            state.requeue_all();
-            Ok(())
-        })?;
-        self.wait(|state| state.is_drained().then_some(())).await?;
+        self.update(State::requeue_all)?;
+        self.wait(|state| state.session.is_drained().then_some(())).await?;
         self.close().await
     }
 
     /// Ends the session. Waits for a limited time until the queues have applied everything that it has sent.
     pub(super) async fn close(self) -> Result<(), Refusal> {
         self.update(|state| {
-            state.end();
+            state.close();
             Ok(())
         })?;
-        self.wait(|state| state.is_over().then_some(())).await
+        self.wait(|state| state.session.is_over().then_some(())).await
     }
 
     /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
@@ -234,8 +223,8 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // Ignore the error: it only occurs after a panic, and then the background task ends the session itself.
-        drop(self.handle.with(State::end));
+        // Ignore the error: it only occurs after a panic, which has ended the session.
+        drop(self.handle.with(State::close));
         self.handle.wake_task.notify_one();
     }
 }

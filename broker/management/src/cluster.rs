@@ -15,7 +15,7 @@ use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::exchange::Kind;
 use warren_core::metadata::Queue;
 use warren_runtime::contain::contain_future;
-use warren_runtime::statistics::{Host, LoginRow, NodeRow, Protocol, Reading, RowKind, Spans, StatsQuery, VhostRow};
+use warren_runtime::statistics::{HTTP, Host, LoginRow, NodeRow, Reading, RowKind, Spans, StatsQuery, VhostRow};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -386,19 +386,25 @@ async fn logins(api: &Api, call: &Call) -> Result<Vec<LoginRow>, Answer> {
 
 pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
     let rows = logins(&api, &call).await?;
-    let of = |protocol: Protocol| {
+    let of = |protocol: &str| {
         let rows = rows.iter().filter(|row| row.protocol == protocol);
         let (failed, succeeded) = rows.fold((0, 0), |(failed, succeeded), row| {
             (failed + row.failed, succeeded + row.succeeded)
         });
         json!({
-            "protocol": protocol.name(),
+            "protocol": protocol,
             "auth_attempts": failed + succeeded,
             "auth_attempts_failed": failed,
             "auth_attempts_succeeded": succeeded,
         })
     };
-    Ok(Answer::json(&json!([of(Protocol::Http), of(Protocol::Amqp091)])))
+    let served = api
+        .admin
+        .own_statistics()
+        .protocols()
+        .into_iter()
+        .map(|(label, _)| label);
+    Ok(Answer::json(&std::iter::once(HTTP).chain(served).map(of).collect()))
 }
 
 pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answered {
@@ -407,7 +413,7 @@ pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answere
         json!({
             "remote_address": row.address,
             "username": row.user,
-            "protocol": row.protocol.name(),
+            "protocol": row.protocol,
             "auth_attempts": row.failed + row.succeeded,
             "auth_attempts_failed": row.failed,
             "auth_attempts_succeeded": row.succeeded,

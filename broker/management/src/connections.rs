@@ -81,7 +81,7 @@ fn connection(row: &ConnectionRow, figures: &Figures) -> Value {
         "state": row.state,
         "flow_reason": or_null(&row.flow_reason),
         "type": "network",
-        "protocol": "AMQP 0-9-1",
+        "protocol": row.protocol_title,
         "auth_mechanism": row.auth_mechanism,
         "host": row.host,
         "port": row.port,

@@ -20,7 +20,7 @@ use warren_cluster::GroupId;
 use warren_core::RABBITMQ_VERSION;
 use warren_core::metadata::{Catalog, Kind, Placement};
 use warren_runtime::statistics::{
-    ExchangeMessages, Item, Messages, Protocol, QueueReport, SIZES, Spans, Statistics, Totals,
+    ExchangeMessages, HTTP, Item, Messages, ProtocolTotals, Published, QueueReport, SIZES, Spans, Statistics, Totals,
 };
 
 use self::families::{
@@ -40,7 +40,6 @@ mod text;
 const SIZE_TEXTS: [&str; SIZES.len() + 1] = [
     "100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf",
 ];
-const PROTOCOL: &str = "protocol=\"amqp091\"";
 /// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the statistics.
 const QUEUE_TYPES: [&str; 3] = ["rabbit_classic_queue", "rabbit_quorum_queue", "rabbit_stream_queue"];
 const STRATEGIES: [&str; 3] = ["disabled", "at_most_once", "at_least_once"];
@@ -373,7 +372,7 @@ impl Scrape {
         for peer in running.iter().filter(|peer| **peer != facts.name) {
             text.series(&labels([("peer", peer)]), Number::Integer(LINK_IS_UP));
         }
-        messages(text, totals);
+        messages(text, totals, &self.statistics.protocols());
     }
 
     /// Writes the metrics whose names begin with `warren_`.
@@ -633,12 +632,12 @@ impl Scrape {
 
     fn logins(&mut self) {
         let rows = self.statistics.logins();
-        let of = |protocol: Protocol| {
+        let of = |protocol: &str| {
             let rows = rows.iter().filter(|row| row.protocol == protocol);
             let (failed, succeeded) = rows.fold((0, 0), |(failed, succeeded), row| {
                 (failed + row.failed, succeeded + row.succeeded)
             });
-            (labels([("protocol", protocol.name())]), failed, succeeded)
+            (labels([("protocol", protocol)]), failed, succeeded)
         };
         let mut put = |name: &str, rows: &[(String, u64, u64)]| {
             for (kind, help, read) in [
@@ -657,12 +656,13 @@ impl Scrape {
             }
         };
         if self.wanted.has("auth_attempt_metrics") {
-            put("auth_attempts", &[of(Protocol::Amqp091), of(Protocol::Http)]);
+            let served = self.statistics.protocols().into_iter().map(|(label, _)| label);
+            put("auth_attempts", &served.chain([HTTP]).map(of).collect::<Vec<_>>());
         }
         if self.wanted.per_object && self.wanted.has("auth_attempt_detailed_metrics") {
             let row = |row: &warren_runtime::statistics::LoginRow| {
                 let labels = labels([
-                    ("protocol", row.protocol.name()),
+                    ("protocol", &row.protocol),
                     ("remote_address", &row.address),
                     ("username", &row.user),
                 ]);
@@ -716,43 +716,44 @@ impl Scrape {
 }
 
 /// Writes the message counters by protocol, queue type and message size.
-fn messages(text: &mut Text, totals: &Totals) {
-    let published = &totals.tally.published;
-    for (name, help, value) in [
-        ("received", "Messages from publishers", published.received),
-        (
-            "received_confirm",
-            "Those on channels in confirm mode",
-            published.received_confirm,
-        ),
-        ("confirmed", "Messages confirmed to publishers", published.confirmed),
-        (
-            "routed",
-            "Messages that went to a queue, for each queue",
-            published.routed,
-        ),
-        ("unroutable_dropped", "Messages that no queue wanted", published.dropped),
-        (
-            "unroutable_returned",
-            "Those that went back to their publishers",
-            published.returned,
-        ),
-    ] {
-        text.metric(&format!("global_messages_{name}_total"), Type::Counter, help);
-        text.series(PROTOCOL, Number::Integer(value));
-    }
-    for (name, help, value) in [
-        ("publishers", "Channels that have published", totals.gauges.publishers),
-        ("consumers", "Consumers", totals.gauges.consumers),
-    ] {
-        text.metric(&format!("global_{name}"), Type::Gauge, help);
-        text.series(PROTOCOL, Number::Integer(value));
-    }
+fn messages(text: &mut Text, totals: &Totals, protocols: &[(&str, ProtocolTotals)]) {
+    let mut put = |name: &str, kind, help, read: &dyn Fn(&ProtocolTotals) -> u64| {
+        text.metric(name, kind, help);
+        for (protocol, totals) in protocols {
+            text.series(&labels([("protocol", protocol)]), Number::Integer(read(totals)));
+        }
+    };
+    let mut published = |name: &str, help, read: fn(&Published) -> u64| {
+        let name = format!("global_messages_{name}_total");
+        put(&name, Type::Counter, help, &|of| read(&of.tally.published));
+    };
+    published("received", "Messages from publishers", |of| of.received);
+    published("received_confirm", "Those on channels in confirm mode", |of| {
+        of.received_confirm
+    });
+    published("confirmed", "Messages confirmed to publishers", |of| of.confirmed);
+    published("routed", "Messages that went to a queue, for each queue", |of| {
+        of.routed
+    });
+    published("unroutable_dropped", "Messages that no queue wanted", |of| of.dropped);
+    published(
+        "unroutable_returned",
+        "Those that went back to their publishers",
+        |of| of.returned,
+    );
+    put(
+        "global_publishers",
+        Type::Gauge,
+        "Channels that have published",
+        &|of| of.gauges.publishers,
+    );
+    put("global_consumers", Type::Gauge, "Consumers", &|of| of.gauges.consumers);
     for metric in DELIVERED {
         text.metric(metric.name, metric.of, metric.help);
-        for (kind, of) in QUEUE_TYPES.iter().zip(&totals.tally.delivered) {
-            let labels = labels([("protocol", "amqp091"), ("queue_type", kind)]);
-            text.series(&labels, metric.read(of));
+        for (protocol, totals) in protocols {
+            for (kind, of) in QUEUE_TYPES.iter().zip(&totals.tally.delivered) {
+                text.series(&labels([("protocol", protocol), ("queue_type", kind)]), metric.read(of));
+            }
         }
     }
     for metric in DEAD_LETTERED {
@@ -769,14 +770,20 @@ fn messages(text: &mut Text, totals: &Totals) {
         Type::Histogram,
         "Payload of messages from publishers",
     );
-    let mut count = 0;
-    for (bound, within) in SIZE_TEXTS.iter().zip(totals.sizes.counts) {
-        count += within;
-        let labels = labels([("protocol", "amqp091"), ("le", bound)]);
-        text.series_of("_bucket", &labels, Number::Integer(count));
+    for (protocol, totals) in protocols {
+        let mut count = 0;
+        for (bound, within) in SIZE_TEXTS.iter().zip(totals.sizes.counts) {
+            count += within;
+            text.series_of(
+                "_bucket",
+                &labels([("protocol", protocol), ("le", bound)]),
+                Number::Integer(count),
+            );
+        }
+        let labels = labels([("protocol", protocol)]);
+        text.series_of("_count", &labels, Number::Integer(count));
+        text.series_of("_sum", &labels, Number::Integer(totals.sizes.sum));
     }
-    text.series_of("_count", PROTOCOL, Number::Integer(count));
-    text.series_of("_sum", PROTOCOL, Number::Integer(totals.sizes.sum));
 }
 
 /// The labels of `queue_info`.

@@ -187,9 +187,9 @@ impl Registry {
 
 /// Removes the channel from the registry when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Registration {
+pub struct Registration {
     registry: Arc<Registry>,
-    pub(crate) token: Token,
+    pub token: Token,
 }
 
 impl Drop for Registration {
@@ -200,14 +200,14 @@ impl Drop for Registration {
 
 /// A session's access to the registry, to register its channels.
 #[derive(Debug, Default)]
-pub struct RegistryHandle {
+pub(crate) struct RegistryHandle {
     registry: Arc<Registry>,
     /// Number of bytes in replies that were not written to the session's socket yet.
     unread: Arc<AtomicUsize>,
 }
 
 impl RegistryHandle {
-    pub fn new(registry: Arc<Registry>) -> Self {
+    pub(crate) fn new(registry: Arc<Registry>) -> Self {
         Self {
             registry,
             ..Self::default()

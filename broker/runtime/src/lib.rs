@@ -1,11 +1,10 @@
 //! The message path of a node: listeners, connections, sessions, and the actors around `warren_core`'s state machines.
 //!
 //! This crate knows nothing of raft-rs, RocksDB or tonic: groups, logs and links are `warren_cluster`'s. Nor does it
-//! know the configuration file, the HTTP API or operators' commands, which have crates of their own.
+//! know a client protocol, the configuration file, the HTTP API or operators' commands, which have crates of their own.
 
 pub mod alarms;
 pub mod budget;
-pub mod channel;
 pub mod clock;
 pub mod connection;
 pub mod contain;

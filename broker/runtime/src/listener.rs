@@ -6,25 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use actix::ArbiterHandle;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
-use warren_codec::amqp091::{Fault, ReplyCode};
 
-use crate::alarms::Alarms;
-use crate::connection::actor::{ConnectionActor, Shared};
 use crate::connection::registry::{Registry, Total};
-use crate::connection::{Addresses, Limits};
-use crate::directory::Directory;
+use crate::connection::{self, Accepted, Port};
 use crate::files::Sockets;
-use crate::metadata::client::MetadataClient;
-use crate::proxy;
-use crate::session::catch_up::PublishCounts;
-use crate::session::counts::{ConnectionCounts, OtherNodes};
+use crate::session::host::Shared;
+use crate::session::{Offer, Origin, Reason, Refusal};
+use crate::{clock, proxy};
 
 /// How long the HTTP API waits for a session while all are in use.
 const INTERNAL_WAIT: Duration = Duration::from_secs(30);
@@ -47,40 +41,13 @@ pub struct Service {
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
     pub lingering: Arc<Semaphore>,
-    pub publish_counts: Arc<PublishCounts>,
-    pub limits: Limits,
-    /// The threads that connections are assigned to, round-robin; not empty.
-    pub arbiters: Vec<ArbiterHandle>,
-    pub directory: Arc<Directory>,
-    pub metadata: MetadataClient,
-    pub alarms: Arc<Alarms>,
-    pub counts: Arc<ConnectionCounts>,
-    pub other_nodes: Arc<dyn OtherNodes>,
-}
-
-impl Service {
-    /// What the connections of one listener share.
-    fn shared(self, tls: Option<Credentials>) -> Shared {
-        Shared {
-            directory: self.directory,
-            metadata: self.metadata,
-            limits: Arc::new(self.limits),
-            alarms: self.alarms,
-            registry: Registry::new(self.connections),
-            tls,
-            lingering: self.lingering,
-            counts: self.counts,
-            other_nodes: self.other_nodes,
-            threads: self.arbiters.into(),
-            publish_counts: self.publish_counts,
-        }
-    }
+    pub shared: Arc<Shared>,
 }
 
 /// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits count them.
 #[derive(Clone)]
 pub struct InternalSessions {
-    shared: Shared,
+    shared: Arc<Shared>,
     /// Limits the number of sessions: each holds one permit.
     permits: Arc<Semaphore>,
 }
@@ -89,12 +56,12 @@ impl InternalSessions {
     /// Creates the admission control for the HTTP API's sessions, which share the limits of `service`'s connections.
     pub fn new(service: &Service) -> Self {
         Self {
-            shared: service.clone().shared(None),
+            shared: Arc::clone(&service.shared),
             permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
         }
     }
 
-    pub fn shared(&self) -> &Shared {
+    pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
@@ -109,9 +76,9 @@ impl InternalSessions {
     }
 }
 
-/// One open port of this node's AMQP service.
+/// One open port for clients.
 pub struct Listener {
-    shared: Shared,
+    port: Arc<Port>,
     address: SocketAddr,
     door: ListenerControl,
     task: JoinHandle<()>,
@@ -150,37 +117,38 @@ impl ListenerControl {
 }
 
 impl Listener {
-    /// Binds the address and starts accepting; with credentials, clients must use TLS. Must be called in a tokio
-    /// runtime, which does the accepting.
-    pub fn start(address: SocketAddr, tls: Option<Credentials>, service: Service) -> io::Result<Self> {
-        let (connections_max, connections) = (service.connections_max, service.connections.clone());
-        let (admission, expects_proxy) = (service.admission.clone(), service.expects_proxy);
-        let arbiters = service.arbiters.clone();
-        if arbiters.is_empty() {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "connections need a thread to run on",
-            ));
-        }
+    /// Binds the address and starts accepting clients of `protocols`, which must not be empty; with credentials, they must
+    /// use TLS. Must be called in a tokio runtime, which does the accepting.
+    pub fn start(
+        address: SocketAddr,
+        protocols: &'static [Offer],
+        tls: Option<Credentials>,
+        service: Service,
+    ) -> io::Result<Self> {
         let socket = bind(address)?;
         let address = socket.local_addr()?;
-        let shared = service.shared(tls);
+        tracing::info!(%address, tls = tls.is_some(), "listening for AMQP clients");
+        for offer in protocols {
+            service.shared.directory.statistics().add_protocol(offer.name.label);
+        }
+        let port = Arc::new(Port {
+            shared: Arc::clone(&service.shared),
+            protocols,
+            registry: Registry::new(service.connections.clone()),
+            tls,
+            lingering: Arc::clone(&service.lingering),
+        });
         let (order, orders) = watch::channel(Order::Accept);
         let (opened, is_open) = watch::channel(true);
         let accepting = Arc::new(Accepting {
-            expects_proxy,
-            shared: shared.clone(),
-            admission,
+            service,
+            port: Arc::clone(&port),
             refused_max: Sockets::of_process().refused,
-            connections_max,
-            connections,
-            arbiters,
             next: AtomicUsize::new(0),
         });
         let task = tokio::spawn(accepting.run(socket, address, orders, opened));
-        tracing::info!(%address, tls = shared.tls.is_some(), "listening for AMQP clients");
         Ok(Self {
-            shared,
+            port,
             address,
             door: ListenerControl { order, is_open },
             task,
@@ -197,14 +165,19 @@ impl Listener {
         &self.door
     }
 
+    /// The protocols that it serves.
+    pub fn protocols(&self) -> &'static [Offer] {
+        self.port.protocols
+    }
+
     /// Whether clients must use TLS.
     pub fn is_tls(&self) -> bool {
-        self.shared.tls.is_some()
+        self.port.tls.is_some()
     }
 
     /// The connections that this listener has accepted.
     pub fn registry(&self) -> &Registry {
-        &self.shared.registry
+        &self.port.registry
     }
 
     /// Stops accepting, closes all connections and waits up to `within` for them to end. Returns how many remain.
@@ -214,12 +187,12 @@ impl Listener {
             tracing::error!(%error, "a listener ended abnormally");
         }
         let text = "broker forced connection closure with reason 'shutdown'";
-        self.shared.registry.close_all(text);
+        self.port.registry.close_all(text);
         let until = Instant::now() + within;
-        while !self.shared.registry.is_empty() && Instant::now() < until {
+        while !self.port.registry.is_empty() && Instant::now() < until {
             sleep(STOP_POLL).await;
         }
-        self.shared.registry.len()
+        self.port.registry.len()
     }
 }
 
@@ -250,14 +223,10 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 struct Accepting {
-    expects_proxy: bool,
-    shared: Shared,
-    admission: Admission,
+    service: Service,
+    port: Arc<Port>,
     /// How many connections beyond `connections_max` get an error reply. Further ones are dropped.
     refused_max: usize,
-    connections_max: usize,
-    connections: Total,
-    arbiters: Vec<ArbiterHandle>,
     next: AtomicUsize,
 }
 
@@ -293,7 +262,7 @@ impl Accepting {
                 Ok((stream, peer)) => {
                     back_off = BACK_OFF_MIN;
                     match stream.local_addr() {
-                        Ok(local) if self.expects_proxy => {
+                        Ok(local) if self.service.expects_proxy => {
                             self.greet_proxy(stream, (peer, local), orders.clone()).await
                         }
                         Ok(local) => self.start(stream, (peer, local)).await,
@@ -313,7 +282,7 @@ impl Accepting {
 
     /// Reads the PROXY header in the background. Until then the connection counts as one from the proxy's own address.
     async fn greet_proxy(self: &Arc<Self>, mut stream: TcpStream, socket: proxy::Ends, orders: watch::Receiver<Order>) {
-        let (ticket, eviction) = self.admission.admit(socket.0.ip()).await;
+        let (ticket, eviction) = self.service.admission.admit(socket.0.ip()).await;
         let this = Arc::clone(self);
         tokio::spawn(async move {
             let ends = tokio::select! {
@@ -332,20 +301,36 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let (count, max) = (self.connections.count(), self.connections_max);
+        let (count, max) = (self.service.connections.count(), self.service.connections_max);
         if count >= max + self.refused_max {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
         // While this client waits for admission, further ones stay in the listener's backlog.
-        let admitted = self.admission.admit(peer.ip()).await;
+        let admitted = self.service.admission.admit(peer.ip()).await;
         let refusal = (count >= max).then(|| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
-            Fault::new(ReplyCode::NotAllowed, text)
+            Refusal::new(Reason::NotAllowed, text)
         });
-        let arbiter = &self.arbiters[self.next.fetch_add(1, Ordering::Relaxed) % self.arbiters.len()];
-        let addresses = Addresses { peer, local };
-        if !ConnectionActor::start_on(arbiter, self.shared.clone(), stream, addresses, refusal, Some(admitted)) {
+        let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
+        let origin = Origin {
+            peer,
+            local,
+            connected_at_ms,
+        };
+        let accepted = Accepted {
+            stream,
+            origin,
+            refusal,
+            admitted,
+        };
+        let start = move || {
+            if let Err(error) = connection::start(port, accepted) {
+                tracing::warn!(%peer, %error, "an accepted connection was lost");
+            }
+        };
+        let threads = &self.service.shared.threads;
+        if !threads[self.next.fetch_add(1, Ordering::Relaxed) % threads.len()].spawn_fn(start) {
             tracing::error!(%peer, "a connection was dropped: its thread has ended");
         }
     }

@@ -53,6 +53,16 @@ where
     }
 }
 
+impl<M: Send> Mailbox<M> for tokio::sync::mpsc::UnboundedSender<M> {
+    fn offer(&self, message: M) -> Result<(), Refused> {
+        self.send(message).map_err(|_| Refused::Closed)
+    }
+
+    fn force_send(&self, message: M) {
+        drop(self.send(message));
+    }
+}
+
 impl<M> Mailbox<M> for MailboxRef<M> {
     fn offer(&self, message: M) -> Result<(), Refused> {
         self.as_ref().offer(message)

@@ -13,7 +13,7 @@ mod pending;
 mod placement;
 mod readers;
 pub mod replica;
-pub(crate) mod report;
+pub mod report;
 mod schedule;
 pub mod supervisor;
 mod tail;

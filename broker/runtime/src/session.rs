@@ -1,28 +1,18 @@
-//! What a client does with the broker, whatever protocol it speaks: declare, bind, publish, consume, get and settle.
+//! A client's life in the broker, whatever protocol it speaks: login, limits, requests, the queues' events, the end.
 //!
 //! ```text
-//!  AMQP 0-9-1 (connection, channels) ──┐                        ┌──▶ queues, through their leaders
-//!  the HTTP API (management/client) ───┼──▶ Session ─▶ effects ─┼──▶ the metadata
-//!                                      │                        └──▶ other sessions (direct replies)
-//!                                      └── Operation, Answer, Refusal ◀── events from queues
+//!  bytes ──▶ Protocol ──requests──▶ Session ──batches──▶ queues, through their leaders
+//!  output ◀──        ◀──Events───          ──Effects──▶ the metadata, other sessions
 //! ```
 //!
-//! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is a plain struct: its
-//! caller passes in the time and the events of queues, and performs the [`Effect`]s that the session returns.
+//! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is a plain struct: a
+//! shell [drives](Drive) it in turns, passes in the time and the cluster's events, and performs its [`Effect`]s. During
+//! a turn it sees one unchanging snapshot of the metadata.
 //!
-//! The caller brackets its calls with [`Session::begin_turn`] and [`Session::end_turn`]. A *turn* is the handling of
-//! one event, such as the bytes of one socket read. During a turn the session sees one unchanging snapshot of the
-//! metadata.
+//! A *channel* is an ordered sequence of requests. Its unconfirmed publishes and unsettled deliveries are in a
+//! [`Ledger`]. A request that may need a queue or the metadata group returns its [`Progress`], for [`Session::wait_for`].
 //!
-//! Most requests are answered at once. A request that needs an answer from a queue or from the metadata group returns
-//! an [`Operation`]. The caller keeps it and passes it back with each answer, until the result is an [`Answer`] or a
-//! [`Refusal`].
-//!
-//! A *channel* is an ordered sequence of requests within a session. Its unconfirmed publishes and unsettled deliveries
-//! are in a [`Ledger`].
-//!
-//! Frames, methods and reply codes belong to the protocols and do not appear here; `tidy.rs` checks that. Arguments and
-//! properties have the types of [`warren_core::model`].
+//! Arguments and properties have the types of [`warren_core::model`].
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -36,43 +26,55 @@ use rustc_hash::FxHashMap;
 use warren_core::auth::LoginAttempt;
 use warren_core::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use warren_core::name::{UserName, VhostName};
-use warren_core::queue::client::{ChannelId, RequestKind};
+use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
 pub use warren_core::refusal::{Reason, Refusal};
 use warren_proto::record::{Command, Outcome, SessionId};
 
+pub use self::certificate::Certificate;
 pub use self::confirm::Confirm;
+use self::counts::{ConnectionCounts, CountedConnection};
 use self::deferred::DeferredPublishes;
+pub use self::events::{Completion, Event, Got};
 use self::history::HistoryRounds;
-pub(crate) use self::ledger::Receipt;
-pub use self::ledger::{GetResult, Ledger, PublishOutcome, Tags};
+use self::ledger::Receipt;
+pub use self::ledger::{Ledger, PublishOutcome, Tags};
+pub use self::life::Phase;
 pub use self::limits::Limits;
+pub use self::memory::Buffered;
 pub use self::operation::{Answer, Operation, Progress};
+pub use self::protocol::{Drive, Name, Offer, Protocol};
 pub use self::queues::BatchSender;
-pub use self::queues::OutputBacklog;
-pub(crate) use self::queues::Queues;
+pub(crate) use self::queues::{OutputBacklog, Queues};
 use self::replies::RepliesInTransit;
 use self::routes::Routes;
-pub(crate) use self::unacked::UnackedMessage;
-use crate::direct_reply::{RegistryHandle, Reply, Token};
+pub use self::unacked::UnackedMessage;
+use crate::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use crate::statistics::SessionTally;
 
 mod access;
-pub mod back_pressure;
+mod back_pressure;
 pub mod catch_up;
+mod certificate;
 mod confirm;
 pub mod consume;
 pub mod content;
 pub mod counts;
 pub(crate) mod deferred;
-pub mod events;
+pub mod describe;
+mod events;
 mod history;
 pub mod hold;
+pub mod host;
+mod io;
 pub mod leaders;
 mod ledger;
+pub mod life;
 pub mod limits;
-pub mod opening;
+mod memory;
+mod opening;
 mod operation;
+mod protocol;
 pub mod publish;
 mod queues;
 pub mod replies;
@@ -85,39 +87,62 @@ mod unacked;
 /// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
 const CREDIT_STEP: u64 = 500;
 
-/// An action that the session's actor must perform for the session.
+/// Where and when a client has connected.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// This node's address.
+    pub local: SocketAddr,
+    /// In milliseconds since 1970.
+    pub connected_at_ms: u64,
+}
+
+/// The connection's name: `peer -> local`.
+impl std::fmt::Display for Origin {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} -> {}", self.peer, self.local)
+    }
+}
+
+/// What the sessions of a node know of each other.
+#[derive(Clone, Default)]
+pub struct Neighbours {
+    pub counts: Arc<ConnectionCounts>,
+    pub replies: Arc<Registry>,
+    pub publish_counts: Arc<catch_up::PublishCounts>,
+}
+
+/// An action that the shell must perform for the session. Most have a [`Completion`].
 #[derive(Debug)]
 pub enum Effect {
-    /// Propose a change to the metadata group. Its outcome goes to the operation that this channel waits for.
+    /// Propose a change to the metadata group, for this channel.
     Submit(ChannelId, Box<Change>),
     /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them after that.
     EndSession(Vec<u64>),
-    /// Delete the session's exclusive queues, and report when that is done.
+    /// Delete the session's exclusive queues.
     EndExclusive,
     /// Send a direct reply to its requester.
     Reply(Box<Reply>),
-    /// Ask the other nodes how many connections and channels they count for the session's virtual host and user. The
-    /// limits are checked with the sum before a connection (`None`) or this channel is opened.
+    /// Ask the other nodes how many connections and channels they count for the session's virtual host and user, before
+    /// the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
-    /// Find out whether a client that logs in has the right password. The answer goes to
-    /// [`Connection::on_password_checked`](crate::connection::Connection::on_password_checked).
+    /// Find out whether a client that logs in has the right password.
     CheckPassword(Box<LoginAttempt>),
-    /// Wait until all connections of this node have read what their clients had sent, then tell the channel. See
-    /// [`catch_up`].
+    /// Wait until all connections of this node have read what their clients had sent. See [`catch_up`].
     CatchUp(ChannelId),
-    /// Ask another node whether the channel that this reply-to name stands for still consumes direct replies, and pass
-    /// the answer to the channel. No answer counts as no.
+    /// Ask another node whether the channel that this reply-to name stands for still consumes direct replies.
     AskReply(ChannelId, Token),
 }
 
 /// One consumer of a session.
 #[derive(Debug)]
 pub struct Consumer {
-    pub(crate) channel: ChannelId,
+    pub channel: ChannelId,
     /// The consumer tag.
-    pub(crate) tag: String,
+    pub tag: String,
     /// Group id of its queue.
-    pub(crate) group: u64,
+    pub group: u64,
     pub(crate) kind: Kind,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(crate) no_ack: bool,
@@ -159,7 +184,7 @@ impl Consumer {
     }
 
     /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub fn is_limited(&self) -> bool {
         !self.no_ack && self.kind != Kind::Stream
     }
 
@@ -174,7 +199,7 @@ impl Consumer {
 
 /// The consumers of a session by their ids, which the session assigns.
 #[derive(Debug, Default)]
-pub struct Consumers {
+struct Consumers {
     by_id: FxHashMap<u32, Consumer>,
     /// The number of consumers by channel number. Channels without consumers have no entry.
     counts: FxHashMap<u16, usize>,
@@ -182,17 +207,8 @@ pub struct Consumers {
 }
 
 impl Consumers {
-    pub fn get(&self, id: &u32) -> Option<&Consumer> {
-        self.by_id.get(id)
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = (&u32, &Consumer)> {
+    fn iter(&self) -> impl Iterator<Item = (&u32, &Consumer)> {
         self.by_id.iter()
-    }
-
-    /// The estimated memory of all the session's consumers.
-    pub fn bytes(&self) -> usize {
-        self.bytes
     }
 
     /// The number of consumers on this channel.
@@ -206,7 +222,7 @@ impl Consumers {
         self.by_id.insert(id, consumer);
     }
 
-    pub fn remove(&mut self, id: &u32) -> Option<Consumer> {
+    fn remove(&mut self, id: &u32) -> Option<Consumer> {
         let consumer = self.by_id.remove(id)?;
         self.bytes -= consumer.bytes;
         match self.count_on(consumer.channel) {
@@ -216,40 +232,59 @@ impl Consumers {
         Some(consumer)
     }
 
-    pub fn clear(&mut self) {
+    fn clear(&mut self) {
         *self = Self::default();
     }
 }
 
-/// One client's protocol-independent state: its user, vhost, consumers and the queues that it uses.
+/// One client's state, but for that of its protocol.
 pub struct Session {
-    pub limits: Arc<Limits>,
-    pub(crate) id: SessionId,
-    pub now_ms: u64,
-    pub user: UserName,
-    pub vhost: VhostName,
-    pub queues: Queues,
-    pub consumers: Consumers,
-    /// The memory in which the ledgers of all channels track unsettled deliveries, including those whose settlement is
-    /// not committed. A protocol that drops its ledgers without [`Ledger::close`] resets it.
-    pub unsettled_bytes: usize,
-    pub effects: Vec<Effect>,
+    limits: Arc<Limits>,
+    id: SessionId,
+    origin: Origin,
+    now_ms: u64,
+    phase: Phase,
+    /// When the socket is closed if the handshake or the close has not finished.
+    deadline_ms: Option<u64>,
+    ending: life::Ending,
+    login: opening::Login,
+    user: UserName,
+    vhost: VhostName,
+    io: io::Io,
+    memory: memory::Memory,
+    counts: Arc<ConnectionCounts>,
+    /// Includes this session in `counts` while its virtual host is open.
+    counted: Option<CountedConnection>,
+    /// The number of open channels, and of all that were ever opened.
+    channels: usize,
+    openings: u32,
+    /// The request that each channel waits for.
+    operations: FxHashMap<ChannelId, Operation>,
+    /// When the first [`Operation::FindRequester`] times out.
+    requester_deadline_ms: Option<u64>,
+    /// What the protocol has not got yet: these events, then those of `arrived`.
+    events: VecDeque<Event>,
+    arrived: Option<events::Arrived>,
+    /// A reusable buffer.
+    notices: Vec<QueueNotice>,
+    queues: Queues,
+    consumers: Consumers,
+    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement is not committed.
+    unsettled_bytes: usize,
+    effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
-    pub submitted: u32,
-    pub replies: RegistryHandle,
-    pub(crate) replies_in_transit: RepliesInTransit,
+    submitted: u32,
+    replies: RegistryHandle,
+    replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
-    pub(crate) owns_exclusive: bool,
+    owns_exclusive: bool,
     /// Cost of this turn: the routing steps of [`Work`](warren_core::exchange::Work), plus one for each queue that a
-    /// message went to, and for each delivery or consumer that a request visited. The connection pauses reading when it
-    /// grows too large.
-    pub(crate) work: u32,
-    /// The client's address and this node's, unless the session belongs to no socket.
-    pub addresses: Option<(SocketAddr, SocketAddr)>,
+    /// message went to, and for each delivery or consumer that a request visited.
+    work: u32,
     /// The firehose is on for the virtual host, see [`trace`]. Read once per turn.
-    pub(crate) is_traced: bool,
+    is_traced: bool,
     /// Counters for the node's statistics.
-    pub tally: SessionTally,
+    tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     deferred_publishes: DeferredPublishes,
     /// The total size of the messages in `deferred_publishes`.
@@ -278,25 +313,50 @@ pub struct Session {
 }
 
 impl Session {
-    /// The session of a client that has not logged in yet. `user` and `vhost` are set after the login.
-    pub fn new(limits: Arc<Limits>, id: SessionId, view: View, rng: StdRng, now_ms: u64) -> Self {
+    /// The session of a client that has just connected.
+    pub fn new(
+        limits: Arc<Limits>,
+        neighbours: &Neighbours,
+        id: SessionId,
+        origin: Origin,
+        view: View,
+        rng: StdRng,
+        now_ms: u64,
+    ) -> Self {
+        let mut queues = Queues::new(id);
+        queues.publish_counts = Arc::clone(&neighbours.publish_counts);
         Self {
+            deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
+            memory: memory::Memory::new(&limits),
             limits,
             id,
+            origin,
             now_ms,
+            phase: Phase::Starting,
+            ending: life::Ending::No,
+            login: opening::Login::default(),
             user: UserName::default(),
             vhost: VhostName::default(),
-            queues: Queues::new(id),
+            io: io::Io::default(),
+            counts: Arc::clone(&neighbours.counts),
+            counted: None,
+            channels: 0,
+            openings: 0,
+            operations: FxHashMap::default(),
+            requester_deadline_ms: None,
+            events: VecDeque::new(),
+            arrived: None,
+            notices: Vec::new(),
+            queues,
             consumers: Consumers::default(),
             unsettled_bytes: 0,
             declarations: 0,
             effects: Vec::new(),
             submitted: 0,
-            replies: RegistryHandle::default(),
+            replies: RegistryHandle::new(Arc::clone(&neighbours.replies)),
             replies_in_transit: RepliesInTransit::default(),
             owns_exclusive: false,
             work: 0,
-            addresses: None,
             is_traced: false,
             tally: SessionTally::default(),
             deferred_publishes: DeferredPublishes::new(),
@@ -316,8 +376,37 @@ impl Session {
         }
     }
 
+    pub fn id(&self) -> SessionId {
+        self.id
+    }
+
+    pub fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    #[inline]
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// The time of this turn, on the shell's clock.
+    #[inline]
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    #[inline]
+    pub fn consumer(&self, id: u32) -> Option<&Consumer> {
+        self.consumers.by_id.get(&id)
+    }
+
+    /// The effects that the shell has to perform.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
     /// Begins a turn. The metadata are read anew in it.
-    pub fn begin_turn(&mut self, now_ms: u64) {
+    fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.catalog = None;
         self.has_read_permission = false;
@@ -329,27 +418,30 @@ impl Session {
     pub fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
+        if self.operations.is_empty() && self.operations.capacity() > limits::REQUESTS_MAX {
+            self.operations.shrink_to_fit();
+        }
         self.replies_in_transit.update(&self.effects, self.now_ms);
     }
 
     /// Adds to the cost of this turn.
-    pub(crate) fn add_work(&mut self, steps: usize) {
+    pub fn add_work(&mut self, steps: usize) {
         self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
     }
 
-    /// Clears the cache of routes if it is larger than `bytes_max`. Returns its size.
-    pub fn trim_route_cache(&mut self, bytes_max: usize) -> usize {
-        self.routes.trim(bytes_max)
+    /// The cost of this turn so far.
+    pub fn work(&self) -> u32 {
+        self.work
     }
 
     /// The snapshot of the metadata that this turn uses.
-    pub(crate) fn catalog(&mut self) -> Arc<Catalog> {
+    fn catalog(&mut self) -> Arc<Catalog> {
         let view = &self.view;
         Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
     }
 
     /// `prefix` followed by 22 random characters of the URL-safe base64 alphabet.
-    pub(crate) fn random_name(&mut self, prefix: &str) -> String {
+    pub fn random_name(&mut self, prefix: &str) -> String {
         format!("{prefix}{}", URL_SAFE_NO_PAD.encode(self.random_bytes()))
     }
 
@@ -371,7 +463,7 @@ impl Session {
     }
 
     /// Records that a delivery was written to the client: settles it if it needs no ack, and gives its queue credit.
-    pub fn delivered(&mut self, receipt: Receipt) {
+    fn delivered(&mut self, receipt: Receipt) {
         let Receipt {
             consumer,
             group,

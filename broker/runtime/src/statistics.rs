@@ -21,7 +21,7 @@ use std::time::Duration;
 use warren_core::metadata::{Catalog, View};
 use warren_proto::record::SessionId;
 
-pub use self::clients::Protocol;
+pub use self::clients::ProtocolTotals;
 use self::clients::{Clients, Source};
 pub use self::figures::{
     ChannelGauges, Churn, DeadLettered, Delivered, Disk, ExchangeMessages, Figures, Host, Lengths, Messages, Published,
@@ -31,7 +31,7 @@ use self::history::TimeSeries;
 pub use self::history::{Clock, Reading, Sample, Span, Spans};
 pub use self::items::Item;
 pub use self::items::ItemsRow;
-pub(crate) use self::items::SessionQuota;
+pub use self::items::SessionQuota;
 pub use self::queues::QueueReport;
 use self::queues::Queues;
 pub(crate) use self::queues::Reporter;
@@ -39,8 +39,8 @@ pub use self::rows::{
     ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, RowKind, StatsQuery, VhostRow,
 };
 pub use self::scrape::Totals;
-pub(crate) use self::session::{ChannelReport, ChannelTally, RoutingOutcome, SessionTally};
-pub use self::session::{SIZES, SessionReport};
+pub use self::session::{ChannelReport, SIZES, SessionReport};
+pub(crate) use self::session::{ChannelTally, RoutingOutcome, SessionTally};
 use crate::alarms::Alarms;
 
 mod clients;
@@ -51,6 +51,9 @@ mod queues;
 mod rows;
 mod scrape;
 mod session;
+
+/// The protocol of the HTTP API in counts of logins.
+pub const HTTP: &str = "http";
 
 /// This node's client and queue statistics.
 #[derive(Debug, Default)]
@@ -83,6 +86,16 @@ impl Statistics {
         }
     }
 
+    /// Lists a protocol before it has had clients.
+    pub(crate) fn add_protocol(&self, label: &'static str) {
+        self.clients().protocols.entry(label).or_default();
+    }
+
+    /// The label and the totals of each protocol that this node serves.
+    pub fn protocols(&self) -> Vec<(&'static str, ProtocolTotals)> {
+        self.clients().protocols.clone().into_iter().collect()
+    }
+
     /// A client has connected; `name` is `CLIENT:PORT -> NODE:PORT`.
     pub fn connection_opened(&self, session: SessionId, name: String) {
         self.clients().open(session.id, name);
@@ -101,7 +114,7 @@ impl Statistics {
     /// Counts a login attempt on the HTTP API.
     pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
         let source = Source {
-            protocol: Protocol::Http,
+            protocol: HTTP,
             address: address.to_string(),
             user: user.to_owned(),
         };

@@ -14,13 +14,13 @@ use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_runtime::budget::{Budget, NodeMemory};
-use warren_runtime::connection::Limits;
 use warren_runtime::connection::registry::{Registry, Total};
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::{InternalSessions, Listener, Service};
 use warren_runtime::reset;
 use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
+use warren_runtime::session::{Limits, Neighbours, Offer, host};
 use warren_runtime::stage::{self, Stage};
 
 use super::node::Shared;
@@ -28,6 +28,8 @@ use super::{Certificates, ShutdownSignal};
 use crate::process::test_switch;
 use crate::startup;
 
+/// The protocols of the AMQP ports.
+const AMQP: &[Offer] = &[warren_amqp091::OFFER];
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
@@ -68,7 +70,7 @@ impl Member {
             let secured = secured.map(|address| (address, certificates.clients.clone()));
             let mut listeners = Vec::new();
             for (address, tls) in plain.chain(secured) {
-                let listener = Listener::start(address.resolve()?, tls, service.clone())
+                let listener = Listener::start(address.resolve()?, AMQP, tls, service.clone())
                     .with_context(|| format!("cannot listen for clients on {address}"))?;
                 listeners.push(listener);
             }
@@ -179,14 +181,19 @@ impl Member {
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),
             connections: Total::default(),
-            publish_counts: Arc::default(),
-            limits,
-            arbiters: shared.threads.clone(),
-            directory: shared.directory.clone(),
-            metadata: shared.metadata.clone(),
-            alarms: shared.alarms.clone(),
-            counts: shared.counts.clone(),
-            other_nodes: Arc::new(shared.admin.clone()),
+            shared: Arc::new(host::Shared {
+                directory: shared.directory.clone(),
+                metadata: shared.metadata.clone(),
+                limits: Arc::new(limits),
+                alarms: shared.alarms.clone(),
+                neighbours: Neighbours {
+                    counts: shared.counts.clone(),
+                    replies: Arc::clone(shared.directory.replies()),
+                    publish_counts: Arc::default(),
+                },
+                other_nodes: Arc::new(shared.admin.clone()),
+                threads: shared.threads.clone().into(),
+            }),
         }
     }
 }

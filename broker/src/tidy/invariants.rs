@@ -121,7 +121,7 @@ const RULES: &[Rule] = &[
 ];
 
 /// Invariants that have a test of their own in the parent module.
-const TESTED_IN_PARENT: [&str; 2] = ["`session` and `model` know no", "The broker's modules do not use"];
+const TESTED_IN_PARENT: [&str; 2] = ["The runtime knows no", "The broker's modules do not use"];
 
 /// Whether `text` contains `name`, and not just as a part of a longer identifier.
 fn contains_name(text: &str, name: &str) -> bool {

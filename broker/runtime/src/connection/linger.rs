@@ -1,8 +1,8 @@
-//! Lingering close: after connection.close-ok the node waits until the client closes the TCP connection.
+//! Lingering close: after it has answered a client's close, the node waits until the client closes the TCP connection.
 //!
 //! Some client libraries report an error if the node closes first. And if the node closed the socket while frames of
 //! the client's other threads are unread, the operating system would reset the connection, and the client might never
-//! read close-ok.
+//! read the answer.
 //!
 //! The connection's actor has stopped by then and has released everything else.
 

@@ -9,11 +9,11 @@ use futures_util::future::join_all;
 use rustc_hash::FxHashMap;
 use warren_proto::record::SessionId;
 
-use super::actor::{AlarmsChanged, ConnectionActor, Describe};
-use super::describe::Description;
+use super::{AlarmsChanged, ConnectionActor, Describe};
 use crate::alarms::ActiveAlarms;
 use crate::directory::SessionEvent;
 use crate::mailbox;
+use crate::session::describe::Description;
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,8 @@ use rustls::{CipherSuite, ProtocolVersion, ServerConfig, ServerConnection};
 use tokio::net::TcpStream;
 use warren_core::output::Output;
 
-use super::certificate::Certificate;
+use crate::session::Certificate;
+use crate::session::describe::TlsInfo;
 
 /// Size of one read from the socket, enough for several TLS records.
 const READ_LEN: usize = 64 << 10;
@@ -35,19 +36,6 @@ pub(super) struct Tls {
     is_closed: bool,
     /// [`Tls::take_info`] has returned the result of the handshake.
     has_reported: bool,
-}
-
-/// The result of the TLS handshake.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsInfo {
-    /// The negotiated TLS version: `tlsv1.2` or `tlsv1.3`.
-    pub protocol: &'static str,
-    /// The key exchange algorithm; `any` if the cipher suite does not determine it.
-    pub key_exchange: &'static str,
-    /// The negotiated cipher, for example `aes_256_gcm`.
-    pub cipher: &'static str,
-    /// The client's verified certificate, if it has presented one.
-    pub peer: Option<Certificate>,
 }
 
 impl Tls {

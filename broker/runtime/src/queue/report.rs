@@ -9,7 +9,7 @@ use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, Queu
 
 /// The queue statistics that come from the replica and not from its state machine.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReplicaStats {
+pub struct ReplicaStats {
     /// Deliveries to consumers of a stream since this replica started.
     pub(crate) stream_deliveries: u64,
     /// Memory of the replica without the state machine, in bytes.
@@ -44,7 +44,7 @@ impl HeadTimestamp {
     }
 }
 
-pub(crate) fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
+pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
     let stats = machine.stats();
     let (initial, local) = machine.local_totals();
     let totals = &stats.totals;

@@ -9,7 +9,7 @@ use crate::budget::{HeldMemory, NodeMemory};
 
 /// One connection's part of the node's publishes in flight.
 #[derive(Debug)]
-pub struct BackPressure {
+pub(super) struct BackPressure {
     in_flight: HeldMemory,
     unapplied_bytes: usize,
     /// The last time that a queue applied commands of this connection, or that the connection had none outstanding.
@@ -45,7 +45,7 @@ enum LargeMessage {
 }
 
 impl BackPressure {
-    pub fn new(node: NodeMemory) -> Self {
+    pub(super) fn new(node: NodeMemory) -> Self {
         Self {
             in_flight: HeldMemory::new(node),
             unapplied_bytes: 0,
@@ -56,7 +56,7 @@ impl BackPressure {
     }
 
     /// Makes a large message that the client has announced wait for room before its body is read.
-    pub fn on_large_message(&mut self, size: usize, now_ms: u64) {
+    pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
         self.large_message = LargeMessage::Waiting {
             size,
             since_ms: now_ms,
@@ -66,7 +66,7 @@ impl BackPressure {
 
     /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at the end of each
     /// turn. `unfinished_bytes` are those of partly received messages.
-    pub fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
+    pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
         if before == 0 || unapplied_bytes < before {
             self.progress_ms = now_ms;
@@ -125,7 +125,7 @@ impl BackPressure {
     }
 
     /// Whether the socket must not be read.
-    pub fn is_paused(&self) -> bool {
+    pub(super) fn is_paused(&self) -> bool {
         self.is_paused
     }
 

@@ -12,7 +12,7 @@ use warren_proto::record::Command;
 use super::limits::CONSUMER_BYTES;
 use super::stream::StreamOptions;
 use super::topology::check_arguments;
-use super::{Consumer, Operation, Progress, Reason, Refusal, Session};
+use super::{Consumer, Event, Operation, Progress, Reason, Refusal, Session};
 
 /// A client's request for a new consumer.
 pub struct Consume {
@@ -29,8 +29,8 @@ pub struct Consume {
 /// A consumer that passed the checks, for [`Session::attach`].
 pub struct NewConsumer {
     /// Consumer id, which the session assigns.
-    pub(crate) id: u32,
-    pub(crate) queue: Arc<Queue>,
+    pub id: u32,
+    pub queue: Arc<Queue>,
     consume: Consume,
     stream: StreamOptions,
     priority: i64,
@@ -39,7 +39,7 @@ pub struct NewConsumer {
 
 impl NewConsumer {
     /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub fn is_limited(&self) -> bool {
         !self.consume.no_ack && self.queue.kind != Kind::Stream
     }
 }
@@ -85,16 +85,8 @@ impl Session {
         })
     }
 
-    /// Asks the queue to start the consumer. `prefetch` is the consumer's own limit, `allowance` its share of the
-    /// channel-wide limit, if there is one.
-    pub fn attach(
-        &mut self,
-        channel: ChannelId,
-        tag: &str,
-        consumer: NewConsumer,
-        prefetch: u16,
-        allowance: Option<u32>,
-    ) -> Operation {
+    /// Asks the queue to start the consumer. `allowance` is its share of the channel-wide limit, if there is one.
+    pub fn attach(&mut self, channel: ChannelId, tag: &str, consumer: NewConsumer, allowance: Option<u32>) -> Progress {
         let NewConsumer {
             id,
             queue,
@@ -110,7 +102,7 @@ impl Session {
             no_ack: consume.no_ack,
             // Streams ignore `exclusive`, as in RabbitMQ: their consumers do not compete for messages.
             exclusive: consume.exclusive && queue.kind != Kind::Stream,
-            prefetch: u32::from(prefetch),
+            prefetch: u32::from(consume.prefetch),
             priority,
             arguments: consume.arguments.to_bytes(),
             timeout_ms,
@@ -123,17 +115,51 @@ impl Session {
         };
         // The tag and arguments count twice per replica: in its state machine and in its log.
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
-        let own = (consume.no_ack, prefetch, timeout_ms);
+        let own = (consume.no_ack, consume.prefetch, timeout_ms);
         self.consumers
             .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
         self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
-        Operation::Attach { consumer: id, queue }
+        Progress::Pending(Operation::Attach { consumer: id, queue })
     }
 
-    /// Ends a consumer. It gets no more messages, and the client may still settle those that it has.
-    pub(crate) fn cancel(&mut self, channel: ChannelId, group: u64, consumer: u32) -> Progress {
+    /// Ends a consumer, whose messages the client may still settle. `None` if there is no such consumer.
+    pub fn cancel(&mut self, consumer: u32) -> Option<Progress> {
+        let &Consumer { channel, group, .. } = self.consumer(consumer)?;
         self.ask_to_cancel(channel, group, consumer, false);
-        Progress::Pending(Operation::Cancel { consumer })
+        Some(Progress::Pending(Operation::Cancel { consumer }))
+    }
+
+    /// Ends a consumer whose user may no longer read from its queue, or whose stream has lost its data.
+    pub(super) fn end_consumer(&mut self, id: u32) {
+        // Leave a consumer that its channel is starting or cancelling. A starting one has just been checked.
+        let operation = self.consumer(id).and_then(|known| self.operations.get(&known.channel));
+        if !matches!(operation, Some(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }) if *consumer == id)
+            && let Some(consumer) = self.consumers.remove(&id)
+        {
+            self.ask_to_cancel(consumer.channel, consumer.group, id, false);
+            self.events.push_back(Event::ConsumerEnded(id, consumer, None));
+        }
+    }
+
+    /// Sets a consumer's share of its channel's prefetch limit; `None`: no limit. [`Event::Allowed`] follows.
+    pub fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
+        if let Some(&Consumer { channel, group, .. }) = self.consumer(consumer) {
+            let allow = Command::Allow(queue::Allow { consumer, allowance });
+            self.ask(group, channel, RequestKind::Allow(consumer), &allow);
+        }
+    }
+
+    /// Whether the queue with this group id has applied everything that the session has sent it.
+    pub fn has_applied_all(&self, group: u64) -> bool {
+        self.queues.has_applied_all(group)
+    }
+
+    /// Has a queue confirm the settlements so far like a publish, with the sequence number that `number` returns. Does
+    /// nothing if the queue has ended.
+    pub fn confirm_settled(&mut self, channel: ChannelId, group: u64, number: impl FnOnce() -> u64) {
+        if let Some(queue) = self.queues.known(group) {
+            queue.confirm_settled((channel, number()), self.now_ms);
+        }
     }
 
     /// Tells a queue that a consumer has ended. With `requeue`, messages that the session has not received yet return
@@ -141,16 +167,6 @@ impl Session {
     pub(crate) fn ask_to_cancel(&mut self, channel: ChannelId, group: u64, consumer: u32, requeue: bool) {
         let cancel = Command::Cancel(queue::Cancel { consumer, requeue });
         self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
-    }
-
-    /// Stops deliveries to a consumer before [`Session::ask_to_cancel`] ends it. Between the two calls, the caller can
-    /// requeue the consumer's messages, so that the next consumer gets them in order.
-    pub(crate) fn ask_to_stop(&mut self, channel: ChannelId, group: u64, consumer: u32) {
-        let allow = Command::Allow(queue::Allow {
-            consumer,
-            allowance: Some(0),
-        });
-        self.ask(group, channel, RequestKind::Allow(consumer), &allow);
     }
 
     /// Gets one message, if there is one.

@@ -1,42 +1,159 @@
-//! Handles a session's events from the cluster, its timers and its shutdown.
-//!
-//! [`Events`] from a queue's leader are handled in three steps: [`Session::begin_events`], [`Session::accept`] for each
-//! delivery, and [`Session::finish_events`]. The caller handles the notices of each step before the next.
+//! Turns what happens in the cluster into the flat list of [`Event`]s that a protocol gets.
 
 use std::time::Duration;
 
-use warren_core::queue::client::{Accepted, QueueNotice};
+use warren_core::metadata::{Kind, Outcome};
+use warren_core::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Delivery, Events, Outcome as Settlement};
+use warren_proto::record::{Delivery, Events, NumberRange, Outcome as Settlement};
 
-use super::{Consumer, Effect, OutputBacklog, Reason, Refusal, Session};
-use crate::directory::Deleted;
+use super::counts::LimitUsage;
+use super::{Answer, Consumer, Operation, OutputBacklog, PublishOutcome, Reason, Refusal, Session};
+use crate::direct_reply::AcceptedReply;
+use crate::directory::{Deleted, SessionEvent};
 use crate::metrics::METRICS;
 
-/// Maximum wait for the queues of an ended session to apply what it had sent.
-pub const LINGER_MS: u64 = 10_000;
-/// Interval for checking timeouts while a queue owes an answer.
-pub(crate) const TICK_MS: u64 = 300;
-/// How soon a batch is sent again after the mailbox or link was full.
-const RETRY_MS: u64 = 10;
+/// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
+#[derive(Debug)]
+pub enum Event {
+    /// [`Session::log_in`] has succeeded.
+    LoggedIn,
+    /// [`Session::log_in`] has failed, and the session is [refused](Session::refuse).
+    LoginRefused(Refusal),
+    /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
+    Opened(Result<(), Refusal>),
+    /// The result of the request that the channel [waits for](Session::wait_for).
+    Answered(ChannelId, Result<Answer, Refusal>),
+    /// One queue's outcome for the publishes with these sequence numbers.
+    Published(ChannelId, NumberRange, PublishOutcome),
+    /// The channel's large message has gone to all its queues: see [`Sent`](super::publish::Sent).
+    Sent(ChannelId),
+    /// A message for [`Ledger::deliver`](super::Ledger::deliver).
+    Deliver(ChannelId, Delivery),
+    /// A message for [`Ledger::got`](super::Ledger::got).
+    Got(ChannelId, Got),
+    /// A direct reply.
+    Reply(Box<AcceptedReply>),
+    /// The consumer with this id has ended, because of its queue or its user's permissions, or with this error because it
+    /// has not settled a message in time. The client can still settle what it has.
+    ConsumerEnded(u32, Consumer, Option<Refusal>),
+    /// This consumer has used up its allowance, and its queue has more for it.
+    Backlog(ChannelId, u32),
+    /// This consumer's queue has applied an allowance, was deleted, or did not answer in time.
+    Allowed(ChannelId, u32),
+    /// The alarm that has [blocked](Session::block) the client is over.
+    Unblocked,
+    HeartbeatDue,
+    /// The protocol must [close](Session::close) the connection with this error.
+    Close(Refusal),
+    /// The session is ending. The protocol [drops](Session::drop_channel) its channels.
+    Ended,
+    /// The protocol answers the client's close now.
+    CloseAnswerDue,
+}
+
+/// The message that answers a get.
+#[derive(Debug)]
+pub struct Got {
+    pub delivery: Delivery,
+    /// The number of ready messages left in the queue.
+    pub ready: u64,
+    pub(super) group: u64,
+    pub(super) kind: Kind,
+    pub(super) no_ack: bool,
+}
+
+/// The result of the [`Effect`](super::Effect) with the same name.
+#[derive(Debug)]
+pub enum Completion {
+    /// `None`: the metadata group did not answer in time.
+    Submit(ChannelId, Option<Outcome>),
+    EndExclusive,
+    CountConnections(Option<ChannelId>, LimitUsage),
+    CheckPassword(bool),
+    CatchUp(ChannelId),
+}
+
+/// A queue's events whose deliveries are being passed on. They are accepted one at a time, because each fills the output.
+pub(super) struct Arrived {
+    events: Events,
+    deliveries: std::vec::IntoIter<Delivery>,
+    backlog: OutputBacklog,
+}
 
 impl Session {
-    /// Handles the confirms and answers in `events`. Returns false if the session does not use their queue.
-    pub fn begin_events(&mut self, events: &Events, out: &mut Vec<QueueNotice>) -> bool {
+    /// Handles an event from the cluster. To be called through [`Drive::act`](super::Drive::act).
+    pub fn on_event(&mut self, event: SessionEvent) {
+        match event {
+            SessionEvent::Events(events) => self.on_queue_events(events),
+            // Commands to the old leader, or its events, may have been lost.
+            SessionEvent::Leader { group, .. } => {
+                if let Some(client) = self.queues.known(group) {
+                    client.rewind(self.now_ms);
+                }
+            }
+            SessionEvent::QueueGone { group } => self.on_queue_gone(group),
+            SessionEvent::QueueCrashed { group } => {
+                if self.notify(|session, out| session.queues.crashed(group, out)) {
+                    self.fail(Refusal::new(Reason::InternalError, self.crashed_text(group)));
+                }
+            }
+            SessionEvent::Deleted(Deleted::User(name)) if name == self.user => {
+                self.fail(Refusal::new(Reason::Forced, format!("user '{name}' is deleted")));
+            }
+            SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {
+                self.fail(Refusal::new(Reason::Forced, format!("vhost '{name}' is deleted")));
+            }
+            SessionEvent::Deleted(_) => {}
+            SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
+            // A direct reply is delivered at most once, and cannot be fetched from a log later.
+            SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
+            SessionEvent::Reply(accepted) => self.events.push_back(Event::Reply(accepted)),
+            SessionEvent::ReplyQueueStatus { channel, queue, exists } => self.on_requester(channel, &queue, exists),
+        }
+    }
+
+    /// Handles the result of an effect. To be called through [`Drive::act`](super::Drive::act).
+    pub fn complete(&mut self, completion: Completion) {
+        match completion {
+            Completion::Submit(channel, outcome) => {
+                self.submitted = self.submitted.saturating_sub(1);
+                self.resume(channel, |session, operation| {
+                    session.on_outcome(channel, operation, outcome)
+                });
+            }
+            Completion::EndExclusive => self.on_exclusive_deleted(),
+            Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
+            Completion::CheckPassword(is_right) => self.on_password_checked(is_right),
+            Completion::CatchUp(channel) => {
+                self.resume(channel, |session, operation| {
+                    Ok(session.on_caught_up(channel, operation))
+                });
+            }
+        }
+    }
+
+    fn on_queue_events(&mut self, mut events: Events) {
+        assert!(self.arrived.is_none(), "the protocol has not had the last events");
         let Some(client) = self.queues.known(events.group) else {
-            return false;
+            return;
         };
-        if let Some(published_ms) = client.oldest_confirmed_ms(events) {
+        if let Some(published_ms) = client.oldest_confirmed_ms(&events) {
             let waited_ms = self.now_ms.saturating_sub(published_ms);
             METRICS.confirm.observe(Duration::from_millis(waited_ms));
         }
-        client.apply(events, self.now_ms, out);
+        client.apply(&events, self.now_ms, &mut self.notices);
         for (_, reply) in &events.replies {
             if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
                 self.stop_routing_to(events.group);
             }
         }
-        true
+        self.notify(|_, _| {});
+        self.arrived = Some(Arrived {
+            deliveries: std::mem::take(&mut events.deliveries).into_iter(),
+            events,
+            backlog: self.backlog(),
+        });
     }
 
     fn stop_routing_to(&mut self, group: u64) {
@@ -47,113 +164,133 @@ impl Session {
         self.routes.trim(0);
     }
 
-    /// Decides what becomes of a delivery. Only [`Accepted::Deliver`] and [`Accepted::Got`] need the caller to act. A
-    /// delivery for which the client's output has no room is fetched again later.
     #[inline]
-    pub fn accept(&mut self, events: &Events, delivery: &Delivery, unwritten: OutputBacklog) -> Accepted {
-        if self.queues.skip(events, delivery, unwritten) {
-            return Accepted::Drop;
+    pub(super) fn next_event(&mut self) -> Option<Event> {
+        while self.events.is_empty() && self.arrived.is_some() {
+            if let Some(event) = self.next_delivery() {
+                return Some(event);
+            }
         }
-        let Some(client) = self.queues.known(events.group) else {
-            return Accepted::Drop;
-        };
-        let accepted = client.accept(events, delivery, self.now_ms);
-        if accepted == Accepted::Return {
-            self.give_back(events.group, delivery);
-        }
-        accepted
+        self.events.pop_front()
     }
 
-    /// Handles the queue's replies in `events` that must be processed after the deliveries in `events`, such as the
-    /// reply to a consumer's cancellation.
-    pub fn finish_events(&mut self, events: &Events, out: &mut Vec<QueueNotice>) {
-        if let Some(client) = self.queues.known(events.group) {
-            client.finish(events, self.now_ms, out);
+    /// Decides what becomes of the next delivery that has arrived. If the output has no room, it is fetched again later.
+    fn next_delivery(&mut self) -> Option<Event> {
+        let (bytes, now_ms) = (self.unread_bytes(), self.now_ms);
+        let arrived = self.arrived.as_mut()?;
+        let Some(delivery) = arrived.deliveries.next() else {
+            // Some replies, such as the one to a consumer's cancellation, come after the deliveries.
+            if let Some(client) = self.queues.known(arrived.events.group) {
+                client.finish(&arrived.events, now_ms, &mut self.notices);
+            }
+            self.arrived = None;
+            self.notify(|session, _| session.count_unread());
+            return None;
+        };
+        let (events, group) = (&arrived.events, arrived.events.group);
+        if self.queues.skip(
+            events,
+            &delivery,
+            OutputBacklog {
+                bytes,
+                ..arrived.backlog
+            },
+        ) {
+            return None;
         }
+        match self.queues.known(group)?.accept(events, &delivery, now_ms) {
+            // If the consumer has ended, its queue takes the message back.
+            Accepted::Deliver => return Some(Event::Deliver(self.consumer(delivery.consumer)?.channel, delivery)),
+            Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
+                Some(Operation::Get { queue, no_ack, .. }) => {
+                    let got = Got {
+                        delivery,
+                        ready,
+                        group,
+                        kind: queue.kind,
+                        no_ack,
+                    };
+                    return Some(Event::Got(channel, got));
+                }
+                Some(Operation::CopyHistory(history)) => {
+                    let progress = self.copy_history(channel, history, &delivery);
+                    self.proceed(channel, Ok(progress));
+                }
+                other => {
+                    self.operations.extend(other.map(|operation| (channel, operation)));
+                    self.give_back(group, &delivery);
+                }
+            },
+            Accepted::Return => self.give_back(group, &delivery),
+            Accepted::Drop => {}
+        }
+        None
     }
 
     /// Requeues a message that nobody waits for any more. That does not count as a failed delivery.
-    pub fn give_back(&mut self, group: u64, delivery: &Delivery) {
+    pub(super) fn give_back(&mut self, group: u64, delivery: &Delivery) {
         self.settle(Settlement::Release, group, delivery.seq, delivery.consumer);
     }
 
-    /// Resends the commands that a queue has not applied, because it has a new leader or messages to or from its leader
-    /// may have been lost.
-    pub fn on_leader(&mut self, group: u64) {
-        if let Some(client) = self.queues.known(group) {
-            client.rewind(self.now_ms);
-        }
-    }
-
-    /// Removes the consumers of a deleted queue, and returns them in the order of their ids.
-    pub fn remove_consumers_of(&mut self, group: u64) -> Vec<(u32, Consumer)> {
+    fn on_queue_gone(&mut self, group: u64) {
+        self.notify(|session, out| session.queues.remove(group, out));
         let of_queue = self.consumers.iter().filter(|(_, consumer)| consumer.group == group);
         let mut ids: Vec<u32> = of_queue.map(|(id, _)| *id).collect();
         ids.sort_unstable();
-        ids.into_iter()
-            .filter_map(|id| Some((id, self.consumers.remove(&id)?)))
-            .collect()
-    }
-
-    /// Why the session must end after this deletion; `None` if it concerns another user or virtual host.
-    pub fn deleted_text(&self, deleted: &Deleted) -> Option<String> {
-        match deleted {
-            Deleted::User(name) if *name == self.user => Some(format!("user '{name}' is deleted")),
-            Deleted::Vhost(name) if *name == self.vhost => Some(format!("vhost '{name}' is deleted")),
-            Deleted::User(_) | Deleted::Vhost(_) => None,
+        for id in ids {
+            let ended = self.consumers.remove(&id);
+            self.events
+                .extend(ended.map(|consumer| Event::ConsumerEnded(id, consumer, None)));
         }
     }
 
-    /// Fails publishes and requests that have waited too long, and sends lost batches again.
-    pub fn on_tick(&mut self, out: &mut Vec<QueueNotice>) {
-        self.queues.tick(self.now_ms, self.limits.publish_timeout_ms, out);
-        self.time_out_history_rounds(out);
-    }
-
-    /// When [`Session::on_tick`] has to be called next.
-    pub fn next_tick_ms(&self) -> Option<u64> {
-        if self.queues.has_unsent() {
-            Some(self.now_ms + RETRY_MS)
-        } else {
-            self.queues.needs_tick().then_some(self.now_ms + TICK_MS)
+    /// Handles the notices of queue clients that are waiting, and those that `act` adds.
+    pub(super) fn notify<T>(&mut self, act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T) -> T {
+        let mut notices = std::mem::take(&mut self.notices);
+        let result = act(self, &mut notices);
+        for notice in notices.drain(..) {
+            let event = self.on_notice(notice);
+            self.events.extend(event);
         }
+        self.notices = notices;
+        result
     }
 
-    /// Whether the queues have applied enough of the session's commands for the client to send more.
-    pub fn has_room(&self) -> bool {
-        self.queues.unapplied_bytes() < self.limits.unapplied_bytes_max
-            && self.queues.unapplied_commands() < self.limits.unapplied_commands_max
-            && !self.has_deferred_publishes()
-    }
-
-    /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
-    pub fn is_drained(&self) -> bool {
-        self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
-    }
-
-    /// Tells the queues that the session has ended, so that they release its messages and consumers. To be called once
-    /// it is drained, or after [`LINGER_MS`].
-    pub fn leave_queues(&mut self) {
-        self.history_rounds.clear();
-        let mut groups: Vec<u64> = self.queues.groups().collect();
-        groups.sort_unstable();
-        if !groups.is_empty() {
-            self.effects.push(Effect::EndSession(groups));
+    fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
+        match notice {
+            QueueNotice::Confirmed(channel, range) => {
+                return Some(Event::Published(channel, range, PublishOutcome::Stored));
+            }
+            QueueNotice::Refused(channel, range) => {
+                return Some(Event::Published(channel, range, PublishOutcome::Refused));
+            }
+            QueueNotice::Lost(channel, range) => return Some(Event::Published(channel, range, PublishOutcome::Lost)),
+            QueueNotice::MoreWaits(id) => return Some(Event::Backlog(self.consumer(id)?.channel, id)),
+            QueueNotice::ConsumerTimedOut(id) => {
+                let consumer = self.consumers.remove(&id)?;
+                let text = format!(
+                    "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
+                     This timeout value can be configured, see consumers doc guide to learn more",
+                    consumer.channel.number, consumer.timeout_ms
+                );
+                let refusal = Refusal::new(Reason::PreconditionFailed, text);
+                return Some(Event::ConsumerEnded(id, consumer, Some(refusal)));
+            }
+            QueueNotice::ReaderLost(id) => self.end_consumer(id),
+            QueueNotice::Forgotten => {
+                self.fail(Refusal::new(Reason::InternalError, "the cluster marked this node down"))
+            }
+            QueueNotice::Answer(channel, asked, _)
+            | QueueNotice::Ended(channel, asked)
+            | QueueNotice::Crashed(channel, asked)
+            | QueueNotice::TimedOut(channel, asked) => match asked {
+                RequestKind::Use => {}
+                RequestKind::Allow(consumer) => return Some(Event::Allowed(channel, consumer)),
+                _ => self.resume(channel, |session, operation| {
+                    session.on_answer(channel, operation, &notice)
+                }),
+            },
         }
+        None
     }
-}
-
-/// The error that ends a session after a queue has dropped its state ([`QueueNotice::Forgotten`]).
-pub fn forgotten() -> Refusal {
-    Refusal::new(Reason::InternalError, "the cluster marked this node down")
-}
-
-/// The error after [`QueueNotice::ConsumerTimedOut`], for a client that cannot be told that its consumer has ended.
-pub fn consumer_timed_out(consumer: &Consumer) -> Refusal {
-    let text = format!(
-        "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
-             This timeout value can be configured, see consumers doc guide to learn more",
-        consumer.channel.number, consumer.timeout_ms
-    );
-    Refusal::new(Reason::PreconditionFailed, text)
 }

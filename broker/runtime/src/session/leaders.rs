@@ -9,7 +9,7 @@ use warren_proto::queue::Resync;
 use warren_proto::record::SessionId;
 
 use super::BatchSender;
-use crate::directory::{Directory, Leader, NotSent};
+use crate::directory::{Directory, Leader, NotSent, SessionEvent};
 
 /// Minimum time between two requests to the other nodes for unknown leaders.
 const ASK_MS: u64 = 250;
@@ -51,13 +51,22 @@ impl Leaders {
         }
     }
 
+    /// Takes note of an event before the session gets it.
+    pub fn observe(&mut self, event: &SessionEvent) {
+        match event {
+            SessionEvent::Leader { group, leader } => self.moved(*group, leader.clone()),
+            SessionEvent::QueueGone { group } => self.forget(*group),
+            _ => {}
+        }
+    }
+
     /// Records that a queue has a new leader, or none.
-    pub fn moved(&mut self, group: u64, leader: Leader) {
+    pub(crate) fn moved(&mut self, group: u64, leader: Leader) {
         self.known.insert(group, leader);
     }
 
     /// Forgets the leader of a deleted queue.
-    pub fn forget(&mut self, group: u64) {
+    pub(crate) fn forget(&mut self, group: u64) {
         self.known.remove(&group);
     }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use warren_core::metadata::{Access, Kind};
+use warren_core::output::Output;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Delivery, NumberRange, Outcome as Settlement, Publish};
 
@@ -13,7 +14,7 @@ use super::confirm::{Confirm, Confirms};
 use super::content::Content;
 use super::publish::{Message, Sent, Targets};
 use super::unacked::{Unacked, UnackedMessage};
-use super::{Answer, Consumer, Operation, Progress, Reason, Refusal, Session};
+use super::{Answer, Consumer, Event, Got, Reason, Refusal, Session};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
 
 /// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
@@ -54,9 +55,9 @@ pub enum Tags {
     All,
 }
 
-/// A delivery on its way to the client. The protocol passes it to [`Session::delivered`] once it is written.
+/// A delivery on its way to the client.
 #[derive(Clone, Copy, Debug)]
-pub struct Receipt {
+pub(super) struct Receipt {
     pub(super) consumer: u32,
     pub(super) group: u64,
     /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
@@ -65,23 +66,8 @@ pub struct Receipt {
     pub(super) len: u32,
 }
 
-impl Receipt {
-    /// Whether the client has to settle the delivery.
-    pub(crate) fn needs_settlement(&self) -> bool {
-        self.message.is_none()
-    }
-}
-
-/// What to do with a single message that was fetched from a queue.
-pub enum GetResult<'a> {
-    /// The client gets this message, with this delivery tag.
-    Message(u64, Content<'a>),
-    /// The client does not get the message, for example because it was read to copy an exchange's history.
-    Other(Progress),
-}
-
 impl Ledger {
-    pub fn new(channel: ChannelId) -> Self {
+    pub(super) fn new(channel: ChannelId) -> Self {
         Self {
             channel,
             confirms: None,
@@ -93,12 +79,17 @@ impl Ledger {
         }
     }
 
+    #[inline]
+    pub fn channel(&self) -> ChannelId {
+        self.channel
+    }
+
     /// Every publish from now on gets a sequence number and a confirm.
     pub fn enable_confirms(&mut self) {
         self.confirms.get_or_insert_default();
     }
 
-    pub(crate) fn is_confirming(&self) -> bool {
+    pub fn is_confirming(&self) -> bool {
         self.confirms.is_some()
     }
 
@@ -187,67 +178,63 @@ impl Ledger {
     }
 
     /// Assigns the next delivery tag.
-    pub(crate) fn next_tag(&mut self) -> u64 {
+    pub fn next_tag(&mut self) -> u64 {
         self.last_tag += 1;
         self.last_tag
     }
 
-    /// Records a delivery to a consumer, and calls `write` with its delivery tag and content. Returns `None` without
-    /// calling `write` if the consumer has ended or the message is unreadable.
+    /// Records a delivery to a consumer, and calls `write` with its delivery tag and content, unless the consumer has
+    /// ended or the message is unreadable. Returns whether the client has to settle a delivery.
     #[inline]
     pub fn deliver(
         &mut self,
         session: &mut Session,
         delivery: &Delivery,
-        write: impl FnOnce(&Consumer, u64, &Content<'_>),
-    ) -> Option<Receipt> {
-        let consumer = session.consumers.get(&delivery.consumer)?;
+        write: impl FnOnce(&mut Output, &Consumer, u64, &Content<'_>),
+    ) -> bool {
+        let Some(consumer) = session.consumers.by_id.get(&delivery.consumer) else {
+            return false;
+        };
         let (group, kind, no_ack) = (consumer.group, consumer.kind, consumer.no_ack);
         let Some(content) = Content::of(delivery, kind) else {
             session.settle(Settlement::Discard, group, delivery.seq, delivery.consumer);
-            return None;
+            return false;
         };
-        write(consumer, self.next_tag(), &content);
+        write(&mut session.io.output, consumer, self.next_tag(), &content);
         self.tally
             .deliver(&mut session.tally, group, kind, no_ack, delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
-        Some(Receipt {
+        session.track_delivery(Receipt {
             consumer: delivery.consumer,
             group,
             message: no_ack.then_some(delivery.seq),
             len: u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX),
-        })
+        });
+        !no_ack
     }
 
-    /// Handles the message that the queue with group id `group` sent in reply to a request for one message. If
-    /// `operation` is a get, records the delivery and returns its tag and content. If it copies an exchange's history,
-    /// continues the copy. Any other operation stays pending, and the message is given back to the queue.
-    pub fn got<'a>(
-        &mut self,
-        session: &mut Session,
-        operation: Operation,
-        group: u64,
-        delivery: &'a Delivery,
-    ) -> GetResult<'a> {
-        let (kind, no_ack) = match operation {
-            Operation::Get { queue, no_ack, .. } => (queue.kind, no_ack),
-            Operation::CopyHistory(history) => {
-                return GetResult::Other(session.copy_history(self.channel, history, delivery));
-            }
-            operation => {
-                session.give_back(group, delivery);
-                return GetResult::Other(Progress::Pending(operation));
-            }
-        };
+    /// Records the message that answers a get, and returns its delivery tag and content. If it is unreadable,
+    /// [`Answer::Empty`] follows.
+    pub fn got<'a>(&mut self, session: &mut Session, got: &'a Got) -> Option<(u64, Content<'a>)> {
+        let &Got {
+            ref delivery,
+            group,
+            kind,
+            no_ack,
+            ..
+        } = got;
         let Some(content) = Content::of(delivery, kind) else {
             session.settle(Settlement::Discard, group, delivery.seq, 0);
-            return GetResult::Other(Progress::Done(Answer::Empty(group, kind)));
+            session
+                .events
+                .push_back(Event::Answered(self.channel, Ok(Answer::Empty(group, kind))));
+            return None;
         };
         let tag = self.next_tag();
         self.tally
             .got(&mut session.tally, group, kind, no_ack, delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
-        GetResult::Message(tag, content)
+        Some((tag, content))
     }
 
     /// Counts a get that found its queue empty, for the statistics.
@@ -301,7 +288,7 @@ impl Ledger {
     }
 
     /// Removes deliveries without telling their queues. [`Ledger::settle_taken`] or [`Ledger::restore`] must follow.
-    pub(crate) fn take(
+    pub fn take(
         &mut self,
         session: &mut Session,
         tags: Tags,
@@ -316,30 +303,29 @@ impl Ledger {
     }
 
     /// Settles a delivery that [`Ledger::take`] has removed. Returns whether its queue will be told.
-    pub(crate) fn settle_taken(&mut self, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
+    pub fn settle_taken(&mut self, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
         self.taken -= 1;
         self.count_memory(session);
         settle(&mut self.tally, session, outcome, message)
     }
 
     /// Puts back all deliveries that [`Ledger::take`] has removed and that were not settled.
-    pub(crate) fn restore(&mut self, session: &mut Session, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
+    pub fn restore(&mut self, session: &mut Session, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         self.unacked.restore(taken);
         session.add_work(std::mem::take(&mut self.taken));
         self.count_memory(session);
     }
 
-    /// Ends the channel's consumers, settles its unsettled deliveries with `outcome`, and forgets its publishes.
+    /// Ends the channel's consumers, settles its unsettled deliveries with `outcome`, and forgets its publishes and its
+    /// request.
     pub fn close(&mut self, session: &mut Session, consumers: impl IntoIterator<Item = u32>, outcome: Settlement) {
         self.confirms = None;
-        let consumers: Vec<(u32, u64)> = consumers
-            .into_iter()
-            .filter_map(|id| Some((id, session.consumers.remove(&id)?.group)))
-            .collect();
+        session.operations.remove(&self.channel);
+        let consumers: Vec<u32> = consumers.into_iter().collect();
         if self.unacked.len() > 0 {
             // The consumers are stopped first, or the queues would deliver requeued messages to them again.
-            for &(consumer, group) in &consumers {
-                session.ask_to_stop(self.channel, group, consumer);
+            for consumer in &consumers {
+                session.set_allowance(*consumer, Some(0));
             }
             self.unacked.take_all(|_, message| {
                 session.settle(outcome, message.group, message.seq, message.consumer);
@@ -348,29 +334,26 @@ impl Ledger {
         self.unacked = Unacked::default();
         self.count_memory(session);
         // Messages that the client was not sent return to their queues with an unchanged delivery count.
-        for (consumer, group) in consumers {
-            session.ask_to_cancel(self.channel, group, consumer, true);
+        for id in consumers {
+            if let Some(consumer) = session.consumers.remove(&id) {
+                session.ask_to_cancel(self.channel, consumer.group, id, true);
+            }
         }
     }
 
     /// The consumer id of each unsettled delivery to a consumer.
-    pub(crate) fn unsettled_consumers(&self) -> impl Iterator<Item = u32> {
+    pub fn unsettled_consumers(&self) -> impl Iterator<Item = u32> {
         self.unacked.consumers()
     }
 
     /// Number of deliveries that the client has not settled.
-    pub(crate) fn unsettled(&self) -> u64 {
+    pub fn unsettled(&self) -> u64 {
         self.unacked.len() as u64
     }
 
     /// Number of publishes that wait for their confirms.
-    pub(crate) fn unconfirmed(&self) -> u64 {
+    pub fn unconfirmed(&self) -> u64 {
         self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64
-    }
-
-    /// The channel's counters since it was opened.
-    pub fn tally(&self) -> &ChannelTally {
-        &self.tally
     }
 
     /// Builds the channel's report for the node's statistics. The caller supplies the `gauges` that the ledger does not
@@ -389,6 +372,20 @@ impl Ledger {
                 ..gauges
             },
         }
+    }
+}
+
+impl Session {
+    /// Forgets a channel, after [`Ledger::close`] or [`Event::Ended`].
+    pub fn drop_channel(&mut self, ledger: Ledger) {
+        self.unsettled_bytes -= ledger.counted_bytes;
+        self.tally.end_channel(&ledger.tally);
+        self.set_channels(self.channels - 1);
+    }
+
+    /// The memory in which the ledgers track unsettled deliveries.
+    pub fn unsettled_bytes(&self) -> usize {
+        self.unsettled_bytes
     }
 }
 

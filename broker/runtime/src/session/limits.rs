@@ -31,17 +31,17 @@ pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
 /// While more bytes than this of a connection's direct replies are in transit, its socket is not read.
-pub(crate) const REPLY_BYTES_MAX: usize = 128 << 10;
+pub const REPLY_BYTES_MAX: usize = 128 << 10;
 /// How often a paused replier checks whether its direct replies are still in transit.
-pub(crate) const REPLY_POLL_MS: u64 = 1;
+pub const REPLY_POLL_MS: u64 = 1;
 /// After this time, direct replies in transit no longer pause their replier, so that an unreachable node does not block
 /// the replies to other nodes.
-pub(crate) const REPLY_STALLED_MS: u64 = 250;
+pub const REPLY_STALLED_MS: u64 = 250;
 /// Maximum number of values in the client properties, or in the arguments of an exchange, a queue, a binding or a
 /// consumer. A decoded value can take 40 times as much memory as it has bytes in a frame.
 pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
-/// Maximum number of requests of one connection that are in flight, see `connection/requests.rs`.
-pub(crate) const REQUESTS_MAX: usize = 16;
+/// Maximum number of requests of one connection that are in flight.
+pub const REQUESTS_MAX: usize = 16;
 /// Maximum size of one connection's cache of routes.
 pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 /// The estimated memory of a channel, with its statistics.
@@ -53,10 +53,10 @@ pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
 /// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its share and reads
 /// nothing for this long is disconnected.
-pub(crate) const SEND_TIMEOUT_MS: u64 = 30_000;
+pub const SEND_TIMEOUT_MS: u64 = 30_000;
 /// A connection that has made more declarations than this may only declare more while the topology takes less than 3/4
 /// of [`Limits::topology_bytes_max`].
-pub(crate) const FEW_DECLARATIONS: usize = 100;
+pub const FEW_DECLARATIONS: usize = 100;
 
 /// Maximum number of a node's connections that have not logged in yet.
 pub fn unauthenticated_max(connections_max: usize) -> usize {

@@ -1,69 +1,298 @@
-//! Whether a user who has logged in may open a session in a virtual host, and a channel in it.
+//! Who may log in, open a virtual host, and open a channel in it.
 
-use warren_core::metadata::Catalog;
-use warren_core::name::VhostName;
+use bytes::Bytes;
+use warren_core::auth::{Credentials, Mechanism, may_connect_from};
+use warren_core::model::Table;
+use warren_core::model::table::PackedTable;
+use warren_core::name::{UserName, VhostName};
+use warren_core::queue::client::ChannelId;
 
-use super::counts::{ConnectionCounts, LimitUsage};
-use super::{Limits, Reason, Refusal};
+use super::certificate::Certificate;
+use super::counts::LimitUsage;
+use super::describe::TlsInfo;
+use super::events::Event;
+use super::limits::TABLE_VALUES_MAX;
+use super::{Answer, Effect, Ledger, Operation, Phase, Progress, Reason, Refusal, Session};
 
-/// Refuses if the number of connections, including the new one, exceeds a limit of the virtual host or the user.
-pub fn check_connection_limits(catalog: &Catalog, user: &str, vhost: &str, count: LimitUsage) -> Result<(), Refusal> {
-    let refused = |text| Err(Refusal::new(Reason::NotAllowed, text));
-    let (of_vhost, of_user) = connections_max(catalog, user, vhost);
-    if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
-        return refused(format!(
-            "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
-        ));
-    }
-    if let Some(max) = of_user.filter(|max| count.user > *max) {
-        return refused(format!(
-            "connection refused for user '{user}': user connection limit ({max}) is reached"
-        ));
-    }
-    Ok(())
+/// Maximum length of a refused user name in the log. No valid name is longer.
+const LOGGED_NAME_MAX: usize = 255;
+/// The cost of opening a channel, in steps of a turn's work.
+const CHANNEL_OPEN_STEPS: usize = 200;
+
+/// What a client has shown to log in.
+#[derive(Debug, Default)]
+pub(super) struct Login {
+    /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
+    pub(super) tls: Option<TlsInfo>,
+    pub(super) client_properties: PackedTable,
+    /// Who the client claims to be, while its password is being checked.
+    claim: Option<(String, Mechanism)>,
+    /// The SASL mechanism of the login; empty until it has succeeded.
+    pub(super) mechanism: &'static str,
+    /// The answer to [`Session::open`], if the socket was accepted only to give it.
+    refusal: Option<Refusal>,
+    /// The client is part of the broker, and has no socket.
+    pub(super) is_internal: bool,
 }
 
-/// The maximum number of connections of the virtual host and of the user.
-pub fn connections_max(catalog: &Catalog, user: &str, vhost: &str) -> (Option<u64>, Option<u64>) {
-    let of_vhost = catalog.vhost(vhost).and_then(|vhost| vhost.limits.connections_max());
-    let of_user = catalog.user(user).and_then(|user| user.limits.connections_max());
-    (of_vhost, of_user)
-}
-
-/// Refuses if the number of channels, including the new one, exceeds the user's limit.
-pub fn check_channel_limit(catalog: &Catalog, user: &str, count: LimitUsage) -> Result<(), Refusal> {
-    match channels_max(catalog, user).filter(|max| count.channels > *max) {
-        None => Ok(()),
-        Some(max) => Err(Refusal::new(
-            Reason::NotAllowed,
-            format!("number of channels opened for user '{user}' has reached the maximum allowed user limit of {max}"),
-        )),
-    }
-}
-
-/// Checks that the virtual host exists and that the user has permissions there.
-pub fn check_vhost(catalog: &Catalog, user: &str, vhost: &str) -> Result<VhostName, Refusal> {
-    let refused = |text| Err(Refusal::new(Reason::NotAllowed, text));
-    let Some(known) = catalog.vhost(vhost) else {
-        return refused(format!("vhost {vhost} not found"));
-    };
-    if catalog.permission(user, vhost).is_none() {
-        return refused(format!("access to vhost '{vhost}' refused for user '{user}'"));
-    }
-    Ok(known.name.clone())
-}
-
-/// Refuses a new channel if this node has reached its channel limit.
-pub fn check_node_channels(limits: &Limits, counts: &ConnectionCounts) -> Result<(), Refusal> {
-    let (node, max) = (&limits.node_name, limits.channels_max);
-    if max == 0 || counts.channels() < max {
-        return Ok(());
-    }
-    let text = format!("number of channels opened on node '{node}' has reached the maximum allowed limit of {max}");
+fn not_allowed<T>(text: String) -> Result<T, Refusal> {
     Err(Refusal::new(Reason::NotAllowed, text))
 }
 
-/// The maximum number of the user's channels.
-pub fn channels_max(catalog: &Catalog, user: &str) -> Option<u64> {
-    catalog.user(user).and_then(|user| user.limits.channels_max())
+impl Session {
+    pub(crate) fn on_tls_established(&mut self, info: TlsInfo) {
+        self.login.tls = Some(info);
+    }
+
+    /// Makes [`Session::open`] fail.
+    pub(crate) fn refuse_open(&mut self, refusal: Refusal) {
+        self.login.refusal = Some(refusal);
+    }
+
+    fn certificate(&self) -> Option<&Certificate> {
+        self.login.tls.as_ref()?.peer.as_ref()
+    }
+
+    /// The SASL mechanisms that this client can use.
+    pub fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
+        let usable = Mechanism::offer(self.certificate().is_some(), self.limits.anonymous.is_some());
+        usable.filter(|mechanism| self.limits.mechanisms.contains(mechanism))
+    }
+
+    /// The name that clients are told.
+    pub fn cluster_name(&mut self) -> String {
+        let named = self.catalog().cluster_name();
+        named.unwrap_or_else(|| self.limits.cluster_name.clone())
+    }
+
+    /// Whether the client has proved who it is.
+    pub fn has_logged_in(&self) -> bool {
+        !self.login.mechanism.is_empty()
+    }
+
+    /// Logs the client in by SASL. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the attempt is
+    /// malformed. The reasons go to the log and not to the client.
+    pub fn log_in(&mut self, client_properties: &Table, mechanism: &str, response: &Bytes) {
+        if let Err(reason) = self.identify(client_properties, mechanism, response) {
+            tracing::warn!(peer = %self.origin.peer, %reason, "a handshake was refused");
+            self.refuse();
+        }
+    }
+
+    fn identify(&mut self, client_properties: &Table, name: &str, response: &Bytes) -> Result<(), String> {
+        if client_properties.count_values() > TABLE_VALUES_MAX {
+            return Err(format!(
+                "the client properties have more than {TABLE_VALUES_MAX} values"
+            ));
+        }
+        self.login.client_properties = client_properties.into();
+        let mechanism = self.mechanisms().find(|mechanism| mechanism.name() == name);
+        let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
+        if let Some(certificate) = self.certificate().filter(|_| mechanism == Mechanism::External) {
+            match certificate.login(self.limits.cert_name).map(str::to_owned) {
+                Some(user) => self.admit(&user, mechanism, true),
+                None => self.refuse_login(mechanism, "the client's certificate names nobody"),
+            }
+            return Ok(());
+        }
+        let anonymous = self.limits.anonymous.clone();
+        let Credentials { user, password } = match anonymous.filter(|_| mechanism == Mechanism::Anonymous) {
+            Some(anonymous) => anonymous,
+            None => Credentials::parse(mechanism, response).map_err(|error| error.to_string())?,
+        };
+        let attempt = self.catalog().login_attempt(self.origin.peer.ip(), &user, &password);
+        if self.limits.passwords.is_known(&attempt) {
+            self.admit(&user, mechanism, true);
+        } else {
+            self.phase = Phase::CheckingPassword;
+            self.login.claim = Some((user, mechanism));
+            self.effects.push(Effect::CheckPassword(Box::new(attempt)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_password_checked(&mut self, is_right: bool) {
+        if let Some((user, mechanism)) = self.login.claim.take()
+            && self.phase == Phase::CheckingPassword
+        {
+            self.admit(&user, mechanism, is_right);
+        }
+    }
+
+    /// Decides whether the client is `name`. `is_proven`: its password or certificate is right.
+    fn admit(&mut self, name: &str, mechanism: Mechanism, is_proven: bool) {
+        let catalog = self.catalog();
+        let Some(user) = catalog.user(name).filter(|_| is_proven) else {
+            let shown: String = name.chars().take(LOGGED_NAME_MAX).collect();
+            let why = match mechanism {
+                Mechanism::External => "not found",
+                _ => "invalid credentials",
+            };
+            return self.refuse_login(mechanism, &format!("user '{shown}' - {why}"));
+        };
+        if !may_connect_from(&user.name, self.origin.peer.ip(), &self.limits.loopback_users) {
+            return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
+        }
+        self.tally.logins.1 += 1;
+        self.login.mechanism = mechanism.name();
+        self.user = user.name.clone();
+        self.phase = Phase::Tuning;
+        self.events.push_back(Event::LoggedIn);
+    }
+
+    fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
+        self.tally.logins.0 += 1;
+        tracing::warn!(peer = %self.origin.peer, %reason, "a login was refused");
+        self.refuse();
+        let text = format!(
+            "Login was refused using authentication mechanism {}. For details see the broker logfile.",
+            mechanism.name()
+        );
+        let refusal = Refusal::new(Reason::AccessRefused, text);
+        self.events.push_back(Event::LoginRefused(refusal));
+    }
+
+    /// For a client within the broker, which has checked the user itself: takes the place of the login and the tuning.
+    pub fn act_for(&mut self, user: UserName) {
+        self.login.is_internal = true;
+        self.user = user;
+        self.phase = Phase::Opening;
+    }
+
+    /// Sets the heartbeat interval that the client has chosen; 0: none. Panics unless the client has just logged in.
+    pub fn tune(&mut self, heartbeat_ms: u64) {
+        assert_eq!(self.phase, Phase::Tuning);
+        self.io.heartbeat_ms = heartbeat_ms;
+        self.phase = Phase::Opening;
+    }
+
+    /// Opens a virtual host. [`Event::Opened`] follows. Panics unless the phase is [`Phase::Opening`].
+    pub fn open(&mut self, vhost: &str) {
+        assert_eq!(self.phase, Phase::Opening);
+        match self.enter(vhost) {
+            Ok(()) if self.connections_max() != (None, None) => {
+                self.phase = Phase::CheckingLimits;
+                self.effects.push(Effect::CountConnections(None));
+            }
+            result => self.on_opened(result),
+        }
+    }
+
+    fn enter(&mut self, vhost: &str) -> Result<(), Refusal> {
+        self.login.refusal.take().map_or(Ok(()), Err)?;
+        self.vhost = self.check_vhost(vhost)?;
+        let counted = self.counts.add(self.vhost.clone(), self.user.clone());
+        self.check_connection_limits(counted.count())?;
+        self.counted = Some(counted);
+        Ok(())
+    }
+
+    fn on_opened(&mut self, result: Result<(), Refusal>) {
+        if result.is_ok() {
+            (self.phase, self.deadline_ms) = (Phase::Running, None);
+            if !self.login.is_internal {
+                tracing::info!(peer = %self.origin.peer, user = %self.user, vhost = %self.vhost, "connection opened");
+            }
+        }
+        self.events.push_back(Event::Opened(result));
+    }
+
+    /// Checks access to the virtual host again, and ends the consumers that may no longer read from their queues.
+    pub fn check_access(&mut self) -> Result<(), Refusal> {
+        self.check_vhost(&self.vhost.clone())?;
+        for consumer in self.unreadable_consumers() {
+            self.end_consumer(consumer);
+        }
+        Ok(())
+    }
+
+    fn check_vhost(&mut self, vhost: &str) -> Result<VhostName, Refusal> {
+        let (catalog, user) = (self.catalog(), &self.user);
+        let Some(known) = catalog.vhost(vhost) else {
+            return not_allowed(format!("vhost {vhost} not found"));
+        };
+        if catalog.permission(user, vhost).is_none() {
+            return not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
+        }
+        Ok(known.name.clone())
+    }
+
+    /// Opens a channel, which may be used once the request is done. Panics unless the phase is [`Phase::Running`].
+    pub fn open_channel(&mut self, number: u16) -> Result<(Ledger, Progress), Refusal> {
+        assert_eq!(self.phase, Phase::Running);
+        let (node, max) = (&self.limits.node_name, self.limits.channels_max);
+        if max > 0 && self.counts.channels() >= max {
+            return not_allowed(format!(
+                "number of channels opened on node '{node}' has reached the maximum allowed limit of {max}"
+            ));
+        }
+        self.count_declared()?;
+        self.add_work(CHANNEL_OPEN_STEPS);
+        self.openings = self.openings.wrapping_add(1);
+        let opening = self.openings;
+        let channel = ChannelId { number, opening };
+        self.tally.channels_opened += 1;
+        self.set_channels(self.channels + 1);
+        if self.channels_max().is_none() {
+            return Ok((Ledger::new(channel), Progress::Done(Answer::Changed)));
+        }
+        self.effects.push(Effect::CountConnections(Some(channel)));
+        Ok((Ledger::new(channel), Progress::Pending(Operation::OpenChannel)))
+    }
+
+    pub(super) fn set_channels(&mut self, channels: usize) {
+        self.channels = channels;
+        if let Some(counted) = &mut self.counted {
+            counted.set_channels(channels);
+        }
+    }
+
+    /// Checks the limits for a new connection or channel with the other nodes' counts.
+    pub(super) fn on_other_counts(&mut self, channel: Option<ChannelId>, others: LimitUsage) {
+        let Some(counted) = &self.counted else { return };
+        let count = counted.count() + others;
+        match channel {
+            None => {
+                let result = self.check_connection_limits(count);
+                self.on_opened(result);
+            }
+            Some(channel) => self.resume(channel, |session, _| match session.channels_max() {
+                Some(max) if count.channels > max => not_allowed(format!(
+                    "number of channels opened for user '{}' has reached the maximum allowed user limit of {max}",
+                    session.user
+                )),
+                _ => Ok(Progress::Done(Answer::Changed)),
+            }),
+        }
+    }
+
+    /// `count` includes the new connection.
+    fn check_connection_limits(&mut self, count: LimitUsage) -> Result<(), Refusal> {
+        let ((of_vhost, of_user), user, vhost) = (self.connections_max(), &self.user, &self.vhost);
+        if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
+            return not_allowed(format!(
+                "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
+            ));
+        }
+        if let Some(max) = of_user.filter(|max| count.user > *max) {
+            return not_allowed(format!(
+                "connection refused for user '{user}': user connection limit ({max}) is reached"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The maximum number of connections of the virtual host and of the user.
+    fn connections_max(&mut self) -> (Option<u64>, Option<u64>) {
+        let catalog = self.catalog();
+        let of_vhost = catalog
+            .vhost(&self.vhost)
+            .and_then(|vhost| vhost.limits.connections_max());
+        let of_user = catalog.user(&self.user).and_then(|user| user.limits.connections_max());
+        (of_vhost, of_user)
+    }
+
+    fn channels_max(&mut self) -> Option<u64> {
+        self.catalog().user(&self.user)?.limits.channels_max()
+    }
 }

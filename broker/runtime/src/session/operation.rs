@@ -8,9 +8,9 @@ use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::History;
-use super::{Effect, Reason, Refusal, Session};
+use super::{Effect, Event, Reason, Refusal, Session};
 
-/// A request that waits for an answer. The caller keeps it and passes it back together with the answer.
+/// What a request waits for.
 #[derive(Debug)]
 pub enum Operation {
     /// Waits for the message and consumer counts of an existing queue. `declare` is set for a queue.declare that is not
@@ -46,6 +46,10 @@ pub enum Operation {
     Bind(Box<History>),
     /// Copies the exchange's last messages to the new target.
     CopyHistory(Box<History>),
+    /// Waits for the user's channel counts on the other nodes.
+    OpenChannel,
+    /// Waits until another node has said whether the requester with this reply-to name still exists.
+    FindRequester { name: QueueName, until_ms: u64 },
 }
 
 /// Whether a request is done.
@@ -76,7 +80,7 @@ pub enum Answer {
     Attached,
     /// The consumer has ended.
     Cancelled { consumer: u32, tag: String },
-    /// The exchange or binding was changed, or already was as requested.
+    /// The exchange, binding or channel is as requested.
     Changed,
 }
 
@@ -90,6 +94,36 @@ fn unavailable(text: &str) -> Refusal {
 }
 
 impl Session {
+    /// The answer to a channel's request, if it is done. Otherwise [`Event::Answered`] or [`Event::Got`] follows, and the
+    /// channel must make no other request until then.
+    pub fn wait_for(&mut self, channel: ChannelId, progress: Progress) -> Option<Answer> {
+        match progress {
+            Progress::Done(answer) => Some(answer),
+            Progress::Pending(operation) => {
+                self.operations.insert(channel, operation);
+                None
+            }
+        }
+    }
+
+    /// Continues the request that a channel waits for, if there is one.
+    pub(super) fn resume(
+        &mut self,
+        channel: ChannelId,
+        step: impl FnOnce(&mut Self, Operation) -> Result<Progress, Refusal>,
+    ) {
+        if let Some(operation) = self.operations.remove(&channel) {
+            let progress = step(self, operation);
+            self.proceed(channel, progress);
+        }
+    }
+
+    pub(super) fn proceed(&mut self, channel: ChannelId, progress: Result<Progress, Refusal>) {
+        let result = progress.map(|progress| self.wait_for(channel, progress)).transpose();
+        self.events
+            .extend(result.map(|result| Event::Answered(channel, result)));
+    }
+
     /// The refusal for a queue that does not exist.
     pub(crate) fn no_queue(&self, queue: &str) -> Refusal {
         metadata::Refusal::NoQueue(Resource::queue(&self.vhost, queue)).into()
@@ -97,7 +131,7 @@ impl Session {
 
     /// Continues an operation whose queue has answered, was deleted, or did not answer in time. Answers that do not
     /// belong to the operation leave it pending.
-    pub fn on_notice(
+    pub(super) fn on_answer(
         &mut self,
         channel: ChannelId,
         operation: Operation,
@@ -108,13 +142,7 @@ impl Session {
             QueueNotice::Ended(..) => self.on_queue_ended(channel, operation),
             QueueNotice::Crashed(..) => self.on_queue_crashed(channel, operation),
             QueueNotice::TimedOut(..) => self.on_timeout(channel, operation),
-            QueueNotice::Confirmed(..)
-            | QueueNotice::Refused(..)
-            | QueueNotice::Lost(..)
-            | QueueNotice::ConsumerTimedOut(_)
-            | QueueNotice::ReaderLost(_)
-            | QueueNotice::MoreWaits(_)
-            | QueueNotice::Forgotten => Ok(Progress::Pending(operation)),
+            _ => Ok(Progress::Pending(operation)),
         }
     }
 
@@ -191,9 +219,7 @@ impl Session {
             Operation::Delete { .. } => Answer::Deleted(0),
             Operation::Cancel { consumer } => self.cancelled(consumer),
             Operation::CopyHistory(history) => return Ok(self.history_answered(channel, history, None)),
-            Operation::Declare | Operation::Remove { .. } | Operation::Change | Operation::Bind(_) => {
-                return Ok(Progress::Pending(operation));
-            }
+            other => return Ok(Progress::Pending(other)),
         };
         Ok(Progress::Done(answer))
     }
@@ -214,9 +240,7 @@ impl Session {
             }
             Operation::Get { queue, .. } => queue.name.clone(),
             Operation::Count { queue, .. } | Operation::Purge { queue } => queue,
-            Operation::Declare | Operation::Remove { .. } | Operation::Change | Operation::Bind(_) => {
-                return Ok(Progress::Pending(operation));
-            }
+            other => return Ok(Progress::Pending(other)),
         };
         Err(Refusal::new(
             Reason::NotFound,
@@ -225,7 +249,7 @@ impl Session {
     }
 
     /// Why the session cannot go on after this queue has crashed.
-    pub fn crashed_text(&self, group: u64) -> String {
+    pub(super) fn crashed_text(&self, group: u64) -> String {
         let queue = self.view.queue_by_group(group);
         queue.map_or_else(
             || "a queue has crashed".to_owned(),
@@ -248,15 +272,13 @@ impl Session {
             Operation::Delete { .. } => "cannot delete: the queue has no available leader",
             Operation::Attach { .. } => "cannot consume: the queue has no available leader",
             Operation::Cancel { .. } => "cannot cancel: the queue has no available leader",
-            Operation::Declare | Operation::Remove { .. } | Operation::Change | Operation::Bind(_) => {
-                return Ok(Progress::Pending(operation));
-            }
+            other => return Ok(Progress::Pending(other)),
         };
         Err(unavailable(text))
     }
 
     /// Continues an operation with the outcome of a metadata change. `None`: the metadata group did not answer in time.
-    pub fn on_outcome(
+    pub(super) fn on_outcome(
         &mut self,
         channel: ChannelId,
         operation: Operation,
@@ -285,7 +307,7 @@ impl Session {
     /// Continues a get that has found its queue empty, after all connections of this node have read what their clients
     /// had sent. If they have published to the queue meanwhile, it is asked once more. See
     /// [`catch_up`](super::catch_up).
-    pub fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Progress {
+    pub(super) fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Progress {
         match operation {
             Operation::Get {
                 queue,

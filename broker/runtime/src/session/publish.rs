@@ -11,7 +11,7 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
-use super::{BatchSender, OutputBacklog, Reason, Refusal, Session};
+use super::{BatchSender, Event, Reason, Refusal, Session};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.
@@ -50,8 +50,14 @@ pub struct Targets {
 
 impl Targets {
     /// Number of queues that have to confirm the message.
-    pub(crate) fn queue_count(&self) -> u32 {
+    #[inline]
+    pub fn queue_count(&self) -> u32 {
         u32::try_from(self.groups.len()).unwrap_or(u32::MAX)
+    }
+
+    /// The memory of a routed message of `len` bytes that is kept for later. Each requester gets a copy at once.
+    pub fn cost(&self, len: usize) -> usize {
+        len * self.requesters.len().max(1) + size_of_val(&*self.groups)
     }
 }
 
@@ -61,8 +67,8 @@ pub struct Sent {
     /// Whether a queue or requester gets the message. If not, a mandatory message is returned to its publisher.
     pub is_routed: bool,
     /// The message is too large to be sent to all its queues at once. The channel must not send further messages until
-    /// [`Session::flush`] returns its id.
-    pub(crate) is_waiting: bool,
+    /// [`Event::Sent`].
+    pub is_waiting: bool,
 }
 
 impl Session {
@@ -107,6 +113,18 @@ impl Session {
         let len = message.stored_properties().len() + message.body.iter().map(Bytes::len).sum::<usize>();
         self.check_reply_copies(len, requesters.len())?;
         Ok(Targets { requesters, ..targets })
+    }
+
+    /// Removes the queues that were deleted since a message was routed, which would never confirm it. Returns whether
+    /// there were any.
+    pub fn drop_deleted(&mut self, targets: &mut Targets) -> bool {
+        let catalog = self.catalog();
+        let exists = |group: &u64| catalog.queue_by_group(*group).is_some();
+        let has_deleted = !targets.groups.iter().all(exists);
+        if has_deleted {
+            targets.groups = targets.groups.iter().copied().filter(exists).collect();
+        }
+        has_deleted
     }
 
     /// Routes a message with one routing key, from the cache if possible.
@@ -248,13 +266,11 @@ impl Session {
     }
 
     /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages and requests for
-    /// exchange histories, up to the session's limit on unapplied bytes. Returns the channels whose messages were all
-    /// sent, so that the caller can handle their buffered requests.
-    pub fn flush(&mut self, unwritten: OutputBacklog, sender: &mut impl BatchSender) -> Vec<ChannelId> {
-        let (max, now_ms) = (self.limits.unapplied_bytes_max, self.now_ms);
+    /// exchange histories, up to the session's limit on unapplied bytes.
+    pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
+        let (max, now_ms, unwritten) = (self.limits.unapplied_bytes_max, self.now_ms, self.backlog());
         self.queues.flush(unwritten, now_ms, sender);
         self.copied_bytes = 0;
-        let mut done = Vec::new();
         while let Some(deferred) = self.deferred_publishes.front_mut()
             && self.queues.unapplied_bytes() < max
         {
@@ -274,7 +290,7 @@ impl Session {
             {
                 self.deferred_bytes -= message.as_publish().payload_len();
                 if !self.has_deferred_publish(channel) {
-                    done.push(channel);
+                    self.events.push_back(Event::Sent(channel));
                 }
             }
             self.history_rounds.progress_ms = now_ms;
@@ -284,7 +300,7 @@ impl Session {
         if self.start_history_round() {
             self.queues.flush(unwritten, now_ms, sender);
         }
-        done
+        self.continue_ending();
     }
 
     #[cold]

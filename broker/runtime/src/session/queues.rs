@@ -27,8 +27,8 @@ pub trait BatchSender {
 
 /// The output that waits for the client's socket.
 #[derive(Clone, Copy, Debug)]
-pub struct OutputBacklog {
-    pub bytes: usize,
+pub(crate) struct OutputBacklog {
+    pub(crate) bytes: usize,
     /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
     /// `queue/client/resync.rs`.
     pub(crate) max: usize,
@@ -48,13 +48,18 @@ impl OutputBacklog {
     /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
     /// [`Limits::unread_bytes_max`] bytes on, or earlier if the budget is running low and the connection's share of it
     /// ([`HeldMemory::share`]) is smaller.
-    pub fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
+    pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
         Self {
             bytes,
             max: unread.share().map_or(max, |share| share.min(max)),
             is_node_full: unread.is_node_above(1),
         }
+    }
+
+    /// Whether the output is full and the node is over its limit.
+    pub(super) fn is_overflowing(self) -> bool {
+        self.is_node_full && self.bytes >= self.max
     }
 
     fn is_half_full(self) -> bool {
@@ -82,9 +87,9 @@ struct Counted {
 }
 
 /// The queues that a session uses, with a [`QueueClient`] for each.
-pub struct Queues {
+pub(crate) struct Queues {
     session: SessionId,
-    pub publish_counts: Arc<PublishCounts>,
+    pub(super) publish_counts: Arc<PublishCounts>,
     /// The client of each queue, by group id.
     entries: FxHashMap<u64, Entry>,
     dirty: Vec<u64>,
@@ -152,7 +157,7 @@ impl Queues {
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
-    pub fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
+    pub(crate) fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
         if let Some(entry) = self.entries.remove(&group) {
             self.count(entry.counted, Counted::default());
             entry.client.end(false, out);
@@ -162,7 +167,7 @@ impl Queues {
     /// Handles a queue's crash, and returns whether the session must end. If the queue was never sent anything, the
     /// requests that wait for it fail, and `out` gets their outcomes. Otherwise a session that still uses the queue
     /// must end: its command numbers allow no gaps, so it would have to resend commands that may have caused the crash.
-    pub fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
+    pub(crate) fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
         match self.entries.get(&group) {
             Some(entry) if entry.was_sent => entry.client.is_in_use(),
             Some(_) => {
@@ -181,7 +186,7 @@ impl Queues {
     }
 
     /// Number of bytes sent to queues that have not applied them yet.
-    pub fn unapplied_bytes(&self) -> usize {
+    pub(crate) fn unapplied_bytes(&self) -> usize {
         self.unapplied_bytes
     }
 
@@ -230,7 +235,7 @@ impl Queues {
     }
 
     /// The memory of the queue clients themselves.
-    pub fn own_bytes(&self) -> usize {
+    pub(crate) fn own_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>()
     }
 

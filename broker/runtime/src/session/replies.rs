@@ -5,13 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use warren_core::model::PropertySummary;
+use warren_core::name::QueueName;
+use warren_core::queue::client::ChannelId;
 
 use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
-use super::{Effect, Reason, Refusal, Session};
-use crate::direct_reply::{CountGuard, QUEUE, Reply, Token, is_reply_name};
+use super::{Answer, Effect, Operation, Progress, Reason, Refusal, Session};
+use crate::direct_reply::{CountGuard, QUEUE, Registration, Reply, Token, is_reply_name};
 
 /// Copying this many bytes of a reply counts as one step of [`Session::work`].
 const BYTES_PER_STEP: usize = 64;
+/// Maximum wait for another node's answer whether a requester still exists. No answer counts as no.
+const REQUESTER_TIMEOUT_MS: u64 = 5_000;
 
 /// Counts the bytes of a connection's direct replies in transit, to pause it when there are too many.
 #[derive(Debug, Default)]
@@ -50,7 +54,7 @@ impl RepliesInTransit {
 
 /// Whether a requester still consumes replies, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Requester {
+enum Requester {
     /// The requester is connected to this node.
     Here,
     /// The requester no longer consumes replies.
@@ -93,7 +97,71 @@ pub(super) fn requesters(exchange: &str, routing_key: &str, further_keys: &[Stri
 }
 
 impl Session {
-    pub(crate) fn find_requester(&mut self, token: &Token) -> Requester {
+    /// Lets a channel get direct replies, until the result is dropped. Needs no permission: the client only reads what is
+    /// sent to itself.
+    pub fn consume_replies(&mut self, channel: ChannelId) -> Registration {
+        let token = Token {
+            session: self.id,
+            channel: channel.number,
+            secret: self.random_bytes(),
+        };
+        self.replies.register(token, self.vhost.clone(), channel)
+    }
+
+    /// Answers like [`Session::inspect_queue`] for [`QUEUE`] or a reply-to name, if the requester is still there.
+    pub fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
+        let Some(token) = Token::parse(&name) else {
+            return self.requester_found(&name, &*name == QUEUE);
+        };
+        match self.find_requester(&token) {
+            Requester::Elsewhere => {
+                let until_ms = self.now_ms + REQUESTER_TIMEOUT_MS;
+                self.requester_deadline_ms.get_or_insert(until_ms);
+                self.effects.push(Effect::AskReply(channel, token));
+                Ok(Progress::Pending(Operation::FindRequester { name, until_ms }))
+            }
+            requester => self.requester_found(&name, requester == Requester::Here),
+        }
+    }
+
+    fn requester_found(&self, name: &QueueName, exists: bool) -> Result<Progress, Refusal> {
+        let (name, ready, consumers) = (name.clone(), 0, 1);
+        match exists {
+            true => Ok(Progress::Done(Answer::Queue { name, ready, consumers })),
+            false => Err(self.no_queue(&name)),
+        }
+    }
+
+    pub(super) fn on_requester(&mut self, channel: ChannelId, asked: &str, exists: bool) {
+        self.resume(channel, |session, operation| match operation {
+            Operation::FindRequester { name, .. } if *name == *asked => session.requester_found(&name, exists),
+            other => Ok(Progress::Pending(other)),
+        });
+    }
+
+    pub(super) fn time_out_requesters(&mut self) {
+        if self
+            .requester_deadline_ms
+            .take_if(|until_ms| *until_ms <= self.now_ms)
+            .is_none()
+        {
+            return;
+        }
+        let asked = self
+            .operations
+            .iter()
+            .filter_map(|(channel, operation)| match operation {
+                Operation::FindRequester { name, until_ms } => Some((*until_ms, *channel, name.clone())),
+                _ => None,
+            });
+        let (late, waiting): (Vec<_>, Vec<_>) = asked.partition(|(until_ms, ..)| *until_ms <= self.now_ms);
+        self.requester_deadline_ms = waiting.iter().map(|(until_ms, ..)| *until_ms).min();
+        for (_, channel, name) in late {
+            self.on_requester(channel, &name, false);
+        }
+    }
+
+    fn find_requester(&mut self, token: &Token) -> Requester {
         let (own, other) = (self.id, token.session);
         if own.node == other.node {
             return if self.replies.contains(token, &self.vhost) {

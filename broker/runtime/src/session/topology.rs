@@ -64,7 +64,7 @@ pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
 
 impl Session {
     /// Refuses unless the exchange exists.
-    pub(crate) fn inspect_exchange(&mut self, name: &str) -> Result<(), Refusal> {
+    pub fn inspect_exchange(&mut self, name: &str) -> Result<(), Refusal> {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
         self.allow_any("exchange", &name)?;

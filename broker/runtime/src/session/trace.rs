@@ -140,8 +140,7 @@ impl Session {
         headers.insert("properties", Value::Table(as_table(traced.properties)));
         headers.insert("node", text(&self.limits.node_name));
         headers.insert("vhost", text(&self.vhost));
-        let addresses = self.addresses.map(|(peer, local)| format!("{peer} -> {local}"));
-        headers.insert("connection", text(&addresses.unwrap_or_default()));
+        headers.insert("connection", text(&self.origin.to_string()));
         headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);

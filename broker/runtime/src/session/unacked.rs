@@ -15,13 +15,13 @@ const CAPACITY_KEPT: usize = 4_096;
 
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct UnackedMessage {
+pub struct UnackedMessage {
     /// Group id of the message's queue.
-    pub(crate) group: u64,
+    pub group: u64,
     /// The message's number in the queue.
     pub(super) seq: u64,
     /// The consumer's id; 0 for a get.
-    pub(crate) consumer: u32,
+    pub consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
 }

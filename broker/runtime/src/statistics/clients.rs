@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
-use serde::{Deserialize, Serialize};
 use warren_core::metadata::Catalog;
 use warren_core::name::{ExchangeName, UserName, VhostName};
 
@@ -23,34 +22,25 @@ pub(super) struct Clients {
     pub(super) exchanges: FxHashMap<VhostName, FxHashMap<ExchangeName, TimeSeries<ExchangeMessages>>>,
     pub(super) vhosts: FxHashMap<VhostName, Vhost>,
     pub(super) all: Sum,
+    /// By the protocols' labels.
+    pub(super) protocols: BTreeMap<&'static str, ProtocolTotals>,
     pub(super) logins: BTreeMap<Source, Logins>,
     /// Limits how many message counters per exchange, route or queue this node keeps, over all channels and vhosts.
     quota: NodeQuota,
 }
 
-/// The protocol of a login attempt.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    #[default]
-    Amqp091,
-    Http,
-}
-
-impl Protocol {
-    /// RabbitMQ's name for the protocol.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Amqp091 => "amqp091",
-            Self::Http => "http",
-        }
-    }
+/// The totals of one protocol's connections.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProtocolTotals {
+    pub tally: Tally,
+    pub sizes: Sizes,
+    pub gauges: ChannelGauges,
 }
 
 /// Who tried to log in, and from where.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Source {
-    pub(super) protocol: Protocol,
+    pub(super) protocol: &'static str,
     pub(super) address: String,
     pub(super) user: String,
 }
@@ -65,6 +55,7 @@ pub(super) struct Logins {
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     pub(super) name: String,
+    protocol: &'static str,
     pub(super) user: UserName,
     pub(super) vhost: VhostName,
     pub(super) traffic: TimeSeries<Traffic>,
@@ -134,6 +125,9 @@ impl Clients {
         all.messages.now.replace(&old, &new);
         all.traffic.now.replace(&old_traffic, &report.traffic);
         all.sizes.add(&report.sizes);
+        let of_protocol = self.protocols.entry(report.protocol).or_default();
+        of_protocol.tally.replace(&connection.tally, &report.tally);
+        of_protocol.sizes.add(&report.sizes);
         all.churn.now.add(&Churn {
             channel_created: report.channels_opened,
             channel_closed: report.channels_closed,
@@ -165,7 +159,7 @@ impl Clients {
         let (failed, succeeded) = report.logins;
         if failed + succeeded > 0 {
             let source = Source {
-                protocol: Protocol::Amqp091,
+                protocol: report.protocol,
                 address: address(&connection.name).to_owned(),
                 user: report.user.to_string(),
             };
@@ -198,6 +192,8 @@ impl Clients {
             self.quota.release(&closed.items);
         }
         all.gauges.replace(&connection.gauges, &gauges);
+        of_protocol.gauges.replace(&connection.gauges, &gauges);
+        connection.protocol = report.protocol;
         all.channels = all.channels + open - connection.open;
         all.send_pend = all.send_pend + report.send_pend - connection.send_pend;
         connection.send_pend = report.send_pend;
@@ -224,6 +220,11 @@ impl Clients {
                 self.all.churn.now.connection_closed += 1;
             }
             self.all.gauges.replace(&connection.gauges, &ChannelGauges::default());
+            if let Some(of_protocol) = self.protocols.get_mut(connection.protocol) {
+                of_protocol
+                    .gauges
+                    .replace(&connection.gauges, &ChannelGauges::default());
+            }
             self.all.channels -= connection.open;
             self.all.send_pend -= connection.send_pend;
         }

@@ -18,7 +18,7 @@ use super::figures::{Figures as _, Messages};
 pub struct Quota<const MAX: usize>(usize);
 
 /// Limits the per-exchange and per-queue counters of one connection between two reports.
-pub(crate) type SessionQuota = Quota<4_096>;
+pub type SessionQuota = Quota<4_096>;
 /// Limits the per-exchange and per-queue counters of a node.
 pub(super) type NodeQuota = Quota<100_000>;
 

@@ -6,7 +6,6 @@
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
 
-use super::clients::Protocol;
 use super::figures::{
     Churn, ExchangeMessages, Figures as _, Host, Lengths, Messages, QueueGauges, Traffic, is_default,
 };
@@ -156,7 +155,7 @@ pub struct ChannelRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoginRow {
-    pub protocol: Protocol,
+    pub protocol: String,
     pub address: String,
     pub user: String,
     pub failed: u64,
@@ -334,7 +333,7 @@ impl Statistics {
     pub fn logins(&self) -> Vec<LoginRow> {
         let clients = self.clients();
         let rows = clients.logins.iter().map(|(source, logins)| LoginRow {
-            protocol: source.protocol,
+            protocol: source.protocol.to_owned(),
             address: source.address.clone(),
             user: source.user.clone(),
             failed: logins.failed,

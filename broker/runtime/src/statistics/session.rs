@@ -17,7 +17,7 @@ const PERIOD_MS: u64 = 1_000;
 /// Throttles an actor's reports: it reports soon after any activity, but at most once per [`PERIOD_MS`]. An idle actor
 /// is not woken.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pace {
+pub(crate) struct Pace {
     next_ms: u64,
     waits: bool,
 }
@@ -25,7 +25,7 @@ pub struct Pace {
 impl Pace {
     /// Whether a report is due now. If not, [`Pace::next_check_ms`] returns when it will be. Call this after any activity.
     #[inline]
-    pub fn is_due(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn is_due(&mut self, now_ms: u64) -> bool {
         let is_due = now_ms >= self.next_ms;
         if is_due {
             self.next_ms = now_ms + PERIOD_MS;
@@ -36,7 +36,7 @@ impl Pace {
 
     /// When to call [`Pace::is_due`] again if the actor stays idle.
     #[inline]
-    pub fn next_check_ms(&self) -> Option<u64> {
+    pub(crate) fn next_check_ms(&self) -> Option<u64> {
         self.waits.then_some(self.next_ms)
     }
 }
@@ -80,7 +80,7 @@ impl Sizes {
 
 /// One channel's counts.
 #[derive(Debug, Default)]
-pub struct ChannelTally {
+pub(crate) struct ChannelTally {
     tally: Tally,
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
@@ -240,7 +240,7 @@ impl ChannelTally {
 
 /// The counters shared by all channels of a connection.
 #[derive(Debug, Default)]
-pub struct SessionTally {
+pub(crate) struct SessionTally {
     sizes: Sizes,
     /// Per-exchange counts since the last report.
     exchanges: FxHashMap<ExchangeName, ExchangeMessages>,
@@ -252,7 +252,7 @@ pub struct SessionTally {
     /// The unreported counts of closed channels, by exchange and queue.
     ended_routes: Items,
     quota: SessionQuota,
-    pub channels_opened: u64,
+    pub(crate) channels_opened: u64,
     pub(crate) channels_closed: u64,
     pub(crate) queues_declared: u64,
     /// Login attempts: (failed, succeeded).
@@ -261,7 +261,7 @@ pub struct SessionTally {
     traffic: Traffic,
     /// The unwritten bytes at the last report.
     send_pend: u64,
-    pub pace: Pace,
+    pub(crate) pace: Pace,
 }
 
 impl SessionTally {
@@ -289,7 +289,7 @@ impl SessionTally {
     }
 
     /// Adds a closed channel's counts to the connection's totals.
-    pub fn end_channel(&mut self, channel: &ChannelTally) {
+    pub(crate) fn end_channel(&mut self, channel: &ChannelTally) {
         self.channels_closed += 1;
         self.ended.replace(&Tally::default(), &channel.tally);
         if let Some(mut deltas) = channel.deltas.clone() {
@@ -299,40 +299,34 @@ impl SessionTally {
         }
     }
 
-    /// Builds a report, or returns `None` if traffic and `send_pend` are unchanged and no channel has closed.
-    pub(crate) fn report(
-        &mut self,
-        who: (&UserName, &VhostName),
-        traffic: Traffic,
-        send_pend: u64,
-        channels: impl FnOnce(&mut SessionQuota) -> Vec<ChannelReport>,
-    ) -> Option<SessionReport> {
-        if self.traffic == traffic && self.send_pend == send_pend && self.channels_closed == 0 {
-            return None;
-        }
-        Some(self.take_report(who, traffic, send_pend, channels))
+    /// Whether the traffic or `send_pend` have changed since the last report, or a channel has closed.
+    pub(crate) fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
+        self.traffic != traffic || self.send_pend != send_pend || self.channels_closed > 0
     }
 
-    /// Builds a report, whether or not anything has changed.
-    pub fn take_report(
+    /// Takes what is left of this period's quota, for the reports of the channels.
+    pub(crate) fn take_quota(&mut self) -> SessionQuota {
+        std::mem::take(&mut self.quota)
+    }
+
+    pub(crate) fn take_report(
         &mut self,
-        who: (&UserName, &VhostName),
+        (protocol, user, vhost): (&'static str, &UserName, &VhostName),
         traffic: Traffic,
         send_pend: u64,
-        channels: impl FnOnce(&mut SessionQuota) -> Vec<ChannelReport>,
+        channels: Vec<ChannelReport>,
     ) -> SessionReport {
         self.traffic = traffic;
         self.send_pend = send_pend;
-        let channels = channels(&mut self.quota);
-        self.quota = SessionQuota::default();
         self.flush_last_exchange();
         let mut tally = self.ended;
         for channel in &channels {
             tally.replace(&Tally::default(), &channel.tally);
         }
         SessionReport {
-            user: who.0.clone(),
-            vhost: who.1.clone(),
+            protocol,
+            user: user.clone(),
+            vhost: vhost.clone(),
             send_pend,
             traffic,
             tally,
@@ -354,7 +348,7 @@ pub struct ChannelReport {
     pub(crate) number: u16,
     pub(crate) opening: u32,
     /// The message counters since the channel was opened.
-    pub(crate) tally: Tally,
+    pub tally: Tally,
     pub(crate) gauges: ChannelGauges,
     /// The message counts by exchange and queue since the last report.
     pub(crate) items: Items,
@@ -363,23 +357,25 @@ pub struct ChannelReport {
 /// The statistics that a connection reports.
 #[derive(Clone, Debug)]
 pub struct SessionReport {
+    /// The label of the protocol in metrics.
+    pub(crate) protocol: &'static str,
     pub(crate) user: UserName,
     pub(crate) vhost: VhostName,
     /// The network traffic. Like `tally`, it is cumulative since the connection was accepted.
     pub(crate) traffic: Traffic,
-    pub(crate) tally: Tally,
+    pub tally: Tally,
     /// Bytes waiting to be written to the socket.
     pub(crate) send_pend: u64,
     /// All open channels.
-    pub(crate) channels: Vec<ChannelReport>,
+    pub channels: Vec<ChannelReport>,
     /// The sizes of messages published since the last report. The following fields cover the same period.
     pub(crate) sizes: Sizes,
     /// The counts of closed channels, by exchange and queue.
     pub(crate) ended_routes: Items,
-    pub(crate) exchanges: Vec<(ExchangeName, ExchangeMessages)>,
+    pub exchanges: Vec<(ExchangeName, ExchangeMessages)>,
     pub channels_opened: u64,
     pub channels_closed: u64,
-    pub(crate) queues_declared: u64,
+    pub queues_declared: u64,
     pub(crate) logins: (u64, u64),
 }
 
@@ -399,9 +395,8 @@ mod tests {
             gauges: ChannelGauges::default(),
             items: Items::default(),
         }];
-        let mut report = session
-            .report((&"u".into(), &"v".into()), traffic, 0, |_| channels)
-            .expect("something was received");
+        assert!(session.has_changed(traffic, 0));
+        let mut report = session.take_report(("", &"u".into(), &"v".into()), traffic, 0, channels);
         report.exchanges.sort_by(|one, other| one.0.cmp(&other.0));
         report
     }
@@ -463,11 +458,6 @@ mod tests {
         assert_eq!(pace.next_check_ms(), Some(1_010));
         assert!(pace.is_due(1_010));
         assert_eq!(pace.next_check_ms(), None);
-        let (mut session, traffic) = (SessionTally::default(), Traffic::default());
-        assert!(
-            session
-                .report((&"u".into(), &"v".into()), traffic, 0, |_| Vec::new())
-                .is_none()
-        );
+        assert!(!SessionTally::default().has_changed(Traffic::default(), 0));
     }
 }

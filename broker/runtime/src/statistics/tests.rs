@@ -46,6 +46,7 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
         .iter()
         .for_each(|channel| all.replace(&Tally::default(), &channel.tally));
     SessionReport {
+        protocol: "amqp091",
         user: "u".into(),
         vhost: vhost.into(),
         traffic: Traffic {

@@ -1,0 +1,67 @@
+//! What all channels of a connection share: the client's session and its capabilities.
+
+use bytes::Bytes;
+use warren_codec::amqp091::{Method, Table, Value, put_method};
+use warren_core::output::Sink as _;
+use warren_runtime::session::Session;
+
+/// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Capabilities {
+    pub(crate) consumer_cancel_notify: bool,
+    pub(crate) authentication_failure_close: bool,
+    pub(crate) connection_blocked: bool,
+}
+
+impl Capabilities {
+    pub(crate) fn of(properties: &Table) -> Self {
+        let has = |name| {
+            let Some(Value::Table(capabilities)) = properties.get("capabilities") else {
+                return false;
+            };
+            matches!(capabilities.get(name), Some(Value::Bool(true)))
+        };
+        Self {
+            consumer_cancel_notify: has("consumer_cancel_notify"),
+            authentication_failure_close: has("authentication_failure_close"),
+            connection_blocked: has("connection.blocked"),
+        }
+    }
+}
+
+/// The state that all channels of a connection share.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    pub(crate) frame_max: u32,
+    pub(crate) capabilities: Capabilities,
+    /// Channels that write publisher confirms at the end of the turn.
+    pub(crate) channels_with_confirms: Vec<u16>,
+    /// Channels that divide their channel-wide prefetch limit again at the end of the turn.
+    pub(crate) channels_to_rebalance: Vec<u16>,
+    /// Number of bytes in the open transactions of all channels.
+    pub(crate) transaction_bytes: usize,
+    /// Number of bytes in partly received messages, over all channels.
+    pub(crate) unfinished_bytes: usize,
+    /// Buffer for the body parts of the current message, to save allocations.
+    pub(crate) parts: Vec<Bytes>,
+}
+
+impl Client {
+    pub(crate) fn new(session: Session) -> Self {
+        Self {
+            frame_max: session.limits().frame_max,
+            session,
+            capabilities: Capabilities::default(),
+            channels_with_confirms: Vec::new(),
+            channels_to_rebalance: Vec::new(),
+            transaction_bytes: 0,
+            unfinished_bytes: 0,
+            parts: Vec::new(),
+        }
+    }
+
+    /// Sends a method to the client on this channel.
+    pub(crate) fn reply(&mut self, channel: u16, method: &Method) {
+        put_method(self.session.output_mut().buffer(), channel, method);
+    }
+}

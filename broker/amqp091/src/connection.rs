@@ -1,0 +1,362 @@
+//! One connection: decodes frames, and keeps the table of channels.
+//!
+//! Frames are handled here, methods in the channel. A channel that waits for an answer holds its further frames while
+//! the other channels continue.
+
+use bytes::BytesMut;
+use rustc_hash::FxHashMap;
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
+use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr};
+use warren_core::output::Sink as _;
+use warren_core::queue::client::ChannelId;
+use warren_runtime::session::describe::Details;
+use warren_runtime::session::life::TICK_MS;
+use warren_runtime::session::{Buffered, Event, Name, Phase, Protocol, Session};
+use warren_runtime::statistics::{ChannelReport, SessionQuota};
+
+use crate::OFFER;
+use crate::channel::client::Client;
+use crate::channel::{Channel, Step};
+
+mod control;
+mod handshake;
+mod requests;
+
+/// The protocol state of one client connection.
+pub struct Connection {
+    client: Client,
+    /// The client has sent the protocol header.
+    has_header: bool,
+    channel_max: u16,
+    channels: FxHashMap<u16, Channel>,
+    /// Total size of the frames that channels buffer while they wait for an answer.
+    held_bytes: usize,
+    requests: requests::Requests,
+    /// The channel of the last frame.
+    last_channel: u16,
+    /// Channels that have stopped waiting, and may handle their buffered frames at the end of the turn.
+    resumable: Vec<u16>,
+}
+
+impl Protocol for Connection {
+    fn name(&self) -> &'static Name {
+        OFFER.name
+    }
+
+    fn session(&self) -> &Session {
+        &self.client.session
+    }
+
+    fn session_mut(&mut self) -> &mut Session {
+        &mut self.client.session
+    }
+
+    fn on_input(&mut self, input: &mut BytesMut) {
+        while self.client.session.takes_input(input) {
+            if !self.has_header {
+                let Some(&header) = input.first_chunk() else { return };
+                drop(input.split_to(header.len()));
+                self.on_header(header);
+                continue;
+            }
+            match frame::decode(input, self.client.frame_max) {
+                Ok(Some(frame)) => self.on_frame(frame),
+                Ok(None) => return,
+                Err(error) => {
+                    self.fault(0, Fault::from(error));
+                    // Close without waiting for connection.close-ok: the start of the next frame cannot be found.
+                    self.client.session.refuse();
+                }
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Deliver(id, delivery) => self.on_channel(id, |channel, client| channel.deliver(client, &delivery)),
+            Event::Published(id, range, outcome) => self.resume(id, |channel, client| {
+                channel.on_publish_outcome(client, range, outcome);
+                channel.finish_commit(client)
+            }),
+            Event::Answered(id, result) => self.resume(id, |channel, client| channel.on_answer(client, result)),
+            Event::Got(id, got) => self.resume(id, |channel, client| {
+                channel.got(client, &got);
+                Ok(())
+            }),
+            Event::Sent(id) => self.resume(id, |channel, _| {
+                channel.on_deferred_sent();
+                Ok(())
+            }),
+            Event::ConsumerEnded(id, consumer, timeout) => {
+                self.resume(consumer.channel, |channel, client| {
+                    channel.on_consumer_ended(client, id, &consumer.tag, timeout)
+                });
+            }
+            Event::Reply(reply) => {
+                self.on_channel(reply.channel, |channel, client| channel.deliver_reply(client, *reply))
+            }
+            Event::Backlog(id, consumer) => self.on_channel(id, |channel, client| channel.on_backlog(client, consumer)),
+            Event::Allowed(id, consumer) => self.on_channel(id, |channel, client| channel.on_allowed(client, consumer)),
+            Event::LoggedIn => self.on_logged_in(),
+            Event::LoginRefused(refusal) => self.on_login_refused(refusal),
+            Event::Opened(result) => self.on_opened(result),
+            Event::Unblocked if self.client.capabilities.connection_blocked => {
+                self.client.reply(0, &Method::ConnectionUnblocked {});
+            }
+            Event::Unblocked => {}
+            Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
+            Event::Close(refusal) => self.fault(0, refusal.into()),
+            Event::Ended => self.drop_channels(),
+            Event::CloseAnswerDue => self.client.reply(0, &Method::ConnectionCloseOk {}),
+        }
+    }
+
+    /// Handles the held frames of channels that can continue, and writes confirms.
+    fn finish_work(&mut self) {
+        while self.client.session.may_work()
+            && let Some(number) = self.resumable.pop().or_else(|| self.next_waiting_request())
+        {
+            while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held)
+                && self.may_start(&frame)
+                && let Some(channel) = self.channels.get_mut(&number)
+            {
+                channel.remove_held();
+                self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
+                self.run_channel(number, frame);
+                if !self.client.session.may_work() {
+                    self.resumable.push(number);
+                    break;
+                }
+            }
+        }
+        let mut confirming = std::mem::take(&mut self.client.channels_with_confirms);
+        for number in confirming.drain(..) {
+            if let Some(channel) = self.channels.get_mut(&number) {
+                channel.write_confirms(&mut self.client);
+            }
+        }
+        self.client.channels_with_confirms = confirming;
+        for number in std::mem::take(&mut self.client.channels_to_rebalance) {
+            if let Some(channel) = self.channels.get_mut(&number) {
+                channel.end_turn(&mut self.client);
+                if channel.finish_qos(&mut self.client) {
+                    self.resumable.push(number);
+                }
+            }
+        }
+        // Closed channels are no longer counted, so their slots must not stay allocated.
+        if self.channels.capacity() > 4 * self.channels.len() + 16 {
+            self.channels.shrink_to_fit();
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        !self.resumable.is_empty() || self.can_start_waiting_request()
+    }
+
+    fn poll_ms(&self) -> Option<u64> {
+        self.requests.has_waiting().then_some(TICK_MS)
+    }
+
+    fn buffered(&self) -> Buffered {
+        Buffered {
+            unfinished: self.client.unfinished_bytes,
+            transactions: self.client.transaction_bytes,
+            held: self.held_bytes,
+        }
+    }
+
+    fn details(&self) -> Details {
+        Details {
+            frame_max: self.client.frame_max,
+            channel_max: self.channel_max,
+            channels: self.channels.values().map(Channel::describe).collect(),
+        }
+    }
+
+    fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
+        self.channels
+            .values_mut()
+            .map(|channel| channel.report(quota))
+            .collect()
+    }
+}
+
+impl Connection {
+    /// A connection that was just accepted.
+    pub fn new(session: Session) -> Self {
+        Self {
+            has_header: false,
+            channel_max: session.limits().channel_max,
+            client: Client::new(session),
+            channels: FxHashMap::default(),
+            held_bytes: 0,
+            requests: requests::Requests::default(),
+            last_channel: 0,
+            resumable: Vec::new(),
+        }
+    }
+
+    /// Calls `act`, unless the channel has closed.
+    fn on_channel(&mut self, id: ChannelId, act: impl FnOnce(&mut Channel, &mut Client)) {
+        if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
+            act(channel, &mut self.client);
+        }
+    }
+
+    /// Like [`Connection::on_channel`], for what may end the channel's wait or close it.
+    fn resume(&mut self, id: ChannelId, act: impl FnOnce(&mut Channel, &mut Client) -> Result<(), Fault>) {
+        let mut result = Ok(false);
+        self.on_channel(id, |channel, client| {
+            result = act(channel, client).map(|()| channel.can_resume())
+        });
+        match result {
+            Ok(true) => self.resumable.push(id.number),
+            Ok(false) => {}
+            Err(fault) => self.fault(id.number, fault),
+        }
+    }
+
+    /// The queues release the channels' messages and consumers when they are told that the session has ended.
+    fn drop_channels(&mut self) {
+        for (_, channel) in self.channels.drain() {
+            channel.into_held(&mut self.client);
+        }
+        (
+            self.held_bytes,
+            self.client.unfinished_bytes,
+            self.client.transaction_bytes,
+        ) = (0, 0, 0);
+    }
+
+    fn on_frame(&mut self, frame: Frame) {
+        self.client.session.count_frame();
+        let number = frame.channel;
+        if frame.kind == Kind::Heartbeat {
+            if number != 0 {
+                let text = "type 8, all octets = <<>>";
+                self.fault(0, Fault::new(ReplyCode::UnexpectedFrame, text));
+            } else if !frame.payload.is_empty() {
+                let text = format!("type 8, {} octets: unknown_frame", frame.payload.len());
+                self.fault(0, Fault::new(ReplyCode::FrameError, text));
+            }
+            return;
+        }
+        if number == 0 {
+            return self.on_control_frame(&frame);
+        }
+        match self.client.session.phase() {
+            Phase::Running => {
+                if self.client.session.is_alarmed() {
+                    self.block_if_publishing(&frame);
+                }
+                self.on_channel_frame(frame);
+            }
+            Phase::Closing => {}
+            _ => self.fault(
+                0,
+                Fault::new(ReplyCode::ChannelError, "frame on a channel before connection.open"),
+            ),
+        }
+    }
+
+    /// Blocks the connection after this frame if it is part of a publish, so not even its first message is stored.
+    #[cold]
+    fn block_if_publishing(&mut self, frame: &Frame) {
+        let is_publish = || matches!(Method::decode(&frame.payload), Ok(Method::BasicPublish { .. }));
+        if frame.kind == Kind::Body || (frame.kind == Kind::Method && is_publish()) {
+            let reason = ShortStr::cut(self.client.session.block());
+            if self.client.capabilities.connection_blocked {
+                self.client.reply(0, &Method::ConnectionBlocked { reason });
+            }
+        }
+    }
+
+    fn on_channel_frame(&mut self, frame: Frame) {
+        let number = frame.channel;
+        let previous = std::mem::replace(&mut self.last_channel, number);
+        if previous != number
+            && let Some(channel) = self.channels.get_mut(&previous)
+        {
+            channel.release_read_buffer();
+        }
+        let Some(channel) = self.channels.get(&number) else {
+            return self.open_channel(&frame);
+        };
+        if !channel.must_hold_frames() && self.may_start(&frame) {
+            self.run_channel(number, frame);
+        } else if let Some(channel) = self.channels.get_mut(&number) {
+            self.held_bytes += held_len(&frame);
+            channel.hold(frame);
+        }
+    }
+
+    fn run_channel(&mut self, number: u16, frame: Frame) {
+        let Some(channel) = self.channels.get_mut(&number) else {
+            return;
+        };
+        let step = if channel.is_closing() {
+            Ok(channel.on_frame_while_closing(&frame))
+        } else {
+            channel.on_frame(&mut self.client, frame)
+        };
+        match step {
+            Ok(Step::Continue) => {}
+            Ok(Step::AnswerClose) => self.client.reply(number, &Method::ChannelCloseOk {}),
+            Ok(Step::Close { answer }) => {
+                if answer {
+                    self.client.reply(number, &Method::ChannelCloseOk {});
+                }
+                let Some(mut channel) = self.channels.remove(&number) else {
+                    return;
+                };
+                channel.release(&mut self.client);
+                // Frames that followed channel.close belong to a new channel that reuses this number.
+                for frame in channel.into_held(&mut self.client) {
+                    if self.client.session.phase() != Phase::Running {
+                        return;
+                    }
+                    self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
+                    self.on_channel_frame(frame);
+                }
+            }
+            Err(fault) => self.fault(number, fault),
+        }
+    }
+
+    fn open_channel(&mut self, frame: &Frame) {
+        let number = frame.channel;
+        let is_open =
+            frame.kind == Kind::Method && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
+        if !is_open {
+            let seen = peek_id(&frame.payload)
+                .filter(|_| frame.kind == Kind::Method)
+                .unwrap_or_default();
+            return self.fault(
+                0,
+                Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen),
+            );
+        }
+        if self.channels.len() >= usize::from(self.channel_max) {
+            let text = format!(
+                "number of channels opened ({}) has reached the negotiated channel_max ({})",
+                self.channels.len(),
+                self.channel_max
+            );
+            return self.fault(0, Fault::new(ReplyCode::NotAllowed, text));
+        }
+        match Channel::open(&mut self.client, number) {
+            Ok(channel) => drop(self.channels.insert(number, channel)),
+            Err(fault) => self.fault(0, fault),
+        }
+    }
+}
+
+/// The bytes that a frame counts towards the limit on frames held for waiting channels.
+fn held_len(frame: &Frame) -> usize {
+    frame.payload.len() + size_of::<Frame>()
+}
+
+#[cfg(test)]
+mod tests;

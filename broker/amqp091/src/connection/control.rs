@@ -1,0 +1,143 @@
+//! Channel 0: the methods of the class connection, and faults that close a channel or the connection.
+
+use warren_codec::amqp091::frame::{self, Frame, Kind};
+use warren_codec::amqp091::method::peek_id;
+use warren_codec::amqp091::{Fault, Method, ReplyCode};
+use warren_runtime::session::{Phase, Refusal};
+
+use super::{Connection, handshake};
+use crate::OFFER;
+use crate::channel::client::Capabilities;
+
+/// Class and method id of connection.open.
+const OPEN: (u16, u16) = (10, 40);
+/// Maximum frame size before tuning. connection.start-ok with many client properties must fit.
+const FRAME_MAX_UNTUNED: u32 = 64 << 10;
+
+impl Connection {
+    pub(super) fn on_header(&mut self, header: [u8; 8]) {
+        self.has_header = true;
+        let session = &mut self.client.session;
+        if !OFFER.headers.contains(&&header) {
+            session.output_mut().put_slice(&frame::PROTOCOL_HEADER);
+            return session.close_now();
+        }
+        self.client.frame_max = FRAME_MAX_UNTUNED.min(session.limits().frame_max);
+        let start = handshake::start(session);
+        self.client.reply(0, &start);
+    }
+
+    /// Handles a frame on channel 0.
+    pub(super) fn on_control_frame(&mut self, frame: &Frame) {
+        if frame.kind != Kind::Method {
+            let fault = Fault::new(
+                ReplyCode::UnexpectedFrame,
+                "expected method frame, got non method frame instead",
+            );
+            return self.fault(0, fault);
+        }
+        let method = match Method::decode(&frame.payload) {
+            Ok(method) => method,
+            Err(error) => {
+                let id = peek_id(&frame.payload).unwrap_or_default();
+                return self.fault(0, Fault::from(error).of(id));
+            }
+        };
+        let id = method.id();
+        if let Err(fault) = self.on_control_method(method) {
+            self.fault(0, fault.of(id));
+        }
+    }
+
+    fn on_control_method(&mut self, method: Method) -> Result<(), Fault> {
+        let session = &mut self.client.session;
+        match (session.phase(), method) {
+            (Phase::Closing, Method::ConnectionCloseOk {}) => session.close_now(),
+            (Phase::Closing, Method::ConnectionClose { .. }) => self.client.reply(0, &Method::ConnectionCloseOk {}),
+            (Phase::Closing, _) => {}
+            (
+                Phase::Starting,
+                Method::ConnectionStartOk {
+                    client_properties,
+                    mechanism,
+                    response,
+                    ..
+                },
+            ) => {
+                self.client.capabilities = Capabilities::of(&client_properties);
+                session.log_in(&client_properties, &mechanism, &response);
+            }
+            (
+                Phase::Tuning,
+                Method::ConnectionTuneOk {
+                    channel_max,
+                    frame_max,
+                    heartbeat,
+                },
+            ) => {
+                let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
+                (self.client.frame_max, self.channel_max) = (tuned.frame_max, tuned.channel_max);
+                session.tune(u64::from(heartbeat) * 1_000);
+            }
+            (Phase::Opening, Method::ConnectionOpen { virtual_host }) => session.open(&virtual_host),
+            (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {
+                session.on_client_close(&reply_text);
+            }
+            // Passwords are only checked at login, so any secret is accepted.
+            (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => {
+                if let Some(poison) = &session.limits().panics_on {
+                    assert!(new_secret != poison.as_bytes(), "a test has asked for this panic");
+                }
+                session.check_access()?;
+                self.client.reply(0, &Method::ConnectionUpdateSecretOk {});
+            }
+            (phase, _) => {
+                let text = format!("unexpected method in connection state {}", phase.name());
+                return Err(Fault::new(ReplyCode::ChannelError, text));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_logged_in(&mut self) {
+        let limits = self.client.session.limits();
+        self.client.frame_max = limits.frame_max;
+        let tune = Method::ConnectionTune {
+            channel_max: limits.channel_max,
+            frame_max: limits.frame_max,
+            heartbeat: limits.heartbeat_s,
+        };
+        self.client.reply(0, &tune);
+    }
+
+    pub(super) fn on_login_refused(&mut self, refusal: Refusal) {
+        if self.client.capabilities.authentication_failure_close {
+            self.client.reply(0, &Fault::from(refusal).connection_close());
+            self.client.session.await_close_answer();
+        }
+    }
+
+    pub(super) fn on_opened(&mut self, result: Result<(), Refusal>) {
+        match result {
+            Ok(()) => self.client.reply(0, &Method::ConnectionOpenOk {}),
+            Err(refusal) => self.fault(0, Fault::from(refusal).of(OPEN)),
+        }
+    }
+
+    /// Closes the channel or the connection because of a fault. Every fault goes through this function.
+    pub(super) fn fault(&mut self, number: u16, fault: Fault) {
+        let peer = self.client.session.origin().peer;
+        if number == 0 || fault.code.is_hard() {
+            if self.client.session.close() {
+                tracing::warn!(%peer, channel = number, %fault, "connection closed");
+                self.client.reply(0, &fault.connection_close());
+            }
+            self.drop_channels();
+        } else if let Some(channel) = self.channels.get_mut(&number) {
+            tracing::debug!(%peer, channel = number, %fault, "channel closed");
+            channel.release(&mut self.client);
+            self.client.reply(number, &fault.channel_close());
+            self.resumable.push(number);
+        }
+    }
+}

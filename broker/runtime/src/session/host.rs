@@ -1,0 +1,156 @@
+//! What every shell of a session does, with or without a socket: registers it with the node, keeps its clock, performs
+//! its effects and reports its statistics.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use actix::ArbiterHandle;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use warren_core::metadata::Change;
+use warren_proto::record::SessionId;
+
+use super::counts::OtherNodes;
+use super::leaders::Leaders;
+use super::{Completion, Drive as _, Effect, Limits, Neighbours, Origin, Protocol, Session, catch_up};
+use crate::alarms::Alarms;
+use crate::directory::{Directory, SessionEvent};
+use crate::mailbox::Mailbox;
+use crate::metadata::client::MetadataClient;
+
+/// The parts of a node that its sessions use.
+pub struct Shared {
+    pub directory: Arc<Directory>,
+    pub metadata: MetadataClient,
+    pub limits: Arc<Limits>,
+    pub alarms: Arc<Alarms>,
+    pub neighbours: Neighbours,
+    pub other_nodes: Arc<dyn OtherNodes>,
+    /// The threads that connections run on; not empty.
+    pub threads: Arc<[ArbiterHandle]>,
+}
+
+/// One session's place in its node.
+pub struct Host {
+    shared: Arc<Shared>,
+    id: SessionId,
+    origin: Origin,
+    started: Instant,
+    pub leaders: Leaders,
+}
+
+impl Host {
+    /// Registers a session, whose events go to `mailbox`. [`Host::close`] must follow.
+    pub fn open(shared: Arc<Shared>, mailbox: impl Mailbox<SessionEvent> + 'static, origin: Origin) -> Self {
+        let id = shared.directory.open_session(mailbox);
+        shared.directory.statistics().connection_opened(id, origin.to_string());
+        Self {
+            leaders: Leaders::new(Arc::clone(&shared.directory), shared.metadata.view().clone(), id),
+            shared,
+            id,
+            origin,
+            started: Instant::now(),
+        }
+    }
+
+    pub fn id(&self) -> SessionId {
+        self.id
+    }
+
+    /// The session as it begins.
+    pub fn session(&self) -> Session {
+        let Shared {
+            limits,
+            neighbours,
+            metadata,
+            ..
+        } = &*self.shared;
+        let (view, rng) = (metadata.view().clone(), StdRng::from_os_rng());
+        Session::new(
+            Arc::clone(limits),
+            neighbours,
+            self.id,
+            self.origin,
+            view,
+            rng,
+            self.now_ms(),
+        )
+    }
+
+    /// The session's time. It starts at 1, so that 0 can mean never.
+    pub fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64 + 1
+    }
+
+    /// Performs the session's effects. The shell polls the futures, and passes their results to [`Session::complete`].
+    pub fn perform(&self, session: &mut Session) -> Vec<LocalBoxFuture<'static, Completion>> {
+        let effects = session.take_effects().into_iter();
+        effects.filter_map(|effect| self.start(session, effect)).collect()
+    }
+
+    fn start(&self, session: &Session, effect: Effect) -> Option<LocalBoxFuture<'static, Completion>> {
+        let (shared, directory) = (&self.shared, &self.shared.directory);
+        let submit = |change| {
+            let metadata = shared.metadata.clone();
+            async move {
+                let warn = |error: &_| tracing::warn!(%error, "a client's change of the metadata has no known outcome");
+                metadata.submit(change).await.inspect_err(warn).ok()
+            }
+        };
+        Some(match effect {
+            Effect::Submit(channel, change) => {
+                Box::pin(submit(*change).map(move |outcome| Completion::Submit(channel, outcome)))
+            }
+            // If this fails, the periodic search for orphans deletes the exclusive queues later.
+            Effect::EndExclusive => {
+                Box::pin(submit(Change::SessionEnded { session: self.id }).map(|_| Completion::EndExclusive))
+            }
+            Effect::CountConnections(channel) => {
+                let count = shared.other_nodes.count(session.vhost.clone(), session.user.clone());
+                Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
+            }
+            Effect::CheckPassword(attempt) => {
+                let passwords = Arc::clone(&shared.limits.passwords);
+                Box::pin(async move { Completion::CheckPassword(passwords.check(*attempt).await) })
+            }
+            Effect::CatchUp(channel) => {
+                let have_read = catch_up::all_connections_have_read(Arc::clone(&shared.threads));
+                Box::pin(have_read.map(move |()| Completion::CatchUp(channel)))
+            }
+            Effect::Reply(reply) => {
+                directory.send_reply(*reply);
+                return None;
+            }
+            Effect::AskReply(channel, token) => {
+                directory.ask_reply(self.id, channel, &session.vhost, &token);
+                return None;
+            }
+            Effect::EndSession(groups) => {
+                for group in groups {
+                    directory.end_session_in(group, self.id);
+                }
+                return None;
+            }
+        })
+    }
+
+    /// Passes the session's counters to the node's statistics, if that is due.
+    pub fn report(&self, protocol: &mut dyn Protocol) {
+        if let Some(report) = protocol.take_report() {
+            self.shared.directory.statistics().report(self.id, report);
+        }
+    }
+
+    /// After a panic: tells the queues that the session has ended, without using its state. The periodic search for
+    /// orphans deletes its exclusive queues.
+    pub fn on_crashed(&self) {
+        self.shared.directory.end_failed_session(self.id);
+    }
+
+    pub fn close(&self) {
+        self.shared.directory.close_session(self.id);
+        self.shared.directory.statistics().connection_closed(self.id);
+    }
+}

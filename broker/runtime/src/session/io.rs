@@ -1,0 +1,219 @@
+//! When a client's input is taken, and what waits to be written to it.
+
+use std::collections::VecDeque;
+
+use bytes::BytesMut;
+use warren_core::exchange::TURN_STEPS_MAX;
+use warren_core::output::Output;
+
+use super::events::Event;
+use super::hold::{Hold, Holding};
+use super::ledger::Receipt;
+use super::{Phase, Session};
+use crate::alarms::ActiveAlarms;
+use crate::direct_reply::CountGuard;
+use crate::statistics::Traffic;
+
+/// What a session knows of its socket.
+#[derive(Debug, Default)]
+pub(super) struct Io {
+    pub(super) output: Output,
+    pub(super) traffic: Traffic,
+    /// The deliveries in the output, each with the value that `traffic.send_oct` has once it is written.
+    deliveries: VecDeque<(u64, Receipt)>,
+    /// The same for direct replies. Each counts towards the client's limit for unread replies until it is dropped.
+    replies: VecDeque<(u64, CountGuard)>,
+    /// The last turn stopped before the end of the input.
+    has_input_left: bool,
+    /// Whether the shell has stopped reading the socket, and when that last changed.
+    is_paused: bool,
+    pause_changed_ms: u64,
+    pub(super) holding: Holding,
+    alarms: ActiveAlarms,
+    /// The client has published during an alarm.
+    is_blocked: bool,
+    /// 0: no heartbeats.
+    pub(super) heartbeat_ms: u64,
+    received_ms: u64,
+    /// When bytes were last written or a heartbeat was put into the output.
+    pub(super) sent_ms: u64,
+    pub(super) written_ms: u64,
+}
+
+impl Session {
+    pub(super) fn on_received(&mut self, read: usize) {
+        self.io.received_ms = self.now_ms;
+        self.io.traffic.recv_oct += read as u64;
+    }
+
+    /// Counts a frame that the protocol has received.
+    #[inline]
+    pub fn count_frame(&mut self) {
+        self.io.traffic.recv_cnt += 1;
+    }
+
+    /// Whether the protocol may handle the next frame of `input` now. Discards the input of a closed connection.
+    #[inline]
+    pub fn takes_input(&mut self, input: &mut BytesMut) -> bool {
+        if !self.events.is_empty() {
+            return false;
+        }
+        if let Phase::Refused | Phase::Answering | Phase::Closed { .. } | Phase::Lost = self.phase {
+            input.clear();
+        }
+        let may = self.may_work() && !self.must_input_wait();
+        self.io.has_input_left = !may && !input.is_empty();
+        may && !input.is_empty()
+    }
+
+    /// Input waits for a large message that was not sent to all its queues, so that a close cannot overtake it.
+    #[inline]
+    fn must_input_wait(&self) -> bool {
+        matches!(self.phase, Phase::CheckingPassword | Phase::CheckingLimits)
+            || self.has_deferred_publishes()
+            || self.is_blocked()
+    }
+
+    /// Whether this turn is still within its limit of work.
+    #[inline]
+    pub fn may_work(&self) -> bool {
+        self.work < TURN_STEPS_MAX
+    }
+
+    pub(crate) fn has_input_left(&self) -> bool {
+        self.io.has_input_left
+    }
+
+    pub(super) fn can_continue_input(&self) -> bool {
+        self.io.has_input_left && !self.must_input_wait()
+    }
+
+    /// Whether the shell should read the socket.
+    pub fn wants_input(&self) -> bool {
+        !matches!(
+            self.phase,
+            Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits
+        ) && self.hold().is_none()
+    }
+
+    /// Why the socket of an open connection must not be read.
+    pub fn hold(&self) -> Option<Hold> {
+        let (limits, memory, output) = (&self.limits, &self.memory, &self.io.output);
+        let holds = [
+            (Hold::Alarm, self.is_blocked()),
+            (Hold::UnreadOutput, output.len() >= limits.output_bytes_max),
+            (Hold::Commit, !self.has_room()),
+            (Hold::WaitingChannel, memory.held >= limits.held_bytes_max),
+            (Hold::DirectReplies, self.replies_in_transit.is_paused()),
+            (Hold::InputBudget, memory.buffers.exceeded_limit().is_some()),
+            (Hold::InFlightBudget, memory.back_pressure.is_paused()),
+            (
+                Hold::OutputBudget,
+                !output.is_empty() && memory.unread.exceeded_limit().is_some(),
+            ),
+        ];
+        let hold = holds.into_iter().find_map(|(hold, applies)| applies.then_some(hold));
+        hold.filter(|_| self.phase == Phase::Running)
+    }
+
+    /// Whether the queues have applied enough of the session's commands for it to send more.
+    pub(super) fn has_room(&self) -> bool {
+        self.queues.unapplied_bytes() < self.limits.unapplied_bytes_max
+            && self.queues.unapplied_commands() < self.limits.unapplied_commands_max
+            && !self.has_deferred_publishes()
+    }
+
+    /// Decides whether the shell reads the socket until the next turn.
+    pub fn decide_reading(&mut self) -> bool {
+        let is_paused = !self.wants_input();
+        if std::mem::replace(&mut self.io.is_paused, is_paused) != is_paused {
+            self.io.pause_changed_ms = self.now_ms;
+        }
+        let hold = is_paused.then(|| self.hold()).flatten();
+        self.io.holding.set(hold, self.now_ms);
+        !is_paused
+    }
+
+    /// When the client was last known to be alive. While its socket is not read, its heartbeats cannot be seen, so it
+    /// counts as alive as long as it reads its output, or has none to read.
+    pub(super) fn last_alive_ms(&self) -> u64 {
+        match self.io.is_paused {
+            false => self.io.received_ms.max(self.io.pause_changed_ms),
+            true if self.io.output.is_empty() => self.now_ms,
+            true => self.io.written_ms.max(self.io.pause_changed_ms),
+        }
+    }
+
+    /// Sets the cluster's memory and disk alarms. Clients that only consume are not affected.
+    pub fn set_alarms(&mut self, alarms: ActiveAlarms) {
+        self.io.alarms = alarms;
+        if !alarms.is_any() && std::mem::take(&mut self.io.is_blocked) && self.phase == Phase::Running {
+            self.events.push_back(Event::Unblocked);
+        }
+    }
+
+    /// Whether a client that publishes has to be [blocked](Session::block).
+    #[inline]
+    pub fn is_alarmed(&self) -> bool {
+        self.io.alarms.is_any()
+    }
+
+    /// Takes no further input until the alarms are over. Returns the reason, for the client.
+    pub fn block(&mut self) -> &'static str {
+        self.io.is_blocked = true;
+        self.io.alarms.reason()
+    }
+
+    #[inline]
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.io.is_blocked && self.phase == Phase::Running
+    }
+
+    /// The bytes to be written to the socket.
+    pub fn output(&self) -> &Output {
+        &self.io.output
+    }
+
+    #[inline]
+    pub fn output_mut(&mut self) -> &mut Output {
+        &mut self.io.output
+    }
+
+    fn output_end(&self) -> u64 {
+        self.io.traffic.send_oct + self.io.output.len() as u64
+    }
+
+    /// Has the queue told when the delivery at the end of the output is written. Without output, it is passed on already.
+    #[inline]
+    pub(super) fn track_delivery(&mut self, receipt: Receipt) {
+        match self.io.output.is_empty() {
+            true => self.delivered(receipt),
+            false => self.io.deliveries.push_back((self.output_end(), receipt)),
+        }
+    }
+
+    /// Counts the direct reply at the end of the output as unread until it is written.
+    pub fn track_reply(&mut self, guard: CountGuard) {
+        self.io.replies.push_back((self.output_end(), guard));
+    }
+
+    /// Removes `written` bytes from the output, and reports the deliveries among them to their queues.
+    pub fn on_written(&mut self, written: usize) {
+        let io = &mut self.io;
+        (io.sent_ms, io.written_ms) = (self.now_ms, self.now_ms);
+        io.traffic.send_oct += written as u64;
+        io.traffic.send_cnt += 1;
+        io.output.advance(written);
+        self.memory.unread.set(io.output.len());
+        let sent = io.traffic.send_oct;
+        while io.replies.front().is_some_and(|(end, _)| *end <= sent) {
+            io.replies.pop_front();
+        }
+        while let Some(&(end, receipt)) = self.io.deliveries.front()
+            && end <= sent
+        {
+            self.io.deliveries.pop_front();
+            self.delivered(receipt);
+        }
+    }
+}

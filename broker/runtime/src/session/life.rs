@@ -1,0 +1,264 @@
+//! A session's phases, its timers and its end.
+//!
+//! It ends in three steps: its queues apply what they were sent, they are told that it has ended, and its exclusive
+//! queues are deleted.
+
+use super::events::Event;
+use super::{Effect, Refusal, Session};
+
+/// Maximum wait for each step of a session's end.
+pub const LINGER_MS: u64 = 10_000;
+/// Interval for checking timeouts while a queue owes an answer.
+pub const TICK_MS: u64 = 300;
+/// How soon a batch is sent again after the mailbox or peer link was full.
+const RETRY_MS: u64 = 10;
+/// After a refused login or malformed input, the connection stays open this long, to slow down password guessing.
+const REFUSED_MS: u64 = 3_000;
+/// Maximum wait for the client to answer a close, and to read the last output.
+const CLOSE_MS: u64 = 10_000;
+/// How often the shell checks whether a blocked client has hung up.
+const HANG_UP_POLL_MS: u64 = 1_000;
+
+/// How far a client has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Waits for [`Session::log_in`].
+    Starting,
+    /// The password is being checked. Further input waits.
+    CheckingPassword,
+    /// Waits for [`Session::tune`].
+    Tuning,
+    /// Waits for [`Session::open`].
+    Opening,
+    /// Waits for the other nodes' connection counts, because a limit applies. Further input waits.
+    CheckingLimits,
+    Running,
+    /// The client was told that the broker closes the connection, and has to answer.
+    Closing,
+    /// Input is discarded and nothing is sent until the socket is closed.
+    Refused,
+    /// The client closes the connection, and is answered once the session has ended.
+    Answering,
+    /// Only the rest of the output is still written. `by_client`: it ends with the answer to the client's close.
+    Closed {
+        by_client: bool,
+    },
+    /// The socket is closed.
+    Lost,
+}
+
+impl Phase {
+    /// The state in listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Starting | Self::CheckingPassword => "starting",
+            Self::Tuning => "tuning",
+            Self::Opening | Self::CheckingLimits => "opening",
+            Self::Running => "running",
+            Self::Closing | Self::Refused | Self::Answering => "closing",
+            Self::Closed { .. } | Self::Lost => "closed",
+        }
+    }
+}
+
+/// The steps in which a session ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    No,
+    /// Waits until the queues have applied what they were sent and the proposed metadata changes have an outcome.
+    Draining {
+        until_ms: u64,
+    },
+    /// Waits until the exclusive queues are deleted.
+    Deleting {
+        until_ms: u64,
+    },
+    Done,
+}
+
+impl Session {
+    #[inline]
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// The broker closes the connection. Returns whether the protocol must tell the client, which one that has not
+    /// logged in is not.
+    pub fn close(&mut self) -> bool {
+        match self.phase {
+            Phase::Starting | Phase::CheckingPassword => self.refuse(),
+            Phase::Tuning | Phase::Opening | Phase::CheckingLimits | Phase::Running => {
+                self.end(Phase::Closing, Some(CLOSE_MS));
+                return true;
+            }
+            Phase::Closing | Phase::Refused | Phase::Answering | Phase::Closed { .. } | Phase::Lost => {}
+        }
+        false
+    }
+
+    /// Has the protocol close the connection with this error.
+    pub(super) fn fail(&mut self, refusal: Refusal) {
+        match self.phase {
+            Phase::Starting | Phase::CheckingPassword => self.close_now(),
+            _ => self.events.push_back(Event::Close(refusal)),
+        }
+    }
+
+    /// The client closes the connection. [`Event::CloseAnswerDue`] follows.
+    pub fn on_client_close(&mut self, text: &str) {
+        let (peer, user, vhost) = (self.origin.peer, &self.user, &self.vhost);
+        tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
+        self.end(Phase::Answering, None);
+    }
+
+    /// Discards all further input, and closes the socket after a delay.
+    pub fn refuse(&mut self) {
+        self.end(Phase::Refused, Some(REFUSED_MS));
+    }
+
+    /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
+    pub fn await_close_answer(&mut self) {
+        self.end(Phase::Closing, Some(REFUSED_MS));
+    }
+
+    /// Closes the socket once the output is written.
+    pub fn close_now(&mut self) {
+        self.end(Phase::Closed { by_client: false }, Some(CLOSE_MS));
+    }
+
+    /// The client has closed the socket, or it failed.
+    pub fn on_lost(&mut self) {
+        if self.phase == Phase::Running {
+            let (peer, user, vhost) = (self.origin.peer, &self.user, &self.vhost);
+            tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
+        }
+        self.hang_up();
+    }
+
+    /// Closes the socket without writing the rest of the output.
+    pub fn hang_up(&mut self) {
+        self.io.output.clear();
+        self.end(Phase::Lost, None);
+    }
+
+    /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's messages and consumers
+    /// when it is told that the session has ended.
+    fn end(&mut self, phase: Phase, within_ms: Option<u64>) {
+        self.phase = phase;
+        self.deadline_ms = within_ms.map(|within_ms| self.now_ms + within_ms);
+        if self.ending == Ending::No {
+            let until_ms = self.now_ms + LINGER_MS;
+            self.ending = Ending::Draining { until_ms };
+            self.consumers.clear();
+            self.operations.clear();
+            self.counted = None;
+            self.events.push_front(Event::Ended);
+        }
+    }
+
+    /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
+    pub fn is_drained(&self) -> bool {
+        self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
+    }
+
+    /// Takes the next step of the session's end if the last one is done or has taken too long.
+    pub(super) fn continue_ending(&mut self) {
+        match self.ending {
+            Ending::Draining { until_ms } if self.is_drained() || self.now_ms >= until_ms => self.leave_queues(),
+            Ending::Deleting { until_ms } if self.now_ms >= until_ms => self.on_exclusive_deleted(),
+            _ => {}
+        }
+    }
+
+    fn leave_queues(&mut self) {
+        if !self.is_drained() {
+            tracing::warn!(peer = %self.origin.peer, "a connection ended before its queues had applied everything");
+        }
+        self.history_rounds.clear();
+        let mut groups: Vec<u64> = self.queues.groups().collect();
+        groups.sort_unstable();
+        if !groups.is_empty() {
+            self.effects.push(Effect::EndSession(groups));
+        }
+        let until_ms = self.now_ms + LINGER_MS;
+        self.ending = Ending::Deleting { until_ms };
+        match self.owns_exclusive {
+            true => self.effects.push(Effect::EndExclusive),
+            false => self.on_exclusive_deleted(),
+        }
+    }
+
+    pub(super) fn on_exclusive_deleted(&mut self) {
+        let Ending::Deleting { .. } = self.ending else { return };
+        self.ending = Ending::Done;
+        if self.phase == Phase::Answering {
+            self.events.push_back(Event::CloseAnswerDue);
+            self.end(Phase::Closed { by_client: true }, Some(CLOSE_MS));
+        }
+    }
+
+    /// Whether the shell can stop: everything is written and the session has ended.
+    pub fn is_over(&self) -> bool {
+        let is_written = matches!(self.phase, Phase::Closed { .. }) && self.io.output.is_empty();
+        self.ending == Ending::Done && (is_written || self.phase == Phase::Lost)
+    }
+
+    /// Handles timeouts and heartbeats, and sends lost batches again.
+    pub fn on_tick(&mut self) {
+        let (now_ms, peer) = (self.now_ms, self.origin.peer);
+        self.notify(|session, out| {
+            session.queues.tick(now_ms, session.limits.publish_timeout_ms, out);
+            session.time_out_history_rounds(out);
+        });
+        self.time_out_requesters();
+        let heartbeat_ms = self.io.heartbeat_ms;
+        if self.deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms) {
+            if self.ending == Ending::No {
+                tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
+            }
+            self.hang_up();
+        } else if self.phase == Phase::Running && heartbeat_ms > 0 {
+            // A blocked client that has hung up with data still unsent is only noticed when it is written to.
+            let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
+            if now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {
+                tracing::warn!(%peer, "missed heartbeats from the client");
+                self.hang_up();
+            } else if now_ms >= self.io.sent_ms + pause_ms.min(heartbeat_ms / 2) && self.io.output.is_empty() {
+                self.events.push_back(Event::HeartbeatDue);
+                self.io.sent_ms = now_ms;
+            }
+        }
+    }
+
+    pub(super) fn next_tick_ms(&self) -> Option<u64> {
+        let after = |applies: bool, delay_ms: u64| applies.then_some(self.now_ms + delay_ms);
+        let heartbeat_ms = self.io.heartbeat_ms;
+        let ending = match self.ending {
+            Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
+            Ending::No | Ending::Done => None,
+        };
+        [
+            self.deadline_ms,
+            ending,
+            self.requester_deadline_ms,
+            after(self.queues.has_unsent(), RETRY_MS),
+            after(self.queues.needs_tick(), TICK_MS),
+            after(
+                self.phase == Phase::Running && heartbeat_ms > 0,
+                (heartbeat_ms / 4).max(250),
+            ),
+            after(self.is_blocked(), HANG_UP_POLL_MS),
+            // Other connections change the node's use of memory without telling this one.
+            after(
+                !self.io.output.is_empty() || self.memory.buffers.exceeded_limit().is_some(),
+                TICK_MS,
+            ),
+            self.tally.pace.next_check_ms(),
+            self.memory.back_pressure.next_update_ms(),
+            self.replies_in_transit.next_update_ms(self.now_ms),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+}

@@ -1,7 +1,7 @@
 // The dialog that confirms a change, and the equivalent command lines. The console's first page loads without either.
 import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
 import { send } from "./api.js";
-import { session } from "./session.js";
+import { signedIn } from "./sign_in.js";
 import { confirmation, Failure, tell } from "./ui.js";
 
 const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -9,7 +9,7 @@ const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replac
 /** The curl command line for an API request. */
 function curlLine([method, where, body]) {
   const address = new URL(`api/${where}`, location.href).href.split("#")[0];
-  const words = ["curl", "-u", session.value?.name ?? "USER"];
+  const words = ["curl", "-u", signedIn.value?.name ?? "USER"];
   if (method !== "GET") words.push("-X", method);
   if (body !== undefined) words.push("-d", typeof body === "string" ? body : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body));
   return [...words, address].map(quoted).join(" ");
@@ -40,7 +40,7 @@ function ctlLine(ctl) {
  * and `true` stands for a flag.
  */
 export function asUser(vhost, command, names, options = {}) {
-  const words = Object.entries({ user: session.value?.name, ...options }).flatMap(([name, value]) => {
+  const words = Object.entries({ user: signedIn.value?.name, ...options }).flatMap(([name, value]) => {
     if (!value || JSON.stringify(value) === "{}") return [];
     if (value === true) return `--${name}`;
     const text = typeof value === "string" ? value : JSON.stringify(value);

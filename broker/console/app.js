@@ -5,7 +5,7 @@ import { setTheme, theme } from "./chart.js";
 import { whenIdle } from "./idle.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, pageKey, RANGES, range, route, to } from "./route.js";
-import { farewell, isAdministrator, isMonitor, isPolicymaker, session, signIn, signOut } from "./session.js";
+import { farewell, isAdministrator, isMonitor, isPolicymaker, signedIn, signIn, signOut } from "./sign_in.js";
 import { confirmation, Failure, Notes } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
@@ -123,7 +123,7 @@ function Top() {
       <select class="colours" aria-label="Colours" value=${theme.value} onChange=${(event) => setTheme(event.target.value)}>
         ${Object.entries(themes).map(([name, title]) => html`<option key=${name} value=${name}>${title}</option>`)}
       </select>
-      <span class="user">${session.value.name}</span>
+      <span class="user">${signedIn.value.name}</span>
       <button type="button" class="quiet sign-out" onClick=${signOut}>Sign out</button>
     </div>
   </header>`;
@@ -168,7 +168,7 @@ function App() {
   useEffect(() => {
     scrollTo(0, 0);
   }, [pageKey.value]);
-  if (!session.value) return html`<${SignIn} />`;
+  if (!signedIn.value) return html`<${SignIn} />`;
   return html`<a class="skip" href="#content" onClick=${(event) => {
       event.preventDefault();
       document.getElementById("content").focus();

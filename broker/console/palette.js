@@ -2,7 +2,7 @@
 import { html, signal, useId, useLayoutEffect, useRef, useSignal } from "./lib.js";
 import { get, path, usePoll } from "./api.js";
 import { go } from "./route.js";
-import { isPolicymaker } from "./session.js";
+import { isPolicymaker } from "./sign_in.js";
 
 export const isOpen = signal(false);
 

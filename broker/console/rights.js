@@ -2,7 +2,7 @@
 import { effect, signal } from "./lib.js";
 import { changes, get, isConnected } from "./api.js";
 import { pageKey } from "./route.js";
-import { session } from "./session.js";
+import { signedIn } from "./sign_in.js";
 
 /** The user's permissions by virtual host: `{ configure, write, read }`, each a pattern for names. */
 const rights = signal(new Map());
@@ -26,7 +26,7 @@ effect(() => {
   pageKey.value;
   changes.value;
   isConnected.value;
-  if (!session.value) {
+  if (!signedIn.value) {
     loaded = "";
     rights.value = new Map();
     return undefined;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Certificates ─▶ Data ─────────────▶ Node ──────────────────────▶ Member ─────────▶ serves clients
-//!                 the log is open,    links, log writer and        its cluster has
+//!                 the log is open,    peer links, log writer and   its cluster has
 //!                 the incarnation     replicas run, operators      marked it alive
 //!                 is assigned         can call
 //! ```
@@ -72,7 +72,7 @@ pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> 
 
 /// The node's certificates and keys.
 struct Certificates {
-    /// The TLS credentials for links to other nodes; `None` if links do not use TLS.
+    /// The TLS credentials for peer links to other nodes; `None` if peer links do not use TLS.
     cluster: Option<Credentials>,
     /// The TLS credentials for clients; `None` if there is no TLS listener.
     clients: Option<Credentials>,

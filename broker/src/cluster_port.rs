@@ -6,7 +6,7 @@ use warren_config::Cluster;
 
 /// The secret that both ends prove to know.
 pub fn secret(cluster: &Cluster) -> Secret {
-    Secret::new(cluster.link_secret().to_owned())
+    Secret::new(cluster.shared_secret().to_owned())
 }
 
 /// Reads the credentials for mutual TLS; `None` if TLS is off.

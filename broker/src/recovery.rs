@@ -5,7 +5,7 @@
 //! ```text
 //! warrenctl recover_lost_majority ─▶ the metadata's group consists of the survivors   (the node's store)
 //!                                 ─▶ DATA_DIR/recovered                               (who they are)
-//! at the next start ─▶ only survivors are linked ─▶ the leader proposes [`Change::ForceRecovery`]
+//! at the next start ─▶ only survivors are peers ─▶ the leader proposes [`Change::ForceRecovery`]
 //!                   ─▶ the other nodes are removed, queues continue with their surviving replicas
 //! ```
 //!

@@ -509,7 +509,7 @@ impl<M: Machine> GroupCore<M> {
                 self.unreachable.retain(|down| *down != peer);
                 self.probe_peer(peer);
             }
-            Event::LinkReset(peer) => self.probe_peer(peer),
+            Event::PeerLinkReset(peer) => self.probe_peer(peer),
             Event::Campaign => self.campaign(),
             Event::SnapshotStaged {
                 message,

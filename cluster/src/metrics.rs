@@ -1,4 +1,4 @@
-//! Prometheus metrics of the waits in groups, the log and the links. They count for the whole process, and nothing
+//! Prometheus metrics of the waits in groups, the log and the peer links. They count for the whole process, and nothing
 //! decides by them. `README.md` says which mechanism each belongs to.
 
 use std::sync::LazyLock;
@@ -28,7 +28,7 @@ pub struct Metrics {
     pub(crate) waiting_bytes: IntGauge,
     pub(crate) stall_seconds: Counter,
     pub(crate) elections: IntCounter,
-    pub(crate) link_full: IntCounter,
+    pub(crate) peer_link_full: IntCounter,
 }
 
 impl Metrics {
@@ -55,8 +55,8 @@ impl Metrics {
                 "warren_elections_won_total",
                 "Times that a replica on this node has become its group's leader",
             )),
-            link_full: register(IntCounter::new(
-                "warren_link_full_total",
+            peer_link_full: register(IntCounter::new(
+                "warren_peer_link_full_total",
                 "Times that the send queue to another node had no room",
             )),
         }

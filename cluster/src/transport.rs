@@ -1,18 +1,18 @@
-//! Links between nodes: envelopes of opaque bytes, snapshots, and the operator's calls.
+//! Peer links: envelopes of opaque bytes, snapshots, and the operator's calls.
 //!
 //! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it. Invariants:
 //! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
 //! - The envelopes of one [`Flow`] arrive in the order they were sent. If one is lost, each end that is still running
-//!   gets an [`Inbox::link_reset`].
+//!   gets an [`Inbox::peer_link_reset`].
 //! - Nothing more is delivered from an incarnation that is `Dead`.
 //! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
 
 mod admin;
 mod grpc;
 mod handshake;
-mod link;
 mod listener;
 mod membership;
+mod peer_link;
 mod send_queue;
 mod snapshot;
 mod tls;
@@ -138,23 +138,23 @@ pub trait Inbox: Send + Sync + 'static {
     fn deliver(&self, from: NodeId, envelope: Envelope);
 
     /// The peer's state changed. The first call follows the peer's first handshake. A restart is reported as `Dead` for
-    /// the old incarnation, then `link_reset`, then `Up`.
+    /// the old incarnation, then `peer_link_reset`, then `Up`.
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
     /// Envelopes to or from `node` may have been lost. Envelopes that [`Transport::send`] accepts after this call
     /// arrive in order, or else this method is called again on both nodes. Each node gets a call when its end of the
     /// stream closes. The receiver gets one more when the next stream opens, because the sender may have noticed the
     /// break later.
-    fn link_reset(&self, node: NodeId);
+    fn peer_link_reset(&self, node: NodeId);
 
-    /// The link to the given node has opened, or has room again after a send was refused as full.
-    fn link_writable(&self, _node: NodeId) {}
+    /// The peer link to the given node has opened, or has room again after a send was refused as full.
+    fn peer_link_writable(&self, _node: NodeId) {}
 
     /// An authenticated peer reports that the cluster has permanently removed this node.
     fn forgotten(&self, _reason: String) {}
 
-    /// Another node, not necessarily a known peer, has authenticated on a link and sent its view of the cluster. Called
-    /// for every incoming and outgoing link stream.
+    /// Another node, not necessarily a known peer, has authenticated on a peer link and sent its view of the cluster.
+    /// Called for every incoming and outgoing peer link stream.
     fn introduced(&self, _peer: Introduction) {}
 
     /// A peer offers a snapshot. Called, like the sink's methods, on a thread that may block.
@@ -163,13 +163,13 @@ pub trait Inbox: Send + Sync + 'static {
 
 /// Sends to other nodes. Never blocks.
 pub trait Transport: Send + Sync {
-    /// Queues the envelope for the given node. While the link is down, the send queue's limits are much lower.
+    /// Queues the envelope for the given node. While the peer link is down, the send queue's limits are much lower.
     fn send(&self, to: NodeId, envelope: Envelope) -> Result<(), SendError>;
 
     /// All peers that have authenticated since this node started, ordered by id.
     fn peers(&self) -> Vec<(NodeId, PeerState)>;
 
-    /// Replaces the set of peers. Links to unchanged peers stay open; all others are closed.
+    /// Replaces the set of peers. Peer links to unchanged peers stay open; all others are closed.
     fn set_peers(&self, _peers: Vec<Peer>) {}
 
     /// Replaces the set of permanently removed nodes. If such a node connects with a data directory id up to the given
@@ -183,8 +183,9 @@ pub trait Transport: Send + Sync {
 /// Why an envelope was refused. Returns the envelope to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// The send queue is full, possibly because the link is down. [`Inbox::link_writable`] signals when to retry.
-    #[error("the link's send queue is full")]
+    /// The send queue is full, possibly because the peer link is down. [`Inbox::peer_link_writable`] signals when to
+    /// retry.
+    #[error("the peer link's send queue is full")]
     Full(Envelope),
     /// The payload is longer than [`PAYLOAD_LEN_MAX`], so a retry cannot succeed.
     #[error("an envelope's payload is longer than {PAYLOAD_LEN_MAX} bytes")]
@@ -289,11 +290,11 @@ pub enum SnapshotError {
 pub struct Options {
     /// A peer counts as unreachable when nothing was received from it for this long.
     pub unreachable_after_ms: u64,
-    /// The heartbeat interval of an idle link. Must be well below `unreachable_after_ms` of every peer.
+    /// The heartbeat interval of an idle peer link. Must be well below `unreachable_after_ms` of every peer.
     pub ping_ms: u64,
-    /// The size limit for a link's send queue, in bytes.
+    /// The size limit for a peer link's send queue, in bytes.
     pub queue_bytes_max: usize,
-    /// The maximum number of envelopes in a link's send queue.
+    /// The maximum number of envelopes in a peer link's send queue.
     pub queue_len_max: usize,
     /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
     pub backoff_min_ms: u64,
@@ -345,10 +346,10 @@ impl Options {
     }
 }
 
-/// Traffic counters for the link to and from one peer, since the start.
+/// Traffic counters for the peer link to and from one peer, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LinkStats {
-    /// The peer at the other end of the link.
+pub struct PeerLinkStats {
+    /// The peer at the other end of the peer link.
     pub node: NodeId,
     /// Whether the outgoing stream is open.
     pub open: bool,
@@ -366,7 +367,7 @@ pub struct LinkStats {
     pub received: u64,
     /// Bytes of payload delivered from the peer.
     pub received_bytes: u64,
-    /// The number of link resets, each of which may have lost envelopes.
+    /// The number of peer link resets, each of which may have lost envelopes.
     pub resets: u64,
 }
 

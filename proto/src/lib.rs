@@ -16,7 +16,7 @@ pub type GroupId = u64;
 /// The group that replicates the cluster's metadata to every node.
 pub const METADATA_GROUP: GroupId = 1;
 
-/// Generated from `schema/transport.proto`: links between nodes, snapshot transfers, operators' calls, the state of
+/// Generated from `schema/transport.proto`: peer links, snapshot transfers, operators' calls, the state of
 /// replicas.
 #[cfg(feature = "grpc")]
 pub mod transport {

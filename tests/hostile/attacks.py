@@ -410,7 +410,7 @@ def many_queues_get_large_messages(end, me):
 
 @case
 @expects("declare-ok")
-def large_publishes_fill_the_link_to_the_leader(end, me):
+def large_publishes_fill_the_peer_link_to_the_leader(end, me):
     for number in range(5):
         Connection(PORTS[0]).queue(f"hostile.{me}.{number}")
     connections = [Connection(PORTS[1]) for _ in range(5)]
@@ -421,7 +421,7 @@ def large_publishes_fill_the_link_to_the_leader(end, me):
 
 @case
 @expects("declare-ok")
-def large_deliveries_fill_the_link_from_the_leader(end, me):
+def large_deliveries_fill_the_peer_link_from_the_leader(end, me):
     publisher, consumer = Connection(PORTS[0]), Connection(PORTS[1])
     publisher.queue(f"hostile.{me}", arguments={"x-queue-type": "stream"})
     publisher.send(publish(1, f"hostile.{me}", bytes(1 << 20)) * 50)

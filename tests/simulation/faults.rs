@@ -1,4 +1,4 @@
-//! Fault injection: processes, machines, disks, clocks, links, client connections.
+//! Fault injection: processes, machines, disks, clocks, peer links, client connections.
 
 use std::sync::atomic::Ordering;
 
@@ -84,7 +84,7 @@ impl World {
                 let peer = self.any_node();
                 if peer != id {
                     self.say(|| format!("the stream from node {id} to node {peer} breaks"));
-                    self.break_link(id, peer, false, 30_000);
+                    self.break_peer_link(id, peer, false, 30_000);
                 }
             }
             4 => {
@@ -261,7 +261,7 @@ impl World {
         }
     }
 
-    /// Suspends faults for a while and unblocks the links.
+    /// Suspends faults for a while and unblocks the peer links.
     fn calm(&mut self) {
         let now_us = self.now_us;
         self.calm_until_us = now_us + CALM_US;

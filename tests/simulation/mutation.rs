@@ -40,7 +40,7 @@ pub(crate) enum Mutation {
     ReusesIncarnation,
     /// A batch is sent again under another session's id.
     RenamesSessions,
-    /// A link sometimes silently drops a queue's events for a session.
+    /// A peer link sometimes silently drops a queue's events for a session.
     LosesEvents,
     /// A node that lost its disk claims to still have the old one.
     HidesLoss,
@@ -161,7 +161,7 @@ impl Mutation {
         wall_ms: u64,
     ) {
         match (self, &message) {
-            (Self::KeepsDeadSessions, Inbound::IncarnationEnded { .. } | Inbound::LinkReset(_)) => return,
+            (Self::KeepsDeadSessions, Inbound::IncarnationEnded { .. } | Inbound::PeerLinkReset(_)) => return,
             (Self::PurgesTransient, Inbound::Batch { .. }) => {
                 // Inject a purge from a made-up session. The queue ends that session at once, so each purge needs a new
                 // session id.

@@ -104,7 +104,7 @@ pub(crate) struct Options {
     pub(crate) faults: Faults,
     /// Mailbox capacity.
     pub(crate) mailbox: usize,
-    /// Link capacity, in envelopes.
+    /// Peer link capacity, in envelopes.
     pub(crate) link: usize,
     /// Log growth in bytes that triggers a queue snapshot.
     pub(crate) snapshot_log_bytes: u64,
@@ -115,7 +115,7 @@ pub(crate) struct Options {
     pub(crate) panics_on: Option<bytes::Bytes>,
     /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
-    /// Whether envelopes can overtake those of another `Flow` (ordering class), as small ones do on a real link.
+    /// Whether envelopes can overtake those of another `Flow` (ordering class), as small ones do on a real peer link.
     pub(crate) overtakes: bool,
     /// Minimum and maximum latency of a synced write, in microseconds.
     pub(crate) disk_us: (u64, u64),

@@ -1,4 +1,4 @@
-//! Simulated links between nodes: what each incarnation sends, and the envelopes in flight.
+//! Simulated peer links: what each incarnation sends, and the envelopes in flight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ struct State {
     peers: BTreeMap<NodeId, PeerState>,
     /// Number of queued and in-flight envelopes, per peer.
     lens: BTreeMap<NodeId, usize>,
-    /// Links that have refused an envelope since they last had room.
+    /// Peer links that have refused an envelope since they last had room.
     refusing: BTreeSet<NodeId>,
     /// The peers that the node has registered with its transport.
     told: BTreeSet<NodeId>,
@@ -25,7 +25,7 @@ struct State {
     forgotten: BTreeMap<NodeId, u64>,
 }
 
-/// One incarnation's end of all its links.
+/// One incarnation's end of all its peer links.
 pub(crate) struct Net {
     len_max: usize,
     own: NodeId,
@@ -103,7 +103,7 @@ impl Net {
         self.state.lock().expect("one thread").peers.insert(node, state);
     }
 
-    /// Records that an envelope has left the link. Returns true if refused senders can now retry.
+    /// Records that an envelope has left the peer link. Returns true if refused senders can now retry.
     pub(crate) fn left(&self, to: NodeId) -> bool {
         let mut state = self.state.lock().expect("one thread");
         let len = state.lens.entry(to).or_default();
@@ -111,7 +111,7 @@ impl Net {
         *len < self.len_max / 2 + 1 && state.refusing.remove(&to)
     }
 
-    /// Drops the envelopes queued for the link.
+    /// Drops the envelopes queued for the peer link.
     pub(crate) fn reset(&self, to: NodeId) {
         let mut state = self.state.lock().expect("one thread");
         state.out.retain(|(other, _)| *other != to);
@@ -161,14 +161,14 @@ impl Transport for Net {
     }
 }
 
-/// A one-way link between two nodes. Each end has its own view of which stream is open.
+/// A one-way peer link between two nodes. Each end has its own view of which stream is open.
 #[derive(Default)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     /// The stream that the sender holds open; 0: none.
     pub(crate) sender: u64,
     /// The stream that the receiver reads from; 0: none.
     pub(crate) receiver: u64,
-    /// The number of the stream most recently opened on this link.
+    /// The number of the stream most recently opened on this peer link.
     pub(crate) newest: u64,
     /// The sender's and the receiver's incarnations when the newest stream was opened.
     pub(crate) runs: (u64, u64),
@@ -178,7 +178,7 @@ pub(crate) struct Link {
     pub(crate) waiting: VecDeque<Envelope>,
     /// Envelopes in flight, each with its earliest arrival time and its stream.
     pub(crate) flying: VecDeque<(u64, u64, Envelope)>,
-    /// The link is partitioned: nothing gets through, and neither end is notified.
+    /// The peer link is partitioned: nothing gets through, and neither end is notified.
     pub(crate) blocked: bool,
     /// When the receiver last heard from the sender.
     pub(crate) heard_us: u64,

@@ -1,4 +1,4 @@
-//! The discrete-event loop that runs nodes, links and clients on one simulated clock.
+//! The discrete-event loop that runs nodes, peer links and clients on one simulated clock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use super::operator::Task;
 use super::options::Options;
 use super::random::Random;
 use super::routing::Coverage;
-use super::wire::Link;
+use super::wire::PeerLink;
 
 mod poison;
 
@@ -29,7 +29,7 @@ mod poison;
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
 /// The tick interval of Raft and of the metadata replica.
 const TICK_US: u64 = 100_000;
-/// How often a node checks its links.
+/// How often a node checks its peer links.
 pub(crate) const BEAT_US: u64 = 50_000;
 /// Time limit for consuming all messages after the faults end.
 const DRAIN_MS: u64 = 150_000;
@@ -46,17 +46,17 @@ pub(crate) enum Event {
     Timer(NodeId, u64, u64),
     /// A queue's timer fires.
     Ring(NodeId, u64, GroupId),
-    /// A node checks its links.
+    /// A node checks its peer links.
     Beat(NodeId, u64),
     /// The disk write in progress completes.
     Written(NodeId, u64),
-    /// The link's first envelope is due.
+    /// The peer link's first envelope is due.
     Arrive(NodeId, NodeId),
     /// An envelope arrives out of order.
     Stray(NodeId, u64, NodeId, Envelope),
-    /// A node tries to open its link to a peer.
+    /// A node tries to open its peer link to a peer.
     Open(NodeId, u64, NodeId),
-    /// An end of a link notices that a stream has ended.
+    /// An end of a peer link notices that a stream has ended.
     Ended(Ended),
     /// A snapshot is sent.
     Snapshot(NodeId, u64, NodeId, Box<OutgoingSnapshot>),
@@ -74,7 +74,7 @@ pub(crate) enum Event {
     Strike(NodeId),
     /// A replica panics.
     Panic,
-    /// The partition of these links heals.
+    /// The partition of these peer links heals.
     Unblock(Vec<(NodeId, NodeId)>),
     /// The operator polls for work.
     Operate,
@@ -82,7 +82,7 @@ pub(crate) enum Event {
     Heal,
 }
 
-/// The event in which one end of a link notices that a stream has closed.
+/// The event in which one end of a peer link notices that a stream has closed.
 pub(crate) struct Ended {
     pub(crate) node: NodeId,
     pub(crate) process: u64,
@@ -144,7 +144,7 @@ pub(crate) struct Summary {
     pub(crate) trace: u64,
 }
 
-/// The state of a simulation run: nodes, links, clients and scheduled events.
+/// The state of a simulation run: nodes, peer links, clients and scheduled events.
 pub(crate) struct World {
     pub(crate) options: Options,
     pub(crate) mutation: Option<Mutation>,
@@ -156,7 +156,7 @@ pub(crate) struct World {
     pub(crate) founders: Vec<NodeId>,
     /// All members of the cluster.
     pub(crate) members: Vec<NodeId>,
-    pub(crate) links: BTreeMap<(NodeId, NodeId), Link>,
+    pub(crate) links: BTreeMap<(NodeId, NodeId), PeerLink>,
     pub(crate) seats: Vec<Seat>,
     pub(crate) checker: Checker,
     /// Randomness for event order and timing.
@@ -257,7 +257,7 @@ impl World {
                 },
             );
             for other in &all {
-                world.links.insert((*id, *other), Link::default());
+                world.links.insert((*id, *other), PeerLink::default());
             }
             if members.contains(id) {
                 // Joining nodes start later, so that a member is up to answer them.

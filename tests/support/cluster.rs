@@ -191,7 +191,7 @@ impl Cluster {
         }
     }
 
-    /// A node's address for links from other nodes.
+    /// A node's address for peer links from other nodes.
     pub fn cluster_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + SLOTS + node)
     }

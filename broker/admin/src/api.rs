@@ -296,7 +296,7 @@ impl Admin {
         self.inner.rows_of_all(Question::Trace { vhost, on }).await;
     }
 
-    /// Registers a listener for a protocol other than AMQP and the cluster's links, such as `http`.
+    /// Registers a listener for a protocol other than AMQP and the cluster's peer links, such as `http`.
     pub fn serves(&self, protocol: &str, address: SocketAddr, purpose: &str) {
         let listener = Listener {
             node: self.inner.info.name.clone(),

@@ -94,14 +94,14 @@ pub struct Cluster {
     pub display_name: String,
     /// How many nodes the cluster is meant to have; 0: unknown. Definitions are not imported before they have joined.
     pub target_size: usize,
-    /// The listener for links from other nodes and for `warrenctl`.
+    /// The listener for peer links from other nodes and for `warrenctl`.
     pub listen: Address,
     /// Every node of the cluster, this one included, names and addresses distinct. Empty: a cluster of one.
     pub seeds: Vec<Member>,
     /// With an empty data directory, join the existing cluster of the other `seeds` instead of bootstrapping a new one.
     pub join: bool,
-    /// The secret that authenticates links and `warrenctl`. At least [`SECRET_LEN_MIN`] bytes, except in a cluster of
-    /// one that only listens on loopback. Read from `secret_file` when that is given.
+    /// The secret that authenticates peer links and `warrenctl`. At least [`SECRET_LEN_MIN`] bytes, except in a cluster
+    /// of one that only listens on loopback. Read from `secret_file` when that is given.
     pub secret: Secret,
     pub secret_file: Option<PathBuf>,
     /// Set all three TLS files or none. With them, nodes and `warrenctl` use only mutual TLS.
@@ -375,9 +375,9 @@ impl Cluster {
         if is_set { &self.display_name } else { &self.name }.clone()
     }
 
-    /// The shared secret that authenticates links and `warrenctl`. A cluster of one without a secret uses a
+    /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a secret uses a
     /// placeholder; it then listens only on loopback.
-    pub fn link_secret(&self) -> &str {
+    pub fn shared_secret(&self) -> &str {
         if self.secret.is_empty() {
             "alone"
         } else {

@@ -1,7 +1,7 @@
 // Administration: virtual hosts, users, policies, definitions, features.
 import { html } from "../lib.js";
 import { to } from "../route.js";
-import { isAdministrator, isPolicymaker } from "../session.js";
+import { isAdministrator, isPolicymaker } from "../sign_in.js";
 import { Page } from "../ui.js";
 import { Definitions, Features } from "./definitions.js";
 import { Policies } from "./policies.js";

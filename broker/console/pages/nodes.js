@@ -4,7 +4,7 @@ import { get, path, usePoll } from "../api.js";
 import { Chart, gauges } from "../chart.js";
 import { bytes, count, duration, latency, many } from "../format.js";
 import { to } from "../route.js";
-import { isAdministrator } from "../session.js";
+import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page, usePainted } from "../ui.js";
 import { ask } from "../actions.js";

@@ -4,7 +4,7 @@ import { path, usePoll } from "../api.js";
 import { Chart, events, gauges, pointed, rates, Spark, toneOf } from "../chart.js";
 import { bytes, count, date, duration, many, rate, short, time } from "../format.js";
 import { RANGES, range, to } from "../route.js";
-import { isMonitor } from "../session.js";
+import { isMonitor } from "../sign_in.js";
 import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
 
 /** Queue problems by their API name: `[tone, label, singular text, plural text]`. */

@@ -2,7 +2,7 @@
 import { html, useEffect, useSignal } from "../lib.js";
 import { get, path, usePoll } from "../api.js";
 import { many } from "../format.js";
-import { isAdministrator } from "../session.js";
+import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Link } from "../ui.js";
 import { ask } from "../actions.js";

@@ -5,7 +5,7 @@ import { Chart, gauges, rates } from "../chart.js";
 import { bytes, count, duration, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
-import { isAdministrator } from "../session.js";
+import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page, usePainted } from "../ui.js";
 import { ask, bindingCommand } from "../actions.js";

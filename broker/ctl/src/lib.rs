@@ -162,7 +162,7 @@ impl Invocation {
         let plugins_file = plugins_file(&env, file.as_deref(), &config);
         let named = named.filter(|name| !is_local_node(name, &config));
         if matches!(plan.show, Show::SecretHash) {
-            return ended(format!("{}\n", secret_hash(config.cluster.link_secret())));
+            return ended(format!("{}\n", secret_hash(config.cluster.shared_secret())));
         }
         let called = named.clone().unwrap_or_else(|| config.node.name.clone());
         let names_node = named.is_some();

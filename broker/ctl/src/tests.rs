@@ -479,7 +479,7 @@ fn the_node_is_found() {
         );
     }
     assert_eq!(
-        parse(&["ping"], config).expect("legal").cluster.link_secret(),
+        parse(&["ping"], config).expect("legal").cluster.shared_secret(),
         "0123456789abcdef"
     );
 }

@@ -55,7 +55,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "palette.js"
         "rights.js"
         "route.js"
-        "session.js"
+        "sign_in.js"
         "style.css"
         "table.js"
         "ui.js"

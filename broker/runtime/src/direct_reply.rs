@@ -10,9 +10,9 @@
 //! The token says where the requester is and contains a secret, so only those who have received a request can reply.
 //! The name becomes invalid when the consumer is cancelled or its channel or connection closes.
 //!
-//! A reply is *in transit* until a link has sent it or the requester's connection has taken it from its mailbox. The
-//! node stops reading the socket of a replier with too many bytes in transit. Otherwise the replier would fill the
-//! link, and Raft messages would wait behind its replies.
+//! A reply is *in transit* until a peer link has sent it or the requester's connection has taken it from its mailbox.
+//! The node stops reading the socket of a replier with too many bytes in transit. Otherwise the replier would fill the
+//! peer link, and Raft messages would wait behind its replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -111,7 +111,7 @@ pub enum Leader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
     /// Back-pressure: try again in a moment.
-    #[error("the mailbox or the link is full")]
+    #[error("the mailbox or the peer link is full")]
     Full,
     /// No leader is known: wait for [`SessionEvent::Leader`].
     #[error("the queue has no known leader")]
@@ -524,8 +524,9 @@ impl Directory {
         }
     }
 
-    /// Tells the sessions of the queues that `node` leads to resend, because messages on its link may have been lost.
-    pub fn link_reset(&self, node: NodeId) {
+    /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer link may have been
+    /// lost.
+    pub fn peer_link_reset(&self, node: NodeId) {
         let groups = self.groups();
         for (group, entry) in groups.iter() {
             if entry.leader == Some(node) {
@@ -631,7 +632,7 @@ impl Directory {
         }
     }
 
-    /// Queues an envelope on the link to `node`. Returns the envelope if the link is full.
+    /// Queues an envelope on the peer link to `node`. Returns the envelope if the peer link is full.
     pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
         self.transport
             .send(node, envelope)
@@ -643,17 +644,17 @@ impl Directory {
         self.post_envelope(node, Envelope { port, to, payload })
     }
 
-    /// Sends a best-effort message to a node. Returns whether the link accepted it.
+    /// Sends a best-effort message to a node. Returns whether the peer link accepted it.
     pub fn tell(&self, node: NodeId, kind: Kind) -> bool {
         let payload = NodeMessage { kind: Some(kind) }.encode_to_vec().into();
         let is_taken = self.post(node, Port::NODE, 0, payload).is_ok();
         if !is_taken {
-            tracing::debug!(node, "a node message was dropped: the link is full or down");
+            tracing::debug!(node, "a node message was dropped: the peer link is full or down");
         }
         is_taken
     }
 
-    /// Tells `node` that this node leads the group. Returns whether the link accepted the message.
+    /// Tells `node` that this node leads the group. Returns whether the peer link accepted the message.
     pub fn tell_leader(&self, node: NodeId, group: GroupId, leader_epoch: LeaderEpoch) -> bool {
         self.tell(node, leader_is(group, leader_epoch, self.node))
     }

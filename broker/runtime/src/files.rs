@@ -11,7 +11,7 @@ use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 /// File descriptors that clients cannot use: 512 for the store, 64 for unauthenticated connections to the cluster port,
-/// and the rest for the links to other nodes and the node's own files.
+/// and the rest for the peer links to other nodes and the node's own files.
 const RESERVED: u64 = 672;
 /// Clients get at least this many file descriptors, even if the process's limit is too low for that.
 const FOR_CLIENTS_MIN: u64 = 128;

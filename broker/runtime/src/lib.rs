@@ -1,7 +1,7 @@
 //! The message path of a node: listeners, connections, sessions, and the actors around `warren_core`'s state machines.
 //!
-//! This crate knows nothing of raft-rs, RocksDB or tonic: groups, logs and links are `warren_cluster`'s. Nor does it
-//! know a client protocol, the configuration file, the HTTP API or operators' commands, which have crates of their own.
+//! This crate knows nothing of raft-rs, RocksDB or tonic: groups, logs and peer links are `warren_cluster`'s. Nor does
+//! it know a client protocol, the configuration file, the HTTP API or operators' commands, which have their own crates.
 
 pub mod alarms;
 pub mod budget;

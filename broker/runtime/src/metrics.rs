@@ -1,5 +1,5 @@
-//! Prometheus metrics of what can make a client wait. They count for the whole process. Those of the log and the links
-//! are in [`warren_cluster::metrics`].
+//! Prometheus metrics of what can make a client wait. They count for the whole process. Those of the log and the peer
+//! links are in [`warren_cluster::metrics`].
 
 use std::sync::LazyLock;
 

@@ -1,6 +1,6 @@
-//! Dispatches messages from the links and the log writer to the actors' mailboxes.
+//! Dispatches messages from the peer links and the log writer to the actors' mailboxes.
 //!
-//! It runs on the links' and the log writer's threads, so nothing here may block, except for receiving snapshots.
+//! It runs on the peer links' and the log writer's threads, so nothing here may block, except for receiving snapshots.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::fatal;
 use crate::mailbox::MailboxRef;
 use crate::replicas::metadata::PeerEvent;
 
-/// Dispatches messages from the links to the actors' mailboxes.
+/// Dispatches messages from the peer links to the actors' mailboxes.
 pub struct NodeInbox {
     pub directory: Arc<Directory>,
     /// The mailbox of the actor that runs the metadata replica and manages this node's queue replicas.
@@ -218,19 +218,19 @@ impl Inbox for NodeInbox {
         self.send_peer_event(PeerEvent::Peer { node, state });
     }
 
-    fn link_reset(&self, node: NodeId) {
+    fn peer_link_reset(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
-            // Bypassing the mailbox's limit is safe: each link reset sends only two messages per group.
-            mailbox.force_send(Inbound::Group(Event::LinkReset(node)));
-            mailbox.force_send(Inbound::LinkReset(node));
+            // Bypassing the mailbox's limit is safe: each peer link reset sends only two messages per group.
+            mailbox.force_send(Inbound::Group(Event::PeerLinkReset(node)));
+            mailbox.force_send(Inbound::PeerLinkReset(node));
         }
-        self.directory.link_reset(node);
+        self.directory.peer_link_reset(node);
     }
 
-    fn link_writable(&self, node: NodeId) {
+    fn peer_link_writable(&self, node: NodeId) {
         for mailbox in self.directory.mailboxes() {
-            // The mailbox bound can be ignored: at most one message per send that the link refused.
-            mailbox.force_send(Inbound::LinkWritable(node));
+            // The mailbox bound can be ignored: at most one message per send that the peer link refused.
+            mailbox.force_send(Inbound::PeerLinkWritable(node));
         }
     }
 

@@ -1,4 +1,4 @@
-//! A node whose links, log writer and replicas run.
+//! A node whose peer links, log writer and replicas run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,9 +53,9 @@ const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 
-/// A node whose links, log writer and replicas are running. It may not be a member of its cluster yet.
+/// A node whose peer links, log writer and replicas are running. It may not be a member of its cluster yet.
 pub(super) struct Node {
-    links: transport::Handle,
+    peer_links: transport::Handle,
     writer: Arc<Writer>,
     /// The worker threads, held for the node's lifetime.
     _threads: Vec<Arbiter>,
@@ -138,7 +138,7 @@ impl InitialPeers {
 }
 
 impl Node {
-    /// Starts the links, the log writer, the threads and the replicas.
+    /// Starts the peer links, the log writer, the threads and the replicas.
     pub(super) fn start(
         config: &Config,
         certificates: &Certificates,
@@ -178,20 +178,20 @@ impl Node {
         let options = transport::Options {
             unreachable_after_ms: config.cluster.silence_ms,
             tls: certificates.cluster.clone(),
-            queue_bytes_max: link_queue_bytes(config),
+            queue_bytes_max: peer_link_queue_bytes(config),
             ..transport::Options::default()
         };
         let founds_alone_after = match config.rabbitmq.found.has_new_cookie {
             true => Duration::ZERO,
             false => Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK,
         };
-        // After a forced recovery, link only to survivors: the metadata may not have forgotten the lost nodes yet.
+        // After a forced recovery, connect only to survivors: the metadata may not have forgotten the lost nodes yet.
         let mut first_peers = others.peers.clone();
         if let Some(recovery) = &data.recovery {
             first_peers.retain(|peer| recovery.survivors.contains(&peer.node));
         }
-        let links = GrpcTransport::bind(identity, config.cluster.listen.resolve()?, first_peers, options)?;
-        let transport = links.transport();
+        let peer_links = GrpcTransport::bind(identity, config.cluster.listen.resolve()?, first_peers, options)?;
+        let transport = peer_links.transport();
 
         let view = View::new();
         let directory =
@@ -277,10 +277,10 @@ impl Node {
             alarms: alarms.clone(),
             stager: SnapshotStager::new(data.store, writer.clone(), data.incarnation),
         };
-        let links = links.open(Arc::new(inbox), Arc::new(admin.clone()));
+        let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
         tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waiting to join the cluster");
         Ok(Self {
-            links,
+            peer_links,
             writer,
             _threads: threads,
             ready,
@@ -370,12 +370,12 @@ impl Node {
         }
     }
 
-    /// Shuts down the links and the log writer.
+    /// Shuts down the peer links and the log writer.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
-        let Self { links, writer, .. } = self;
-        // Shut down the links first: anything that arrives after the log writer has stopped would be lost.
+        let Self { peer_links, writer, .. } = self;
+        // Shut down the peer links first: anything that arrives after the log writer has stopped would be lost.
         tokio::task::spawn_blocking(move || {
-            links.shutdown();
+            peer_links.shutdown();
             writer.stop();
         })
         .await?;
@@ -419,9 +419,9 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
     }
 }
 
-/// The size limit for each link's send queue: a tenth of the memory watermark, but no more than the default and no less
-/// than half of it.
-fn link_queue_bytes(config: &Config) -> usize {
+/// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more than the default and no
+/// less than half of it.
+fn peer_link_queue_bytes(config: &Config) -> usize {
     let default = transport::Options::default().queue_bytes_max;
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
     let tenth = usize::try_from(node_memory.unwrap_or(u64::MAX) / 10).unwrap_or(usize::MAX);

@@ -50,7 +50,7 @@ pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Resu
     };
     let (calls_tx, mut calls_rx) = mpsc::channel(CALLS_MAX);
     let listen = config.cluster.listen.resolve()?;
-    let links = GrpcTransport::start(
+    let peer_links = GrpcTransport::start(
         identity,
         listen,
         Vec::new(),
@@ -66,11 +66,11 @@ pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Resu
         failed,
     };
     let next = stopped.serve(&mut calls_rx).await?;
-    tokio::task::spawn_blocking(move || links.shutdown()).await?;
+    tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
     Ok(next)
 }
 
-/// Receives nothing, because a stopped node accepts no links.
+/// Receives nothing, because a stopped node accepts no peer links.
 struct NullInbox;
 
 impl Inbox for NullInbox {
@@ -78,7 +78,7 @@ impl Inbox for NullInbox {
 
     fn peer_changed(&self, _node: NodeId, _state: PeerState) {}
 
-    fn link_reset(&self, _node: NodeId) {}
+    fn peer_link_reset(&self, _node: NodeId) {}
 
     fn snapshot_begin(&self, _from: NodeId, _offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
         Err(Refused("the node is stopped".to_owned()))

@@ -1,7 +1,7 @@
 //! The wire format of Raft messages, with entry payloads stored out of line.
 //!
 //! raft-rs copies entries at every step. So it only gets a placeholder with the payload's length; the payload itself
-//! stays in one buffer from the link to the log.
+//! stays in one buffer from the peer link to the log.
 //!
 //! ```text
 //! envelope = head_len:u32 head payload*      little-endian

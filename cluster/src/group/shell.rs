@@ -35,7 +35,7 @@ pub struct Io {
     pub store: Arc<dyn LogStore>,
     /// Where logs are written.
     pub writer: Arc<dyn Submit>,
-    /// The links to other nodes.
+    /// The peer links to other nodes.
     pub transport: Arc<dyn Transport>,
     /// Forwards completed writes and snapshot transfers to the group's mailbox.
     pub events: Arc<dyn Events>,

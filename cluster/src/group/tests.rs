@@ -71,7 +71,7 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     assert!(first > 4, "it asked only {first} times at first");
     assert!((5..40).contains(&later), "it asked {later} times in 1,000 ticks");
     assert!(
-        asks(Some(Event::LinkReset(2)), 7) > 0,
+        asks(Some(Event::PeerLinkReset(2)), 7) > 0,
         "it waits though a peer can hear it"
     );
 }
@@ -218,12 +218,12 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
 }
 
 #[test]
-fn a_link_reset_does_not_mark_a_dead_peer_as_reachable() {
+fn a_peer_link_reset_does_not_mark_a_dead_peer_as_reachable() {
     let mut world = World::new(1);
     world.event(1, Event::Campaign);
     world.heal();
     world.event(1, Event::PeerDown(3));
-    world.event(1, Event::LinkReset(3));
+    world.event(1, Event::PeerLinkReset(3));
     assert!(world.propose(2));
     let appends = world.packets.iter().filter(|(_, to, packet)| {
         let Packet::Raft(message) = packet else { return false };
@@ -274,7 +274,7 @@ fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
     world.heal();
     assert!(world.propose(2));
     world.heal();
-    world.event(1, Event::LinkReset(3));
+    world.event(1, Event::PeerLinkReset(3));
     let late = std::mem::take(&mut world.packets);
     world.crash(1);
     for node in [2, 3] {

@@ -115,7 +115,7 @@ pub enum Event {
     /// A peer is reachable again.
     PeerUp(NodeId),
     /// Messages to and from a peer may have been lost. Says nothing about whether it is reachable.
-    LinkReset(NodeId),
+    PeerLinkReset(NodeId),
     /// Start an election now. Sent to the preferred leader of a new group.
     Campaign,
     /// A peer's snapshot is completely staged under `generation`.

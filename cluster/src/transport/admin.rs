@@ -230,7 +230,7 @@ impl AdminRows {
 }
 
 /// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect to. `tls` is required
-/// if the cluster's links use TLS.
+/// if the cluster's peer links use TLS.
 pub async fn admin_call(
     address: &str,
     cluster: &str,

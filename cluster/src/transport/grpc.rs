@@ -1,4 +1,4 @@
-//! The transport over gRPC: one thread that owns all links, the server that the peers call, and the clock.
+//! The transport over gRPC: one thread that owns all peer links, the server that the peers call, and the clock.
 //!
 //! Everything runs on a single-threaded runtime of its own, so that message processing never delays failure detection,
 //! and so that the inbox is called by one thread. Only snapshots' sources and sinks run elsewhere.
@@ -26,13 +26,14 @@ use super::listener::{Clock, Meter, accept};
 use super::send_queue::Queue;
 use super::tls::Connector;
 use super::{
-    AdminHandler, Envelope, Error, Identity, Inbox, LinkStats, Options, OutgoingSnapshot, Peer, PeerState, SendError,
-    Transport, link, snapshot,
+    AdminHandler, Envelope, Error, Identity, Inbox, Options, OutgoingSnapshot, Peer, PeerLinkStats, PeerState,
+    SendError, Transport, peer_link, snapshot,
 };
 use crate::NodeId;
 use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
-/// The size limit for a gRPC message. It leaves room for a link's batch, a part of a snapshot or an operator's document.
+/// The size limit for a gRPC message. It leaves room for a peer link's batch, a part of a snapshot or an operator's
+/// document.
 pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
 /// The HTTP/2 flow control window. It limits the bytes in flight: once they have left the send queue, an express
 /// envelope can no longer overtake them.
@@ -80,7 +81,7 @@ pub(super) struct Shared {
     pub(super) options: Options,
     /// The callbacks for the transport's tasks. Set before the first task runs.
     handlers: OnceLock<(Arc<dyn Inbox>, Arc<dyn AdminHandler>)>,
-    links: ArcSwap<BTreeMap<NodeId, Arc<Link>>>,
+    links: ArcSwap<BTreeMap<NodeId, Arc<PeerLink>>>,
     /// Permanently removed nodes, each with the highest data directory id that the removal applies to.
     forgotten: ArcSwap<BTreeMap<NodeId, u64>>,
     pub(super) clock: Clock,
@@ -94,10 +95,10 @@ pub(super) struct Shared {
 }
 
 /// Both directions between this node and a peer.
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub(super) peer: Peer,
     pub(super) queue: Queue,
-    /// Cuts the backoff short, so that the link reconnects at once.
+    /// Cuts the backoff short, so that the peer link reconnects at once.
     pub(super) reconnect_now: Notify,
     /// Becomes true when the peer is removed from the set of peers, or replaced.
     pub(super) gone: watch::Sender<bool>,
@@ -134,7 +135,7 @@ impl IncomingStream {
     }
 }
 
-impl Link {
+impl PeerLink {
     fn new(peer: Peer, options: &Options) -> Arc<Self> {
         Arc::new(Self {
             peer,
@@ -216,8 +217,8 @@ impl GrpcTransport {
             let _context = runtime.enter();
             Clock::start()
         };
-        let links = peers.into_iter().map(|peer| (peer.node, Link::new(peer, &options)));
-        let links: BTreeMap<NodeId, Arc<Link>> = links.collect();
+        let links = peers.into_iter().map(|peer| (peer.node, PeerLink::new(peer, &options)));
+        let links: BTreeMap<NodeId, Arc<PeerLink>> = links.collect();
         let liveness = Liveness::new(liveness::Options {
             unreachable_after_ms: options.unreachable_after_ms,
             disconnected_after_ms: options.unreachable_after_ms / 2,
@@ -244,7 +245,7 @@ impl GrpcTransport {
         let (open_tx, open_rx) = std_mpsc::channel();
         let owned = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
-            .name("warren-links".to_owned())
+            .name("warren-peers".to_owned())
             .spawn(move || {
                 if open_rx.recv().is_err() {
                     // The transport was dropped before it was opened, because the node could not start.
@@ -263,12 +264,12 @@ impl GrpcTransport {
         })
     }
 
-    /// The traffic counters of each link.
-    pub fn stats(&self) -> Vec<LinkStats> {
+    /// The traffic counters of each peer link.
+    pub fn stats(&self) -> Vec<PeerLinkStats> {
         let links = self.shared.links.load();
         let stats = links.iter().map(|(node, link)| {
             let counters = link.queue.counters();
-            LinkStats {
+            PeerLinkStats {
                 node: *node,
                 open: counters.open,
                 queued: counters.queued,
@@ -355,8 +356,8 @@ impl Handle {
         self.address
     }
 
-    /// Closes all links and the listener. Once this returns, the inbox gets no more calls. Waits up to two seconds for
-    /// a blocked sink. The inbox must not call this.
+    /// Closes all peer links and the listener. Once this returns, the inbox gets no more calls. Waits up to two seconds
+    /// for a blocked sink. The inbox must not call this.
     pub fn shutdown(mut self) {
         self.stop_and_join();
     }
@@ -394,8 +395,8 @@ impl Shared {
         &self.handlers().1
     }
 
-    /// The link to the given node, or `None` if that node is not a peer.
-    pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    /// The peer link to the given node, or `None` if that node is not a peer.
+    pub(super) fn peer_link(&self, node: NodeId) -> Option<Arc<PeerLink>> {
         self.links.load().get(&node).cloned()
     }
 
@@ -408,11 +409,11 @@ impl Shared {
             }
             let link = match known.get(&peer.node) {
                 Some(link) if link.peer == peer => Arc::clone(link),
-                Some(_) | None => Link::new(peer, &self.options),
+                Some(_) | None => PeerLink::new(peer, &self.options),
             };
             links.insert(link.peer.node, link);
         }
-        let is_same = |link: &Arc<Link>, other: &BTreeMap<NodeId, Arc<Link>>| {
+        let is_same = |link: &Arc<PeerLink>, other: &BTreeMap<NodeId, Arc<PeerLink>>| {
             other.get(&link.peer.node).is_some_and(|other| Arc::ptr_eq(other, link))
         };
         self.links.store(Arc::new(links.clone()));
@@ -427,11 +428,11 @@ impl Shared {
             {
                 self.inbox().peer_changed(node, PeerState::Unreachable { incarnation });
             }
-            self.inbox().link_reset(node);
+            self.inbox().peer_link_reset(node);
         }
         for link in links.values().filter(|link| !is_same(link, &known)) {
             tracing::info!(peer = %link.peer.name, address = %link.peer.address, "a new peer");
-            tokio::spawn(link::keep(Arc::clone(self), Arc::clone(link)));
+            tokio::spawn(peer_link::keep(Arc::clone(self), Arc::clone(link)));
         }
     }
 
@@ -455,10 +456,10 @@ impl Shared {
                     self.inbox().peer_changed(node, state);
                 }
                 Effect::Replaced(node) => {
-                    if let Some(link) = self.link(node) {
+                    if let Some(link) = self.peer_link(node) {
                         link.replace_incoming(None);
                         link.queue.reset();
-                        self.inbox().link_reset(node);
+                        self.inbox().peer_link_reset(node);
                     }
                 }
             }
@@ -503,7 +504,7 @@ impl Shared {
 
 impl PeerRegistry for Shared {
     fn name_of(&self, node: NodeId) -> Option<String> {
-        self.link(node).map(|link| link.peer.name.clone())
+        self.peer_link(node).map(|link| link.peer.name.clone())
     }
 
     fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
@@ -629,7 +630,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         }
     };
     for link in shared.links.load().values() {
-        tokio::spawn(link::keep(Arc::clone(&shared), Arc::clone(link)));
+        tokio::spawn(peer_link::keep(Arc::clone(&shared), Arc::clone(link)));
     }
     tokio::spawn(watch(Arc::clone(&shared)));
     let incoming = accept(
@@ -700,14 +701,22 @@ struct GrpcService {
 
 #[tonic::async_trait]
 impl Service for GrpcService {
-    type LinkStream = ReceiverStream<Result<wire::LinkResponse, Status>>;
+    type PeerLinkStream = ReceiverStream<Result<wire::PeerLinkResponse, Status>>;
     type SnapshotStream = ReceiverStream<Result<wire::SnapshotResponse, Status>>;
     type AdminStream = ReceiverStream<Result<wire::AdminResponse, Status>>;
 
-    async fn link(&self, request: Request<Streaming<wire::LinkRequest>>) -> Result<Response<Self::LinkStream>, Status> {
+    async fn peer_link(
+        &self,
+        request: Request<Streaming<wire::PeerLinkRequest>>,
+    ) -> Result<Response<Self::PeerLinkStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(link::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
+        tokio::spawn(peer_link::serve(
+            Arc::clone(&self.shared),
+            meter,
+            request.into_inner(),
+            tx,
+        ));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 

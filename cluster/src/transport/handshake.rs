@@ -27,7 +27,7 @@ const NAME_LEN_MAX: usize = 255;
 /// What a stream is opened for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    Link,
+    PeerLink,
     Snapshot,
     Admin,
 }
@@ -35,7 +35,7 @@ pub(super) enum Purpose {
 impl Purpose {
     fn text(self) -> &'static str {
         match self {
-            Self::Link => "link",
+            Self::PeerLink => "link",
             Self::Snapshot => "snapshot",
             Self::Admin => "admin",
         }

@@ -1,4 +1,4 @@
-//! The send queue of one link: a bounded queue between all senders and one stream.
+//! The send queue of one peer link: a bounded queue between all senders and one stream.
 //!
 //! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token and drops all queued
 //! envelopes.
@@ -25,7 +25,7 @@ use crate::metrics::METRICS;
 const BATCH_LEN: usize = 256 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
-/// The queue's limits while the link is down: enough for the one-off messages at startup.
+/// The queue's limits while the peer link is down: enough for the one-off messages at startup.
 const CLOSED_BYTES_MAX: usize = 1 << 20;
 const CLOSED_LEN_MAX: usize = 1_024;
 /// The bytes charged for each envelope in addition to its payload.
@@ -166,7 +166,7 @@ impl Queue {
         if !empty && (state.bytes + len > bytes_max || state.len() >= len_max || deliveries_are_full) {
             state.refusing = true;
             state.counters.refused += 1;
-            METRICS.link_full.inc_by(state.open.into());
+            METRICS.peer_link_full.inc_by(state.open.into());
             return Err(SendError::Full(envelope));
         }
         state.push(envelope);
@@ -176,7 +176,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Marks the link as open, and returns the token for draining the queue.
+    /// Marks the peer link as open, and returns the token for draining the queue.
     pub(super) fn open(&self) -> StreamToken {
         let mut state = self.lock();
         state.open = true;
@@ -193,8 +193,8 @@ impl Queue {
         current
     }
 
-    /// Marks the link as down and invalidates the current [`StreamToken`], so that its stream stops draining the queue.
-    /// Drops all queued envelopes, because they must not be sent after earlier ones were lost.
+    /// Marks the peer link as down and invalidates the current [`StreamToken`], so that its stream stops draining the
+    /// queue. Drops all queued envelopes, because they must not be sent after earlier ones were lost.
     pub(super) fn reset(&self) {
         let mut state = self.lock();
         let next = StreamToken {

@@ -15,7 +15,7 @@ use tonic::{Code, Status, Streaming};
 use warren_proto::transport as wire;
 use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 
-use super::grpc::{Failure, Link, Shared};
+use super::grpc::{Failure, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
 use super::send_queue::total_len;
@@ -56,7 +56,7 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
         done,
     } = snapshot;
     let done = Done(Some(done));
-    if shared.link(to).is_none() {
+    if shared.peer_link(to).is_none() {
         return done.report(Err(SnapshotError::NoPeer));
     }
     let bound = shared.options.snapshots_max + shared.options.snapshots_waiting_max;
@@ -67,7 +67,7 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     let owned = Arc::clone(shared);
     shared.runtime.spawn(async move {
         let header = wire::SnapshotHeader { group, message };
-        let outcome = match (owned.snapshots_out.acquire().await, owned.link(to)) {
+        let outcome = match (owned.snapshots_out.acquire().await, owned.peer_link(to)) {
             (Ok(_permit), Some(link)) => transfer(&owned, &link, header, chunks).await,
             (Err(_), _) => Err(SnapshotError::ShutDown),
             (Ok(_), None) => Err(SnapshotError::NoPeer),
@@ -82,7 +82,7 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
 
 async fn transfer(
     shared: &Arc<Shared>,
-    link: &Link,
+    link: &PeerLink,
     header: wire::SnapshotHeader,
     chunks: Chunks,
 ) -> Result<(), SnapshotError> {

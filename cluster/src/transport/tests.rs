@@ -91,11 +91,11 @@ impl Inbox for RecorderInbox {
         self.0.note(Seen::Peer(node, state));
     }
 
-    fn link_reset(&self, node: NodeId) {
+    fn peer_link_reset(&self, node: NodeId) {
         self.0.note(Seen::Reset(node));
     }
 
-    fn link_writable(&self, node: NodeId) {
+    fn peer_link_writable(&self, node: NodeId) {
         self.0.note(Seen::Writable(node));
     }
 
@@ -258,7 +258,7 @@ fn envelopes_arrive_in_order_both_ways() {
 }
 
 #[test]
-fn what_is_sent_before_the_link_opens_arrives() {
+fn what_is_sent_before_the_peer_link_opens_arrives() {
     let (at1, at2) = (free(), free());
     let (h1, _r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     for to in 0..100 {
@@ -279,7 +279,7 @@ fn a_restarted_peer_is_a_new_incarnation() {
     h1.transport().send(2, envelope(1, 10)).expect("little"); // For the dead incarnation: never delivered.
     let (h2, r2) = start(identity(2, 5, "s"), at2, vec![peer(1, at1)], patient());
     let seen = r1.wait_for(&up(2, 5));
-    r1.wait("a link to the new run", |seen| {
+    r1.wait("a peer link to the new run", |seen| {
         seen.iter().filter(|seen| **seen == Seen::Writable(2)).count() == 2
     });
     let peers: Vec<&Seen> = seen.iter().filter(|seen| matches!(seen, Seen::Peer(..))).collect();
@@ -469,7 +469,7 @@ fn a_suspended_process_is_unreachable_until_it_resumes() {
 }
 
 #[test]
-fn adding_and_removing_a_peer_leaves_other_links_open() {
+fn adding_and_removing_a_peer_leaves_other_peer_links_open() {
     let [(h1, r1, at1), (_h2, r2, at2)] = pair(patient());
     let at3 = free();
     let (_h3, r3) = start(identity(3, 1, "s"), at3, vec![peer(1, at1)], patient());
@@ -478,7 +478,7 @@ fn adding_and_removing_a_peer_leaves_other_links_open() {
     r3.wait_for(&Seen::Writable(1));
     h1.transport().send(3, envelope(7, 10)).expect("room");
     r3.wait_for(&Seen::Envelope(1, envelope(7, 10)));
-    // n3 is permanently removed and told so. The link to n2 is not affected.
+    // n3 is permanently removed and told so. The peer link to n2 is not affected.
     h1.transport().set_forgotten(BTreeMap::from([(3, 1)]));
     h1.transport().set_peers(vec![peer(2, at2)]);
     r1.wait_for(&silent(3, 1));

@@ -1,4 +1,4 @@
-//! Mutual TLS for links: both ends present a certificate from the cluster's CA.
+//! Mutual TLS for peer links: both ends present a certificate from the cluster's CA.
 //!
 //! TLS does not replace the cluster secret: the handshake in `handshake.rs` still follows.
 

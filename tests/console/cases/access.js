@@ -1,9 +1,9 @@
-// Tests access to the console: sign-in, session lifetime, and proxies.
+// Tests access to the console: sign-ins, their lifetime, and proxies.
 import assert from "node:assert/strict";
 import { createServer, request } from "node:http";
 import { until } from "../stage.js";
 
-const authorizationOf = (page) => page.evaluate(() => JSON.parse(sessionStorage.getItem("warren.session")).authorization);
+const authorizationOf = (page) => page.evaluate(() => JSON.parse(sessionStorage.getItem("warren.sign-in")).authorization);
 
 async function statusWith(stage, authorization, node, method = "GET", path = "whoami") {
   const answer = await fetch(`${stage.address(node)}api/${path}`, { method, headers: { authorization, connection: "close" } });
@@ -86,7 +86,7 @@ export default {
     await page.getByText("may not use this console").waitFor();
   },
 
-  async "a changed password ends the session"(stage) {
+  async "a changed password ends the sign-in"(stage) {
     await stage.api("PUT", "users/console-somebody", { password: "old", tags: "monitoring" });
     stage.undo(() => stage.api("DELETE", "users/console-somebody"));
     const page = await stage.open({ user: "console-somebody", password: "old" });
@@ -94,7 +94,7 @@ export default {
     await page.getByText("Sign in again").waitFor();
   },
 
-  async "a session ends after eight hours"(stage) {
+  async "a sign-in ends after eight hours"(stage) {
     const page = await stage.open();
     await page.clock.install();
     await page.reload();

@@ -83,9 +83,9 @@ async function declareQueues(stage) {
 }
 
 /** Loads the overview of a signed-in user with an empty cache, including its data. */
-async function measureFirstView(page, session) {
+async function measureFirstView(page, devtools) {
   await page.locator(".longest").waitFor();
-  await session.send("Network.clearBrowserCache");
+  await devtools.send("Network.clearBrowserCache");
   await page.addInitScript(() => {
     new MutationObserver((_, observer) => {
       if (!document.querySelector(".longest")) return;
@@ -119,9 +119,9 @@ async function measureInteractions(page) {
   }
 }
 
-async function measureMemory(stage, session) {
-  await session.send("HeapProfiler.collectGarbage");
-  const { usedSize, embedderHeapUsedSize = 0 } = await session.send("Runtime.getHeapUsage");
+async function measureMemory(stage, devtools) {
+  await devtools.send("HeapProfiler.collectGarbage");
+  const { usedSize, embedderHeapUsedSize = 0 } = await devtools.send("Runtime.getHeapUsage");
   limit("JavaScript and DOM heap", (usedSize + embedderHeapUsedSize) / 1e6, 100, "MB");
   const { processInfo } = await (await stage.browser.newBrowserCDPSession()).send("SystemInfo.getProcessInfo");
   const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
@@ -182,10 +182,10 @@ export default {
   async "10,000 queues"(stage) {
     await declareQueues(stage);
     const page = await stage.open({ pollsFaster: false });
-    const session = await page.context().newCDPSession(page);
-    await measureFirstView(page, session);
+    const devtools = await page.context().newCDPSession(page);
+    await measureFirstView(page, devtools);
     await measureInteractions(page);
-    await measureMemory(stage, session);
+    await measureMemory(stage, devtools);
     await measureTenPages(stage, page);
   },
 };

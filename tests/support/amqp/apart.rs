@@ -2,7 +2,7 @@
 //!
 //! A queue is led by the node where it was first declared. With [`brokers::is_apart`], everything that has a leader
 //! is declared through the next node first. The test's own declaration then finds that it exists already, and all
-//! further traffic crosses the link between the two nodes.
+//! further traffic crosses the peer link between the two nodes.
 
 use super::Login;
 use super::method::{Call, ChannelOpen, ExchangeDeclare, Method, QueueDeclare};

@@ -51,9 +51,9 @@ pub enum Inbound {
         incarnation: u64,
     },
     /// Messages to and from the given node may have been lost.
-    LinkReset(NodeId),
-    /// The link to the given node has room again.
-    LinkWritable(NodeId),
+    PeerLinkReset(NodeId),
+    /// The peer link to the given node has room again.
+    PeerLinkWritable(NodeId),
     /// The given node asks who leads the group.
     LeaderQuery(NodeId),
     /// The queue's settings changed.

@@ -13,7 +13,7 @@ use warren_proto::record::SessionId;
 use super::{Directory, SessionEvent};
 use crate::direct_reply::{CountGuard, Registry, Reply, Token};
 
-/// An encoded direct reply. It counts towards the replier's bytes in transit until the link drops it.
+/// An encoded direct reply. It counts towards the replier's bytes in transit until the peer link drops it.
 struct Payload {
     bytes: Vec<u8>,
     _in_transit: Option<CountGuard>,
@@ -35,7 +35,7 @@ impl Directory {
         session.node == self.node && session.incarnation == self.incarnation
     }
 
-    /// Sends a reply to its requester, wherever that is. Dropped if the link is full or down.
+    /// Sends a reply to its requester, wherever that is. Dropped if the peer link is full or down.
     pub fn send_reply(&self, reply: Reply) {
         let node = reply.token.session.node;
         if node == self.node {
@@ -53,7 +53,7 @@ impl Directory {
             _in_transit: reply.in_transit,
         });
         if self.post(node, Port::NODE, 0, payload).is_err() {
-            tracing::debug!(node, "a reply was dropped: the link is full or down");
+            tracing::debug!(node, "a reply was dropped: the peer link is full or down");
         }
     }
 

@@ -70,7 +70,7 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
     assert_eq!(sent, Err(NotSent::Full), "its session sends it again");
     // Raft messages have their own budget, and control messages need none.
     assert_eq!(mailbox.offer(Inbound::raft(large.clone())), Ok(()));
-    assert_eq!(mailbox.offer(Inbound::LinkReset(2)), Ok(()));
+    assert_eq!(mailbox.offer(Inbound::PeerLinkReset(2)), Ok(()));
     kept.0.lock().expect("one thread").remove(0);
     assert_eq!(mailbox.offer(Inbound::batch(2, large)), Ok(()), "one was taken out");
     kept.0.lock().expect("one thread").clear();

@@ -54,7 +54,7 @@ const REDELIVERY_MS: u64 = 1_000;
 const CYCLE_LOG_MS: u64 = 60_000;
 /// How often to check for timeouts while targets have not answered.
 const TICK_MS: u64 = 300;
-/// How soon to send a batch again after a mailbox or link was full.
+/// How soon to send a batch again after a mailbox or peer link was full.
 const RESEND_MS: u64 = 10;
 /// How long to wait for a target's confirm before the dead letter counts as refused, and how long targets that do not
 /// answer can delay a dead letter's copies for its other targets.

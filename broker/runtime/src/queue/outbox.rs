@@ -3,13 +3,13 @@
 //! A new leader first announces itself to every node. Otherwise sessions that have nothing to send would not find out
 //! which replica to ask for missed deliveries.
 //!
-//! If the link to a node is full, messages for its sessions must wait. The message that the full link refused stays
-//! encoded. Later deliveries are kept as log references, so that they take little memory, and are read from the log
-//! when the link has room.
+//! If the peer link to a node is full, messages for its sessions must wait. The message that the full peer link refused
+//! stays encoded. Later deliveries are kept as log references, so that they take little memory, and are read from the
+//! log when the peer link has room.
 //!
-//! Sessions of this node have no link that could be full. Their deliveries are deferred in the same way after a burst,
-//! until the queue's timer fires, so that the sessions can write or skip the burst's deliveries before more is read
-//! from the log.
+//! Sessions of this node have no peer link that could be full. Their deliveries are deferred in the same way after a
+//! burst, until the queue's timer fires, so that the sessions can write or skip the burst's deliveries before more is
+//! read from the log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -32,15 +32,15 @@ pub(super) struct Outbox {
     group: GroupId,
     directory: Arc<Directory>,
     buffers: FxHashMap<SessionId, Buffer>,
-    /// Encoded messages that a full link has refused, by node, in order.
+    /// Encoded messages that a full peer link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
-    /// For each node whose link was full: the effects to send after its `stalled` messages. No list is empty.
+    /// For each node whose peer link was full: the effects to send after its `stalled` messages. No list is empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
     leader_epoch: Option<LeaderEpoch>,
-    /// Nodes that were not told that this replica leads, because their links were full.
+    /// Nodes that were not told that this replica leads, because their peer links were full.
     uninformed: BTreeSet<NodeId>,
     /// Whether the queue's state machine has ended and [`Outbox::take_queue_ended`] has not reported that yet.
     has_ended: bool,
@@ -154,7 +154,8 @@ impl Outbox {
         }
     }
 
-    /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose links are full.
+    /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose peer links are
+    /// full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
         if let Some(session) = effect.session() {
             self.stream_deliveries += 1;
@@ -205,13 +206,13 @@ impl Outbox {
         self.local_bytes = 0;
     }
 
-    /// Whether the link to any node with deferred effects has room again.
+    /// Whether the peer link to any node with deferred effects has room again.
     pub(super) fn can_send_deferred(&self) -> bool {
         self.deferred.keys().any(|node| !self.is_full(*node))
     }
 
-    /// Adds the deferred effects for links that have room again, until these are full. `payload` reads a message from
-    /// the log.
+    /// Adds the deferred effects for peer links that have room again, until these are full. `payload` reads a message
+    /// from the log.
     pub(super) fn send_deferred(&mut self, mut payload: impl FnMut(LogRef) -> Option<Bytes>) {
         for (node, mut deferred) in std::mem::take(&mut self.deferred) {
             let mut bytes = 0;
@@ -228,8 +229,8 @@ impl Outbox {
                     bytes += message.len();
                     self.add_to_buffer(session, next.effect, next.term, message);
                 }
-                // Flush regularly, so that the loop stops reading messages from the log soon after the link is full
-                // again.
+                // Flush regularly, so that the loop stops reading messages from the log soon after the peer link is
+                // full again.
                 if bytes > EVENTS_BYTES_MAX {
                     bytes = 0;
                     self.send_to_node(node);
@@ -330,13 +331,13 @@ impl Outbox {
         self.stream_deliveries
     }
 
-    /// The nodes for which messages are waiting because their links were full.
+    /// The nodes for which messages are waiting because their peer links were full.
     pub(super) fn stalled(&self) -> Vec<NodeId> {
         self.stalled.keys().chain(self.deferred.keys()).copied().collect()
     }
 
-    /// Must be called when a link has room again. Sends the messages that it had refused.
-    pub(super) fn on_link_writable(&mut self, node: NodeId) {
+    /// Must be called when a peer link has room again. Sends the messages that it had refused.
+    pub(super) fn on_peer_link_writable(&mut self, node: NodeId) {
         if self.uninformed.contains(&node) {
             self.announce_to(node);
         }
@@ -354,9 +355,9 @@ impl Outbox {
         }
     }
 
-    /// Must be called when a link was reset. Discards what was waiting for it, since the sessions of that node will ask
-    /// for a resync.
-    pub(super) fn on_link_reset(&mut self, node: NodeId) {
+    /// Must be called when a peer link was reset. Discards what was waiting for it, since the sessions of that node
+    /// will ask for a resync.
+    pub(super) fn on_peer_link_reset(&mut self, node: NodeId) {
         self.stalled.remove(&node);
         self.deferred.remove(&node);
     }

@@ -237,8 +237,8 @@ impl QueueReplica {
                     self.end_sessions_of(node, incarnation);
                 }
             }
-            Inbound::LinkReset(node) => {
-                self.outbox.on_link_reset(node);
+            Inbound::PeerLinkReset(node) => {
+                self.outbox.on_peer_link_reset(node);
                 if self.role == Role::Leader {
                     // The node may have missed this replica's leader announcement, and everything that was sent to it
                     // since.
@@ -251,7 +251,7 @@ impl QueueReplica {
                     self.schedule_session_checks(now_ms);
                 }
             }
-            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
+            Inbound::PeerLinkWritable(node) => self.outbox.on_peer_link_writable(node),
             Inbound::LeaderQuery(from) => self.tell_leader(from),
             Inbound::Configured(queue) => {
                 self.update_queue(queue);
@@ -457,7 +457,7 @@ impl QueueReplica {
         }
     }
 
-    /// Sends the replies and deliveries that were deferred because a link was full.
+    /// Sends the replies and deliveries that were deferred because a peer link was full.
     fn send_deferred(&mut self) -> Result<(), Error> {
         if !self.outbox.can_send_deferred() {
             return Ok(());

@@ -47,7 +47,7 @@ pub struct Environment {
     pub dead_letter_events: MailboxRef<SessionEvent>,
     /// Gets [`Inbound::Restart`], which must be passed to [`SupervisedReplica::handle`].
     pub mailbox: MailboxRef<Inbound>,
-    /// The log and the links.
+    /// The log and the peer links.
     pub io: Io,
     /// Options of the Raft group.
     pub options: Options,

@@ -136,11 +136,11 @@ impl TransientQueue {
                     self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
                 }
             }
-            Inbound::LinkReset(node) => {
-                self.outbox.on_link_reset(node);
+            Inbound::PeerLinkReset(node) => {
+                self.outbox.on_peer_link_reset(node);
                 self.check_sessions(node);
             }
-            Inbound::LinkWritable(node) => self.outbox.on_link_writable(node),
+            Inbound::PeerLinkWritable(node) => self.outbox.on_peer_link_writable(node),
             Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
             Inbound::Browse { from, answer } => {
                 let mut memory = Memory(&self.machine, &self.entries);

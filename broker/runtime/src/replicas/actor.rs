@@ -41,7 +41,7 @@ pub struct Environment {
     pub view: View,
     /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
-    /// The store, the log writer and the links, for all groups.
+    /// The store, the log writer and the peer links, for all groups.
     pub io: Io,
     /// The first voters of the metadata group; none if this node joined the cluster later.
     pub members: Vec<NodeId>,
@@ -57,7 +57,7 @@ pub struct Environment {
     pub founds_alone_after: Duration,
     /// Whether the node knows that its cluster exists, even if it has no data.
     pub was_member: bool,
-    /// The cluster membership that this node announces to its peers when a link connects.
+    /// The cluster membership that this node announces to its peers when a peer link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if any.
     pub recovery: Option<Recovery>,

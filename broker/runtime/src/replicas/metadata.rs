@@ -65,7 +65,7 @@ pub struct Setup {
     pub client: MetadataClient,
     /// Locates actors, sessions and leaders.
     pub directory: Arc<Directory>,
-    /// The store, the log writer and the links.
+    /// The store, the log writer and the peer links.
     pub io: Io,
     /// The first voters of the metadata group; none if this node joined the cluster later.
     pub members: Vec<NodeId>,
@@ -82,7 +82,7 @@ pub struct Setup {
     pub founds_alone_after_ticks: u64,
     /// Whether the node knows that its cluster exists, even if it has no data. It then never bootstraps one.
     pub was_member: bool,
-    /// The cluster membership that this node announces to its peers when a link connects.
+    /// The cluster membership that this node announces to its peers when a peer link connects.
     pub membership: Membership,
     /// The latest forced recovery that an operator ordered on this node, if there was one.
     pub recovery: Option<Recovery>,
@@ -123,14 +123,15 @@ pub enum Decision {
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub enum PeerEvent {
-    /// The links report a peer's state.
+    /// The peer links report a peer's state.
     Peer {
         /// The node whose state is reported.
         node: NodeId,
         /// The peer's current state.
         state: PeerState,
     },
-    /// The introduction that a peer sends when its link connects. It describes the cluster that the peer belongs to.
+    /// The introduction that a peer sends when its peer link connects. It describes the cluster that the peer belongs
+    /// to.
     Introduced(Introduction),
     /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
     BarrierAsked(NodeId, Barrier),
@@ -232,7 +233,7 @@ pub struct MetadataReplica {
     answers: Option<(u64, Answers)>,
     /// Nodes that have begun or stopped to drain according to the applied entries.
     drains: Vec<NodeId>,
-    /// The list of nodes has changed, and the links were not told yet.
+    /// The list of nodes has changed, and the peer links were not told yet.
     nodes_changed: bool,
     peers: BTreeMap<NodeId, PeerState>,
     /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
@@ -241,7 +242,7 @@ pub struct MetadataReplica {
     joined: bool,
     /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
     sessions_from: u64,
-    /// The cluster membership that each peer last announced when its link connected.
+    /// The cluster membership that each peer last announced when its peer link connected.
     introductions: BTreeMap<NodeId, Introduction>,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
@@ -721,7 +722,7 @@ impl MetadataReplica {
         match self.shell.core().leader() {
             Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
             Some(leader) => {
-                // If the link refuses the command, a later tick sends it again.
+                // If the peer link refuses the command, a later tick sends it again.
                 let _ = self.setup.directory.post(leader, Port::METADATA, GROUP, command);
             }
             None => {}
@@ -848,8 +849,8 @@ impl MetadataReplica {
             | Inbound::Tail { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }
-            | Inbound::LinkReset(_)
-            | Inbound::LinkWritable(_)
+            | Inbound::PeerLinkReset(_)
+            | Inbound::PeerLinkWritable(_)
             | Inbound::LeaderQuery(_)
             | Inbound::Configured(_)
             | Inbound::Placed(_)

@@ -93,7 +93,7 @@ pub(crate) struct Queues {
     /// The client of each queue, by group id.
     entries: FxHashMap<u64, Entry>,
     dirty: Vec<u64>,
-    /// A batch could not be sent because its link or mailbox was full.
+    /// A batch could not be sent because its peer link or mailbox was full.
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
     held_back: Vec<u64>,
@@ -195,7 +195,7 @@ impl Queues {
         self.unapplied_commands
     }
 
-    /// Whether a batch could not be sent in the last flush because its link or mailbox was full.
+    /// Whether a batch could not be sent in the last flush because its peer link or mailbox was full.
     pub(crate) fn has_unsent(&self) -> bool {
         self.has_unsent
     }

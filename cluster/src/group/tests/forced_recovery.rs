@@ -202,7 +202,7 @@ fn abandoned_replicas_that_keep_running_are_fenced_off() {
     for node in NODES {
         for peer in NODES {
             world.event(node, Event::PeerUp(peer));
-            world.event(node, Event::LinkReset(peer));
+            world.event(node, Event::PeerLinkReset(peer));
         }
     }
     world.event(2, Event::Campaign);

@@ -14,7 +14,7 @@ fn new_group(seed: u64) -> World {
 impl World {
     fn lose_disk(&mut self, node: NodeId) {
         self.crash(node);
-        // A link never delivers messages of an old incarnation after those of a new one.
+        // A peer link never delivers messages of an old incarnation after those of a new one.
         self.packets.retain(|(from, ..)| *from != node);
         let replica = self.replicas.get_mut(&node).expect("a known node");
         replica.store = Arc::new(MemoryStore::new());
@@ -508,7 +508,7 @@ fn a_heartbeat_for_a_replicas_lost_log_commits_nothing() {
     }
     assert!(world.core(3).status().last_index >= world.core(2).status().commit);
     // Then node 3 hears from node 2, which assumes that node 3 still has its log.
-    world.event(2, Event::LinkReset(3));
+    world.event(2, Event::PeerLinkReset(3));
     world.packets.retain(|(from, to, _)| (*from, *to) == (2, 3));
     while !world.packets.is_empty() {
         world.receive(0);

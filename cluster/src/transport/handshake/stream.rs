@@ -1,4 +1,4 @@
-//! Runs the handshake over a gRPC stream, as the caller or the callee of `Link`, `Snapshot` or `Admin`.
+//! Runs the handshake over a gRPC stream, as the caller or the callee of `PeerLink`, `Snapshot` or `Admin`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,13 +65,13 @@ macro_rules! impl_callee_message {
     };
 }
 
-impl_caller_message!(LinkRequest, link_request);
+impl_caller_message!(PeerLinkRequest, peer_link_request);
 impl_caller_message!(SnapshotRequest, snapshot_request);
 impl_caller_message!(AdminRequest, admin_request);
 impl_callee_message!(SnapshotResponse, snapshot_response);
 impl_callee_message!(AdminResponse, admin_response);
 
-impl CalleeMessage for wire::LinkResponse {
+impl CalleeMessage for wire::PeerLinkResponse {
     fn from_handshake(handshake: CalleeHandshake) -> Self {
         Self {
             handshake: Some(handshake),
@@ -170,7 +170,7 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
             };
             // Send the proof first: the caller only trusts a refusal from an authenticated node.
             send(responses, callee_handshake::Kind::Proof(proof)).await?;
-            if purpose == Purpose::Link {
+            if purpose == Purpose::PeerLink {
                 shared.inbox().introduced(proven.introduction.clone());
             }
             let is_node = proven.node != 0;

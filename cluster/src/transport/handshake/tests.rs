@@ -47,8 +47,8 @@ impl PeerRegistry for Three {
 }
 
 fn both(caller: &Identity, callee: &Identity) -> Result<(Authenticated, Authenticated), Refusal> {
-    let from = Caller::node(caller, Purpose::Link, &callee.name, callee.node);
-    let (at, answer) = Callee::new(callee, Purpose::Link, from.hello(), &Three)?;
+    let from = Caller::node(caller, Purpose::PeerLink, &callee.name, callee.node);
+    let (at, answer) = Callee::new(callee, Purpose::PeerLink, from.hello(), &Three)?;
     let (from, proof) = from.answer(answer)?;
     let decision = at.proof(&proof)?;
     let called = from.proof(&decision.proof)?;
@@ -104,24 +104,24 @@ fn refusals_name_the_other_end() {
 #[test]
 fn a_caller_that_cannot_prove_itself_is_refused() {
     let (n1, n2) = (identity("n1", 1, "other"), identity("n2", 2, "s"));
-    let from = Caller::node(&n1, Purpose::Link, "n2", 2);
+    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
     let ours = from.ours.clone();
-    let (at, answer) = Callee::new(&n2, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let theirs = Signed::decode(answer, "n2").expect("a hello");
     let more = Signed::new(Hello {
         lists_you: Some(true),
         ..ours.hello.clone()
     });
     for proof in [
-        prove(&n1.secret, Role::Caller, Purpose::Link, &ours, &theirs),
+        prove(&n1.secret, Role::Caller, Purpose::PeerLink, &ours, &theirs),
         // The callee's proof instead of the caller's.
-        prove(&n2.secret, Role::Callee, Purpose::Link, &ours, &theirs),
+        prove(&n2.secret, Role::Callee, Purpose::PeerLink, &ours, &theirs),
         // A proof for a stream with another purpose.
         prove(&n2.secret, Role::Caller, Purpose::Snapshot, &ours, &theirs),
         // A proof that covers another hello.
-        prove(&n2.secret, Role::Caller, Purpose::Link, &more, &theirs),
+        prove(&n2.secret, Role::Caller, Purpose::PeerLink, &more, &theirs),
         Bytes::new(),
-        prove(&n2.secret, Role::Caller, Purpose::Link, &ours, &theirs).slice(..31),
+        prove(&n2.secret, Role::Caller, Purpose::PeerLink, &ours, &theirs).slice(..31),
     ] {
         let again = Callee {
             secret: at.secret.clone(),
@@ -134,7 +134,7 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
         assert_eq!(again.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     }
     assert!(
-        at.proof(&prove(&n2.secret, Role::Caller, Purpose::Link, &ours, &theirs))
+        at.proof(&prove(&n2.secret, Role::Caller, Purpose::PeerLink, &ours, &theirs))
             .is_ok()
     );
 }
@@ -183,22 +183,22 @@ fn a_callee_in_the_middle_is_refused() {
     let secret = || Err(Refusal::Secret("n2".to_owned()));
     // The attacker answers by itself, and has to guess the secret.
     let mallory = identity("n2", 2, "guess");
-    let from = Caller::node(&n1, Purpose::Link, "n2", 2);
-    let (at, answer) = Callee::new(&mallory, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let (at, answer) = Callee::new(&mallory, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker reflects the caller's proof.
     assert_eq!(from.proof(&proof), secret());
     // The attacker relays the caller's hello to another node, and that node's hello back to the caller.
-    let from = Caller::node(&n1, Purpose::Link, "n2", 2);
-    let (_, answer) = Callee::new(&n3, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let (_, answer) = Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     assert_eq!(
         from.answer(answer).map(drop),
         Err(Refusal::Other("n2".to_owned(), "n3".to_owned(), 3))
     );
     // The attacker relays the hellos and changes the callee's name on the way: the callee does not accept the proof.
-    let from = Caller::node(&n1, Purpose::Link, "n2", 2);
-    let (at, answer) = Callee::new(&n3, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let (at, answer) = Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| {
         "n2".clone_into(&mut hello.name);
         hello.node = 2;
@@ -206,17 +206,17 @@ fn a_callee_in_the_middle_is_refused() {
     let (_, proof) = from.answer(answer).expect("it looks like n2");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker tampers with the real n2's hello, for example with its view of the cluster.
-    let from = Caller::node(&n1, Purpose::Link, "n2", 2);
-    let (at, answer) = Callee::new(&n2, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| hello.lists_you = Some(false));
     let (_, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker replays what the real n2 has said in an earlier handshake.
-    let earlier = Caller::node(&n1, Purpose::Link, "n2", 2);
-    let (at, answer) = Callee::new(&n2, Purpose::Link, earlier.hello(), &Three).expect("a good hello");
+    let earlier = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
+    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, earlier.hello(), &Three).expect("a good hello");
     let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");
     let decision = at.proof(&proof).expect("the same secret");
-    let (from, _) = Caller::node(&n1, Purpose::Link, "n2", 2)
+    let (from, _) = Caller::node(&n1, Purpose::PeerLink, "n2", 2)
         .answer(answer)
         .expect("a good hello");
     assert_eq!(from.proof(&decision.proof), secret());
@@ -231,7 +231,7 @@ fn a_tool_may_make_admin_calls_but_open_no_other_stream() {
     let decision = at.proof(&proof).expect("proven");
     assert_eq!(decision.proven.name, TOOL);
     assert_eq!(tool.proof(&decision.proof).expect("proven").name, "n2");
-    for purpose in [Purpose::Link, Purpose::Snapshot] {
+    for purpose in [Purpose::PeerLink, Purpose::Snapshot] {
         let hello = Caller::tool("burrow", Secret::new(&b"s"[..])).hello();
         let refusal = Callee::new(&n2, purpose, hello, &Three).expect_err("not for tools");
         assert_eq!(refusal, Refusal::Unknown(TOOL.to_owned(), 0));
@@ -241,9 +241,9 @@ fn a_tool_may_make_admin_calls_but_open_no_other_stream() {
 #[test]
 fn malformed_hellos_are_refused() {
     let n2 = identity("n2", 2, "s");
-    let good = Caller::node(&identity("n1", 1, "s"), Purpose::Link, "n2", 2).hello();
+    let good = Caller::node(&identity("n1", 1, "s"), Purpose::PeerLink, "n2", 2).hello();
     let check = |hello: Bytes, text: &str| {
-        let refusal = Callee::new(&n2, Purpose::Link, hello, &Three).expect_err(text);
+        let refusal = Callee::new(&n2, Purpose::PeerLink, hello, &Three).expect_err(text);
         assert_eq!(refusal.to_string(), text);
     };
     check(
@@ -281,8 +281,8 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     // n1 has lost its disk, and does not know the caller.
     let empty = identity("n1", 1, "s");
     let member = of("id", 7, &[1, 9], identity("n9", 9, "s"));
-    let from = Caller::node(&member, Purpose::Link, "n1", 1);
-    let (at, answer) = Callee::new(&empty, Purpose::Link, from.hello(), &Three).expect("it may prove itself");
+    let from = Caller::node(&member, Purpose::PeerLink, "n1", 1);
+    let (at, answer) = Callee::new(&empty, Purpose::PeerLink, from.hello(), &Three).expect("it may prove itself");
     let (_, proof) = from.answer(answer).expect("a good hello");
     let HandshakeDecision { proven, refused, .. } = at.proof(&proof).expect("same secret");
     assert_eq!(refused, Some(Refusal::Unknown("n9".to_owned(), 9)));
@@ -299,8 +299,8 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     assert_eq!(proven.introduction, said);
     // n1 calls a node that does not list it as a member.
     let other = of("id", 0, &[2, 3], identity("n2", 2, "s"));
-    let from = Caller::node(&empty, Purpose::Link, "n2", 2);
-    let (at, answer) = Callee::new(&other, Purpose::Link, from.hello(), &Three).expect("a good hello");
+    let from = Caller::node(&empty, Purpose::PeerLink, "n2", 2);
+    let (at, answer) = Callee::new(&other, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
     let decision = at.proof(&proof).expect("same secret");
     let proven = from.proof(&decision.proof).expect("same secret");

@@ -44,12 +44,12 @@ fn an_envelope_larger_than_the_limit_fits_into_an_empty_queue() {
 }
 
 #[test]
-fn limits_are_lower_while_the_link_is_down() {
+fn limits_are_lower_while_the_peer_link_is_down() {
     let queue = Queue::new(64 << 20, 65_536);
     let taken = (0..).take_while(|to| queue.push(envelope(*to, 10)).is_ok()).count();
     assert_eq!(taken, CLOSED_LEN_MAX);
     queue.open();
-    queue.push(envelope(0, 10)).expect("the link is open");
+    queue.push(envelope(0, 10)).expect("the peer link is open");
 }
 
 #[test]

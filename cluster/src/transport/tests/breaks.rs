@@ -1,4 +1,4 @@
-//! Links that break repeatedly under load: every loss is reported, and nothing is reordered.
+//! Peer links that break repeatedly under load: every loss is reported, and nothing is reordered.
 
 use std::io::Write as _;
 use std::net::Shutdown;
@@ -53,7 +53,7 @@ fn clone(stream: &TcpStream) -> TcpStream {
 }
 
 #[test]
-fn a_broken_link_reports_losses_and_preserves_order() {
+fn a_broken_peer_link_reports_losses_and_preserves_order() {
     let (at1, at2) = (free(), free());
     let proxy = Proxy::start(at2);
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, proxy.address)], patient());
@@ -67,7 +67,9 @@ fn a_broken_link_reports_losses_and_preserves_order() {
                 to,
                 payload: Bytes::from(vec![0; 20_000]),
             };
-            h1.transport().send(2, next).expect("the link is open and has room");
+            h1.transport()
+                .send(2, next)
+                .expect("the peer link is open and has room");
             to += 1;
         }
         r2.wait(
@@ -76,7 +78,7 @@ fn a_broken_link_reports_losses_and_preserves_order() {
         );
         let before = r1.seen.lock().expect("no panic").len();
         proxy.cut();
-        r1.wait("the link to break and come back", |seen| {
+        r1.wait("the peer link to break and come back", |seen| {
             let since = &seen[before..];
             let reset = since
                 .iter()
@@ -85,7 +87,7 @@ fn a_broken_link_reports_losses_and_preserves_order() {
             since[reset..].contains(&Seen::Writable(2))
         });
     }
-    // An envelope that `send` accepts after the last link reset must be delivered.
+    // An envelope that `send` accepts after the last peer link reset must be delivered.
     let last = Envelope {
         port: Port::QUEUE,
         to,

@@ -190,11 +190,11 @@ fn envelopes_without_a_handshake_are_not_delivered() {
                 rest: 0,
             }],
         };
-        let request = wire::LinkRequest {
-            kind: Some(wire::link_request::Kind::Envelopes(batch)),
+        let request = wire::PeerLinkRequest {
+            kind: Some(wire::peer_link_request::Kind::Envelopes(batch)),
         };
         let mut responses = client
-            .link(tokio_stream::iter([request]))
+            .peer_link(tokio_stream::iter([request]))
             .await
             .expect("opened")
             .into_inner();

@@ -1,4 +1,4 @@
-//! Links over TLS: only nodes with a certificate from the cluster's CA are accepted.
+//! Peer links over TLS: only nodes with a certificate from the cluster's CA are accepted.
 
 use super::*;
 use crate::tls::tests::Authority;
@@ -115,7 +115,7 @@ fn certificates_are_rotated_by_restart_or_reload() {
         let seen = recorder.seen.lock().expect("no panic");
         seen.iter().filter(|seen| matches!(seen, Seen::Reset(_))).count()
     };
-    assert_eq!(resets(&r1), 0, "the link goes on");
+    assert_eq!(resets(&r1), 0, "the peer link goes on");
 
     h2.shutdown();
     let (_h2, r2) = start(

@@ -158,7 +158,7 @@ enum Step {
     Tick(u64),
     ChangeLeaders,
     LoseBatches,
-    /// Whether links to queues are full.
+    /// Whether peer links to queues are full.
     Full(bool),
 }
 

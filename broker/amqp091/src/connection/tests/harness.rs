@@ -62,7 +62,7 @@ impl Gathered {
 pub(super) struct Wire {
     pub(super) batches: Vec<(u64, Bytes)>,
     resyncs: Vec<(u64, Resync)>,
-    /// Sending fails, as with a full link.
+    /// Sending fails, as with a full peer link.
     pub(super) is_full: bool,
 }
 

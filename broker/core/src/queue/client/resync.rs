@@ -1,8 +1,8 @@
 //! Resync: a session asks a queue's leader to repeat deliveries.
 //!
-//! That is needed when deliveries were lost with a link or a leader, and when the session has skipped them because its
-//! client does not read. Skipped messages stay checked out to their consumer and wait in the queue's log. The session is
-//! then *behind*, and fetches them in parts as the client reads.
+//! That is needed when deliveries were lost with a peer link or a leader, and when the session has skipped them because
+//! its client does not read. Skipped messages stay checked out to their consumer and wait in the queue's log. The
+//! session is then *behind*, and fetches them in parts as the client reads.
 
 use warren_proto::queue;
 use warren_proto::record::{Delivery, Events};

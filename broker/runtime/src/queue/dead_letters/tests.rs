@@ -25,9 +25,9 @@ const AT_LEAST_ONCE: &[(&str, &str)] = &[
 
 /// Keeps what is sent to the node of the target queues.
 #[derive(Default)]
-struct Link(Mutex<Vec<Envelope>>);
+struct PeerLink(Mutex<Vec<Envelope>>);
 
-impl Transport for Link {
+impl Transport for PeerLink {
     fn send(&self, _: NodeId, envelope: Envelope) -> Result<(), SendError> {
         self.0.lock().expect("one thread").push(envelope);
         Ok(())
@@ -73,7 +73,7 @@ struct World {
     publisher: DeadLetterPublisher,
     source: Source,
     targets: BTreeMap<GroupId, QueueMachine>,
-    link: Arc<Link>,
+    link: Arc<PeerLink>,
     /// The number of targets, from `t0` on, that are down and receive nothing.
     down: usize,
     index: u64,
@@ -173,7 +173,7 @@ impl World {
         machine.apply(&meta(1, 1), &entry, &mut Vec::new());
         machine.apply(&meta(2, 10), &system(&Command::Tick), &mut Vec::new());
         assert_eq!(machine.dead_letters_len(), count as u64);
-        let link = Arc::new(Link::default());
+        let link = Arc::new(PeerLink::default());
         let directory = Arc::new(Directory::new(run_of(2), view.clone(), link.clone()));
         Self {
             publisher: DeadLetterPublisher::new(queue, directory, view),

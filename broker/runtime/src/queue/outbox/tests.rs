@@ -10,12 +10,12 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use super::*;
 
 #[derive(Default)]
-struct Link {
+struct PeerLink {
     full: AtomicBool,
     sent: Mutex<Vec<Envelope>>,
 }
 
-impl Transport for Link {
+impl Transport for PeerLink {
     fn send(&self, _: NodeId, envelope: Envelope) -> Result<(), SendError> {
         if self.full.load(Ordering::Relaxed) {
             return Err(SendError::Full(envelope));
@@ -31,8 +31,8 @@ impl Transport for Link {
     fn send_snapshot(&self, _: NodeId, _: OutgoingSnapshot) {}
 }
 
-fn outbox() -> (Arc<Link>, Outbox) {
-    let link = Arc::new(Link::default());
+fn outbox() -> (Arc<PeerLink>, Outbox) {
+    let link = Arc::new(PeerLink::default());
     let process = NodeIncarnation {
         node: 1,
         incarnation: 1,
@@ -50,7 +50,7 @@ fn session(id: u64) -> SessionId {
 }
 
 #[test]
-fn messages_for_a_full_link_stay_in_order() {
+fn messages_for_a_full_peer_link_stay_in_order() {
     let (link, mut outbox) = outbox();
     let session = session(4);
     let apply = |outbox: &mut Outbox, upto| {
@@ -60,10 +60,10 @@ fn messages_for_a_full_link_stay_in_order() {
     };
     link.full.store(true, Ordering::Relaxed);
     apply(&mut outbox, 1);
-    // The link has room again, but the outbox was not told yet.
+    // The peer link has room again, but the outbox was not told yet.
     link.full.store(false, Ordering::Relaxed);
     apply(&mut outbox, 2);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     apply(&mut outbox, 3);
     let sent = link.sent.lock().expect("one thread");
     let applied = sent.iter().map(|envelope| {
@@ -75,7 +75,7 @@ fn messages_for_a_full_link_stay_in_order() {
 }
 
 /// What was sent: the message number of each delivery, and 0 for anything else.
-fn sent(link: &Link) -> Vec<u64> {
+fn sent(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
     let events = sent
         .iter()
@@ -116,7 +116,7 @@ fn deliver(id: u64, consumer: u32, seq: u64) -> Effect {
 }
 
 #[test]
-fn deferred_messages_are_read_when_the_link_has_room() {
+fn deferred_messages_are_read_when_the_peer_link_has_room() {
     let (link, mut outbox) = outbox();
     let body = Bytes::from(vec![0; EVENTS_BYTES_MAX + 1]);
     let read = std::cell::RefCell::new(Vec::new());
@@ -144,12 +144,12 @@ fn deferred_messages_are_read_when_the_link_has_room() {
     assert_eq!(read.take(), [1, 4], "only the first message and the basic.get are read");
     assert_eq!(outbox.stalled(), [2, 2]);
     outbox.send_deferred(payload);
-    assert!(read.take().is_empty(), "the link is still full");
+    assert!(read.take().is_empty(), "the peer link is still full");
 
     // The resync repeats this session's deliveries.
     outbox.on_resync(session(4));
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     assert!(outbox.can_send_deferred());
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty());
@@ -157,20 +157,20 @@ fn deferred_messages_are_read_when_the_link_has_room() {
     assert_eq!(sent(&link), [1, 3, 4, 0], "message 5 is no longer in the log");
     assert!(!outbox.can_send_deferred() && outbox.stalled().is_empty());
 
-    // A link reset discards what was waiting for the link.
+    // A peer link reset discards what was waiting for the peer link.
     link.full.store(true, Ordering::Relaxed);
     for seq in 10..12 {
         outbox.add(deliver(4, 1, seq), 1, payload);
     }
-    outbox.on_link_reset(2);
+    outbox.on_peer_link_reset(2);
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty() && sent(&link).is_empty());
 }
 
 /// The terms in which this node has announced that it leads the queue.
-fn announced_terms(link: &Link) -> Vec<u64> {
+fn announced_terms(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
     let messages = sent.iter().filter(|envelope| envelope.port == Port::NODE);
     let kinds = messages.map(|envelope| {
@@ -190,27 +190,27 @@ fn announced_terms(link: &Link) -> Vec<u64> {
 }
 
 #[test]
-fn leadership_is_announced_when_the_link_has_room() {
+fn leadership_is_announced_when_the_peer_link_has_room() {
     let (link, mut outbox) = outbox();
     outbox.announce_to(2);
     assert!(announced_terms(&link).is_empty(), "a follower announces nothing");
     link.full.store(true, Ordering::Relaxed);
     outbox.start_leading((0, 5));
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_link_writable(3);
+    outbox.on_peer_link_writable(3);
     assert!(announced_terms(&link).is_empty());
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     assert_eq!(announced_terms(&link), [5]);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     assert!(announced_terms(&link).is_empty());
-    // After a link reset the announcement is repeated.
+    // After a peer link reset the announcement is repeated.
     outbox.announce_to(2);
     assert_eq!(announced_terms(&link), [5]);
     link.full.store(true, Ordering::Relaxed);
     outbox.announce_to(2);
     outbox.stop_leading();
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     assert!(announced_terms(&link).is_empty(), "this replica no longer leads");
 }
 
@@ -236,8 +236,8 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);
     assert!(outbox.flush().is_empty());
-    assert!(!outbox.take_queue_ended(), "the reply waits for the link");
+    assert!(!outbox.take_queue_ended(), "the reply waits for the peer link");
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_link_writable(2);
+    outbox.on_peer_link_writable(2);
     assert!(outbox.take_queue_ended());
 }

@@ -1,4 +1,4 @@
-//! Tests the leader's readers together with the session's side, over a link that loses messages and through leader
+//! Tests the leader's readers together with the session's side, over a peer link that loses messages and through leader
 //! changes.
 
 use std::collections::BTreeMap;
@@ -241,8 +241,8 @@ impl World {
         self.client.finish(&events, self.now_ms, &mut Vec::new());
     }
 
-    /// The link breaks: messages in transit are lost, except the first `arriving` ones, and the session is told.
-    fn link_breaks(&mut self, arriving: usize) {
+    /// The peer link breaks: messages in transit are lost, except the first `arriving` ones, and the session is told.
+    fn peer_link_breaks(&mut self, arriving: usize) {
         (0..arriving).for_each(|_| self.arrive());
         self.events.clear();
         self.requests.clear();
@@ -325,7 +325,7 @@ enum Step {
         is_stalled: bool,
     },
     Arrive,
-    /// The link breaks after this many further messages have arrived.
+    /// The peer link breaks after this many further messages have arrived.
     Break {
         arriving: usize,
     },
@@ -390,7 +390,7 @@ proptest! {
                 Step::Flush { is_lost } => world.flush(is_lost),
                 Step::Work { is_stalled } => world.work(is_stalled),
                 Step::Arrive => world.arrive(),
-                Step::Break { arriving } => world.link_breaks(arriving),
+                Step::Break { arriving } => world.peer_link_breaks(arriving),
                 Step::Settle(messages) => world.settle(messages),
                 Step::Wait(ms) => world.now_ms += ms,
                 Step::NewLeader { is_announced } => world.new_leader(is_announced),

@@ -146,14 +146,14 @@ impl QueueReplica {
         };
         let since_ms = *self.early.handover_ms.get_or_insert(now_ms);
         let peers = self.io.transport.peers();
-        // A node that this process has not heard of yet may be up: its link is not open right after a start.
+        // A node that this process has not heard of yet may be up: its peer link is not open right after a start.
         let is_down = |node| peers.iter().any(|(peer, state)| *peer == node && !state.is_up());
         self.early.has_ended_handover =
             now_ms.abs_diff(since_ms) >= HANDOVER_MS || awaited.all(|session| is_down(session.node));
         self.early.has_ended_handover
     }
 
-    /// Asks the sessions that a handover waits for again, because a link may have lost the question.
+    /// Asks the sessions that a handover waits for again, because a peer link may have lost the question.
     pub(super) fn repeat_handover(&mut self) -> Result<(), Error> {
         let mut effects = Vec::new();
         self.shell.core().machine().repeat_handover(&mut effects);

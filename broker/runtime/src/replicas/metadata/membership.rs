@@ -1,8 +1,8 @@
 //! Compares what this node knows about its cluster with what other nodes say when they connect.
 //!
 //! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the nodes from its
-//! configuration if they have no data either. So nodes introduce themselves on every new link ([`Introduction`]), and
-//! this module decides what follows:
+//! configuration if they have no data either. So nodes introduce themselves on every new peer link ([`Introduction`]),
+//! and this module decides what follows:
 //!
 //! ```text
 //! this node has ...           the other node lists it           the other node does not list it
@@ -10,7 +10,7 @@
 //!                             the data
 //! data, but no cluster id     waits for its leader; stops if    stops if it missed a forced recovery
 //!                             it missed a forced recovery
-//! another cluster's id        stops if its own cluster was      nothing: the link is refused
+//! another cluster's id        stops if its own cluster was      nothing: peer link refused
 //!                             never used
 //! the same cluster's id       stops if it missed a forced recovery
 //! ```
@@ -100,8 +100,8 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
-    /// Updates the membership that the links announce to peers. If it has changed, compares it again with what each
-    /// peer has announced.
+    /// Updates the membership that the peer links announce to peers. If it has changed, compares it again with what
+    /// each peer has announced.
     pub(super) fn publish_membership(&mut self) {
         let catalog = self.setup.client.view().catalog();
         // A replica that started without data may not know the epoch of the latest forced recovery (which replaces
@@ -170,7 +170,7 @@ impl MetadataReplica {
             Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
                 self.learn_peer(other);
             }
-            // The transport refuses links between nodes of different clusters or epochs, and logs it.
+            // The transport refuses peer links across different clusters or epochs, and logs it.
             Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
         }
     }

@@ -12,11 +12,11 @@ use super::world::{BEAT_US, Ended, Event, World};
 
 /// Idle timeout after which either end closes a stream.
 const GIVEN_UP_US: u64 = 3_000_000;
-/// Buffer capacity of a link that is not open.
+/// Buffer capacity of a peer link that is not open.
 const CLOSED_MAX: usize = 1_024;
 
 impl World {
-    /// Queues an envelope on the link from `from` to `to`.
+    /// Queues an envelope on the peer link from `from` to `to`.
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
         let envelope = self.watch_early(from, to, envelope);
         let envelope = self.mutated(from, to, envelope);
@@ -70,7 +70,7 @@ impl World {
             && let Some(process) = self.nodes[&from].process.as_ref()
             && process.net.left(to)
         {
-            process.inbox.link_writable(to);
+            process.inbox.peer_link_writable(to);
             self.after_step(from, Ok(()));
         }
         let Some(number) = self.nodes[&to].process.as_ref().map(|process| process.number) else {
@@ -127,7 +127,7 @@ impl World {
                 }
                 liveness::Effect::Replaced(peer) => {
                     process.net.reset(peer);
-                    process.inbox.link_reset(peer);
+                    process.inbox.peer_link_reset(peer);
                     reopens.push((process.number, peer));
                     for (ends, link) in &mut self.links {
                         if *ends == (node, peer) {
@@ -221,7 +221,7 @@ impl World {
         };
         self.live(peer, opened);
         let now_us = self.now_us;
-        let link = self.links.get_mut(&(id, peer)).expect("all pairs have links");
+        let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
         link.newest += 1;
         link.broken = false;
         let before = std::mem::replace(&mut link.receiver, link.newest);
@@ -230,7 +230,7 @@ impl World {
         link.heard_us = now_us;
         link.answered_us = now_us;
         if follows && let Some(process) = self.nodes[&peer].process.as_ref() {
-            process.inbox.link_reset(id);
+            process.inbox.peer_link_reset(id);
         }
         if before != 0 {
             // The new stream supersedes one that this end still considered open.
@@ -251,14 +251,14 @@ impl World {
                 incarnation,
             },
         );
-        let link = self.links.get_mut(&(id, peer)).expect("all pairs have links");
+        let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
         link.sender = stream;
         let waiting = std::mem::take(&mut link.waiting);
         for envelope in waiting {
             self.send(id, peer, envelope);
         }
         if let Some(process) = self.nodes[&id].process.as_ref() {
-            process.inbox.link_writable(peer);
+            process.inbox.peer_link_writable(peer);
         }
         self.after_step(id, Ok(()));
     }
@@ -298,7 +298,7 @@ impl World {
         for peer in gone {
             self.say(|| format!("node {peer} is no peer of node {id} any more"));
             for (from, to) in [(id, peer), (peer, id)] {
-                let link = self.links.get_mut(&(from, to)).expect("all pairs have links");
+                let link = self.links.get_mut(&(from, to)).expect("all pairs have peer links");
                 let stream = if from == id {
                     link.waiting.clear();
                     std::mem::take(&mut link.sender)
@@ -326,7 +326,7 @@ impl World {
             if let Some(PeerState::Up { incarnation }) = process.liveness.forget(peer) {
                 process.inbox.peer_changed(peer, PeerState::Unreachable { incarnation });
             }
-            process.inbox.link_reset(peer);
+            process.inbox.peer_link_reset(peer);
         }
         for peer in new {
             let delay = self.network.from(500, 20_000);
@@ -337,7 +337,7 @@ impl World {
 
     /// Breaks the stream between two nodes. Some in-flight envelopes are lost, and each end notices after its own
     /// delay.
-    pub(crate) fn break_link(&mut self, from: NodeId, to: NodeId, by_peer: bool, notice_us: u64) {
+    pub(crate) fn break_peer_link(&mut self, from: NodeId, to: NodeId, by_peer: bool, notice_us: u64) {
         let kept = {
             let len = self.links[&(from, to)].flying.len() as u64;
             self.faults.from(0, len) as usize
@@ -408,7 +408,7 @@ impl World {
             if node == from {
                 present.net.reset(peer);
             }
-            present.inbox.link_reset(peer);
+            present.inbox.peer_link_reset(peer);
         }
         if node == from {
             let delay = self.network.from(500, 40_000);
@@ -429,7 +429,7 @@ impl World {
             let incarnation = self.nodes[&peer].process.as_ref().map(|process| process.incarnation);
             let clear = !self.links[&(peer, id)].blocked;
             let back = !self.links[&(id, peer)].blocked;
-            let inward = self.links.get_mut(&(peer, id)).expect("all pairs have links");
+            let inward = self.links.get_mut(&(peer, id)).expect("all pairs have peer links");
             let mut given_up = Vec::new();
             if inward.receiver != 0 {
                 if there && clear && inward.sender == inward.receiver && !inward.broken {
@@ -441,7 +441,7 @@ impl World {
             }
             let heard_us = inward.heard_us;
             let open = inward.receiver != 0;
-            let outward = self.links.get_mut(&(id, peer)).expect("all pairs have links");
+            let outward = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
             if outward.sender != 0 {
                 if there && clear && back && outward.sender == outward.receiver && !outward.broken {
                     outward.answered_us = now_us;
@@ -476,7 +476,7 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// Unblocks a link and resumes delivery of the delayed envelopes.
+    /// Unblocks a peer link and resumes delivery of the delayed envelopes.
     pub(crate) fn unblock(&mut self, (from, to): (NodeId, NodeId)) {
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;

@@ -1,4 +1,4 @@
-//! The two streams of a link: the outgoing one, which this node keeps open, and the incoming one from the peer.
+//! The two streams of a peer link: the outgoing one, which this node keeps open, and the incoming one from the peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,19 +8,19 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
-use wire::link_request;
+use wire::peer_link_request;
 
-use super::grpc::{Failure, IncomingStream, Link, Shared};
+use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
 use super::listener::Meter;
 use super::send_queue::{Reassembler, StreamToken};
 use crate::liveness::Event;
 
-/// A link that was open for at least this long reconnects without backoff when it breaks.
+/// A peer link that was open for at least this long reconnects without backoff when it breaks.
 const STEADY_MS: u64 = 500;
 
 /// Keeps an outgoing stream open until the peer is removed.
-pub(super) async fn keep(shared: Arc<Shared>, link: Arc<Link>) {
+pub(super) async fn keep(shared: Arc<Shared>, link: Arc<PeerLink>) {
     let mut gone = link.gone.subscribe();
     tokio::select! {
         () = keep_open(&shared, &link) => {}
@@ -29,7 +29,7 @@ pub(super) async fn keep(shared: Arc<Shared>, link: Arc<Link>) {
     }
 }
 
-async fn keep_open(shared: &Arc<Shared>, link: &Arc<Link>) {
+async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
     let node = link.peer.node;
     let mut backoff = Backoff::default();
     loop {
@@ -65,7 +65,7 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<Link>) {
                 ));
             }
             Err(HandshakeError::Failed(failure)) => {
-                tracing::debug!(peer = %link.peer.name, reason = %failure.text, "no link");
+                tracing::debug!(peer = %link.peer.name, reason = %failure.text, "no peer link");
                 if failure.io == Some(std::io::ErrorKind::ConnectionRefused) {
                     shared.step(Event::Refused { node });
                 }
@@ -85,22 +85,22 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<Link>) {
 
 struct Opened {
     proven: Authenticated,
-    responses: Streaming<wire::LinkResponse>,
+    responses: Streaming<wire::PeerLinkResponse>,
     token_tx: oneshot::Sender<StreamToken>,
 }
 
-async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, HandshakeError> {
+async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, HandshakeError> {
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let opening = async {
         let mut client = shared.connect(&link.peer.address).await?;
-        let caller = Caller::node(&shared.identity, Purpose::Link, &link.peer.name, link.peer.node);
+        let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
         let _room = opening_tx
-            .send(handshake::first_message::<wire::LinkRequest>(&caller))
+            .send(handshake::first_message::<wire::PeerLinkRequest>(&caller))
             .await;
         let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
-        let mut responses = client.link(requests).await?.into_inner();
+        let mut responses = client.peer_link(requests).await?.into_inner();
         let admit = |proven: &Authenticated| {
             // The cluster id and recovery epoch are not checked here. The callee checks them, and so learns this node's
             // view of the cluster.
@@ -130,7 +130,7 @@ async fn open(shared: &Arc<Shared>, link: &Arc<Link>) -> Result<Opened, Handshak
 }
 
 /// Opens the send queue for the stream, and waits until the stream breaks.
-async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
+async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
     let Opened {
         proven,
         mut responses,
@@ -140,7 +140,7 @@ async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
     shared.step(Event::Opened { node, incarnation });
     let token = link.queue.open();
     let _gone = token_tx.send(token.clone());
-    shared.inbox().link_writable(node);
+    shared.inbox().peer_link_writable(node);
     let closed_by_peer = tokio::select! {
         () = token.ended() => false,
         response = responses.message() => match response {
@@ -148,7 +148,7 @@ async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
             Ok(_) => true,
             Err(status) => {
                 let failure = Failure::from(status);
-                tracing::info!(peer = %link.peer.name, reason = %failure.text, "the link broke");
+                tracing::info!(peer = %link.peer.name, reason = %failure.text, "the peer link broke");
                 failure.closed_by_peer()
             }
         },
@@ -159,14 +159,14 @@ async fn hold(shared: &Arc<Shared>, link: &Link, opened: Opened) {
         by_peer: closed_by_peer,
     });
     if link.queue.end(&token) {
-        shared.inbox().link_reset(node);
+        shared.inbox().peer_link_reset(node);
     }
 }
 
 struct OutgoingStream {
     shared: Arc<Shared>,
-    link: Arc<Link>,
-    opening_rx: mpsc::Receiver<wire::LinkRequest>,
+    link: Arc<PeerLink>,
+    opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
     token_rx: Option<oneshot::Receiver<StreamToken>>,
     token: StreamToken,
 }
@@ -174,10 +174,10 @@ struct OutgoingStream {
 /// The caller's requests: first its handshake messages, then batches from the send queue. Ends when the queue is reset.
 fn outgoing(
     shared: Arc<Shared>,
-    link: Arc<Link>,
-    opening_rx: mpsc::Receiver<wire::LinkRequest>,
+    link: Arc<PeerLink>,
+    opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
     token_rx: oneshot::Receiver<StreamToken>,
-) -> impl Stream<Item = wire::LinkRequest> {
+) -> impl Stream<Item = wire::PeerLinkRequest> {
     let outgoing = OutgoingStream {
         shared,
         link,
@@ -195,8 +195,8 @@ fn outgoing(
             outgoing.token = token_rx.await.ok()?;
         }
         let envelopes = outgoing.take().await?;
-        let batch = link_request::Kind::Envelopes(wire::Envelopes { envelopes });
-        Some((wire::LinkRequest { kind: Some(batch) }, outgoing))
+        let batch = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
+        Some((wire::PeerLinkRequest { kind: Some(batch) }, outgoing))
     })
 }
 
@@ -208,7 +208,7 @@ impl OutgoingStream {
         match tokio::time::timeout(idle, self.link.queue.take(&self.token)).await {
             Ok(Some(batch)) => {
                 if batch.writable {
-                    self.shared.inbox().link_writable(self.link.peer.node);
+                    self.shared.inbox().peer_link_writable(self.link.peer.node);
                 }
                 Some(batch.envelopes)
             }
@@ -222,14 +222,14 @@ impl OutgoingStream {
 pub(super) async fn serve(
     shared: Arc<Shared>,
     meter: Arc<Meter>,
-    mut requests: Streaming<wire::LinkRequest>,
-    responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
+    mut requests: Streaming<wire::PeerLinkRequest>,
+    responses: mpsc::Sender<Result<wire::PeerLinkResponse, Status>>,
 ) {
-    let Some(proven) = handshake::accept(&shared, Purpose::Link, &meter, &mut requests, &responses).await else {
+    let Some(proven) = handshake::accept(&shared, Purpose::PeerLink, &meter, &mut requests, &responses).await else {
         return;
     };
     let (node, incarnation) = (proven.node, proven.incarnation);
-    let Some(link) = shared.link(node) else { return };
+    let Some(link) = shared.peer_link(node) else { return };
     if let Err(stale) = shared.admit(node, incarnation) {
         // A newer incarnation connected during this handshake.
         let _gone = responses.send(Err(Status::permission_denied(stale.to_string()))).await;
@@ -238,7 +238,7 @@ pub(super) async fn serve(
     shared.step(Event::Opened { node, incarnation });
     let incoming_stream = IncomingStream::new(incarnation, Arc::clone(&meter));
     if link.register_incoming(incoming_stream.clone()) {
-        shared.inbox().link_reset(node);
+        shared.inbox().peer_link_reset(node);
     }
     link.reconnect_now.notify_one();
     let mut reassembler = Reassembler::default();
@@ -249,8 +249,8 @@ pub(super) async fn serve(
             request = requests.message() => request,
         };
         match request {
-            Ok(Some(wire::LinkRequest {
-                kind: Some(link_request::Kind::Envelopes(batch)),
+            Ok(Some(wire::PeerLinkRequest {
+                kind: Some(peer_link_request::Kind::Envelopes(batch)),
             })) => {
                 if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
                     break reason;
@@ -268,7 +268,7 @@ pub(super) async fn serve(
         by_peer,
     });
     if link.remove_incoming(&incoming_stream) {
-        shared.inbox().link_reset(node);
+        shared.inbox().peer_link_reset(node);
     }
     link.reconnect_now.notify_one();
     // Tell the peer the reason, if it is still connected.
@@ -277,7 +277,7 @@ pub(super) async fn serve(
 
 fn deliver(
     shared: &Shared,
-    link: &Link,
+    link: &PeerLink,
     incoming_stream: &IncomingStream,
     reassembler: &mut Reassembler,
     batch: wire::Envelopes,

@@ -2,46 +2,46 @@
 // browser never sends it for another site.
 import { computed, effect, signal } from "./lib.js";
 
-const KEY = "warren.session";
+const KEY = "warren.sign-in";
 
 function stored() {
   try {
-    const session = JSON.parse(sessionStorage.getItem(KEY));
-    return session?.until > Date.now() ? session : null;
+    const signedIn = JSON.parse(sessionStorage.getItem(KEY));
+    return signedIn?.until > Date.now() ? signedIn : null;
   } catch {
     return null;
   }
 }
 
 /** The current sign-in, `{ authorization, name, tags, until }`, or null if nobody is signed in. */
-export const session = signal(stored());
-/** Why the session ended. */
+export const signedIn = signal(stored());
+/** Why the sign-in ended. */
 export const farewell = signal("");
 
 effect(() => {
-  if (session.value) sessionStorage.setItem(KEY, JSON.stringify(session.value));
+  if (signedIn.value) sessionStorage.setItem(KEY, JSON.stringify(signedIn.value));
   else sessionStorage.removeItem(KEY);
 });
 
-const tabs = new BroadcastChannel(`warren.session ${location.pathname}`);
+const tabs = new BroadcastChannel(`warren.sign-in ${location.pathname}`);
 tabs.onmessage = ({ data }) => {
-  if (data.asks && session.value) tabs.postMessage({ session: session.value });
-  if (data.session && !session.value && data.session.until > Date.now()) session.value = data.session;
+  if (data.asks && signedIn.value) tabs.postMessage({ signedIn: signedIn.value });
+  if (data.signedIn && !signedIn.value && data.signedIn.until > Date.now()) signedIn.value = data.signedIn;
   if (data.ends) end("You have signed out in another tab.");
 };
-if (!session.value) tabs.postMessage({ asks: true });
+if (!signedIn.value) tabs.postMessage({ asks: true });
 
 function end(reason) {
-  if (!session.value) return;
+  if (!signedIn.value) return;
   farewell.value = reason;
-  session.value = null;
+  signedIn.value = null;
 }
 
 let timer;
 effect(() => {
   clearTimeout(timer);
-  if (session.value) {
-    timer = setTimeout(() => end("Your session has ended after eight hours."), session.value.until - Date.now());
+  if (signedIn.value) {
+    timer = setTimeout(() => end("Your session has ended after eight hours."), signedIn.value.until - Date.now());
   }
 });
 
@@ -65,11 +65,11 @@ export async function signIn(name, password) {
   }
   if (!answer.ok) throw new Error(body.reason ?? `The node answered with status ${answer.status}.`);
   farewell.value = "";
-  session.value = { authorization: `Bearer ${body.token}`, name: body.name, tags: body.tags, until: Date.now() + body.expires_in * 1000 };
+  signedIn.value = { authorization: `Bearer ${body.token}`, name: body.name, tags: body.tags, until: Date.now() + body.expires_in * 1000 };
 }
 
 export async function signOut() {
-  const { authorization } = session.value;
+  const { authorization } = signedIn.value;
   tabs.postMessage({ ends: true });
   end("");
   const options = { method: "DELETE", headers: headersFor(authorization), credentials: "omit", keepalive: true };
@@ -77,10 +77,10 @@ export async function signOut() {
   if (!answer?.ok && answer?.status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
 }
 
-/** Ends the session if the authorization that the node refused is the current one, not an earlier session's. */
-export const expire = (authorization) => authorization === session.value?.authorization && end("Your session has ended. Sign in again.");
+/** Ends the sign-in if the authorization that the node refused is the current one, not an earlier sign-in's. */
+export const expire = (authorization) => authorization === signedIn.value?.authorization && end("Your session has ended. Sign in again.");
 
-const has = (...tags) => computed(() => tags.some((tag) => session.value?.tags.includes(tag)));
+const has = (...tags) => computed(() => tags.some((tag) => signedIn.value?.tags.includes(tag)));
 export const isAdministrator = has("administrator");
 export const isMonitor = has("monitoring", "administrator");
 export const isPolicymaker = has("policymaker", "administrator");

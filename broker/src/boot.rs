@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
+use actix_rt::System;
 use anyhow::Context as _;
 use warren_admin::{Admin, Order, actions};
 use warren_cluster::tls::{ClientAuth, Credentials, Files};
@@ -31,7 +32,6 @@ mod serving;
 mod stopped;
 
 pub use self::data::open_replicas;
-pub use self::stopped::run_stopped;
 
 /// How long systemd is kept waiting for a node that cannot serve yet. Whoever starts the nodes of a cluster one after the
 /// other must get to the next one.
@@ -39,7 +39,15 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process restarts (serving,
 /// stopped or leaving), or `None` if the process should end.
-pub async fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
+pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
+    warren_runtime::reset::finish(&config.node.data_dir)?;
+    match stage {
+        Stage::Stopped { failed } => System::new().block_on(stopped::run_stopped(config, failed)),
+        stage => System::new().block_on(run_node(config, stage)),
+    }
+}
+
+async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     // Read the certificates first: the operator has to fix invalid files before the node can do anything else.
     let certificates = Certificates::read(&config)?;
     actix::spawn(renewal::watch(certificates.all())?);

@@ -1,7 +1,8 @@
-//! How nodes and the command line authenticate on a cluster port.
+//! How nodes and the command line authenticate on a cluster port, and send requests to it.
 
+use warren_admin_api::Request;
 use warren_cluster::tls::{self, ClientAuth, Credentials, Files};
-use warren_cluster::transport::Secret;
+use warren_cluster::transport::{AdminError, AdminRows, Secret, admin_call};
 use warren_config::Cluster;
 
 /// The secret that both ends prove to know.
@@ -21,4 +22,14 @@ pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error>
     files()
         .map(|files| Credentials::read(files, ClientAuth::Verified))
         .transpose()
+}
+
+/// Sends a request to the node at `address`. Returns once the node has accepted the call.
+pub async fn call(
+    cluster: &Cluster,
+    address: &str,
+    tls: Option<Credentials>,
+    request: &Request,
+) -> Result<AdminRows, AdminError> {
+    admin_call(address, &cluster.name, secret(cluster), tls, request.encode()).await
 }

@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_admin_api::{JoinedRow, MemberRow, NoAddress, Request, status};
 use warren_cluster::tls::Credentials;
-use warren_cluster::transport::{AdminError, Peer, admin_call};
+use warren_cluster::transport::{AdminError, Peer};
 use warren_config::Config;
 use warren_core::metadata::Catalog;
 use warren_core::name::node_id;
@@ -112,11 +112,10 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     }
     let data_dir_id = assign_data_dir_id(data_dir)?;
     let request = Request::join(config, data_dir_id).map_err(Error::NoAddress)?;
-    let call = serde_json::to_string(&request).context("names and addresses are text")?;
     let mut said = String::new();
     loop {
         for seed in &others {
-            match ask(config, &seed.address.to_string(), tls.cloned(), call.clone()).await {
+            match ask(config, &seed.address.to_string(), tls.cloned(), &request).await {
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
                     let joined = Joined {
@@ -155,9 +154,9 @@ pub(crate) async fn ask(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
-    call: String,
+    request: &Request,
 ) -> Result<JoinedRow, AdminError> {
-    let rows = self::call(config, address, tls, call, JOIN_TIMEOUT).await?;
+    let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
     row.ok_or_else(|| AdminError {
         status: status::SOFTWARE.into(),
@@ -170,12 +169,11 @@ pub(crate) async fn call(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
-    call: String,
+    request: &Request,
     within: Duration,
 ) -> Result<Vec<String>, AdminError> {
-    let secret = crate::cluster_port::secret(&config.cluster);
     let asked = async {
-        let rows = admin_call(address, &config.cluster.name, secret, tls, call).await?;
+        let rows = crate::cluster_port::call(&config.cluster, address, tls, request).await?;
         rows.collect().await
     };
     tokio::time::timeout(within, asked)
@@ -193,7 +191,6 @@ pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &
         node: own.clone(),
         leaves: true,
     };
-    let request = serde_json::to_string(&request).context("a name is text")?;
     let mut reason = "none of the others runs".to_owned();
     let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {
@@ -201,7 +198,7 @@ pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &
         // one.
         let configured = config.cluster.address_of(&other.name).map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
-        match call(config, &address, tls.cloned(), request.clone(), LEAVE_TIMEOUT).await {
+        match call(config, &address, tls.cloned(), &request, LEAVE_TIMEOUT).await {
             Ok(_) => return reset::mark(&config.node.data_dir),
             Err(error) => reason = error.text,
         }

@@ -16,11 +16,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_admin_api::{Request, status};
 use warren_cluster::offline::OfflineStore;
-use warren_cluster::transport::admin_call;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
 use warren_core::metadata::GROUP;
@@ -28,6 +26,8 @@ use warren_core::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, reco
 use warren_core::name::node_id;
 use warren_host::data_dir::{self, RECOVERED};
 use warren_runtime::replicas::metadata::Recovery;
+
+use crate::cluster_port;
 
 /// The timeout for pinging a node that is about to be abandoned.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,11 +128,9 @@ impl Plan {
     /// The names and addresses of nodes that would be abandoned but still answer. Anything that they confirm from now
     /// on would be lost. Must not be called within a tokio runtime.
     fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
-        let tls = crate::cluster_port::credentials(&config.cluster)?;
-        let call = serde_json::to_string(&Request::Ping).context("a request is text")?;
+        let tls = cluster_port::credentials(&config.cluster)?;
         let ask = async |address: &str| {
-            let secret = crate::cluster_port::secret(&config.cluster);
-            let asked = admin_call(address, &config.cluster.name, secret, tls.clone(), call.clone());
+            let asked = cluster_port::call(&config.cluster, address, tls.clone(), &Request::Ping);
             match tokio::time::timeout(PING_TIMEOUT, asked).await {
                 Ok(Err(error)) if error.status == u32::from(status::UNAVAILABLE) => None,
                 // The peer refused the call. It may belong to another cluster, or this node's configuration may be

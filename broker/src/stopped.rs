@@ -75,7 +75,7 @@ impl StoppedNode {
     }
 
     async fn answer(&mut self, call: &str) -> Answer {
-        let request: Request = match serde_json::from_str(call) {
+        let request = match Request::decode(call) {
             Ok(request) => request,
             Err(error) => {
                 return Err((status::USAGE, format!("the node does not understand the call: {error}"))).into();
@@ -203,8 +203,8 @@ impl StoppedNode {
         }
         // The id of the new data directory. It tells the cluster that this node starts with empty data.
         let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
-        let call = serde_json::to_string(&Request::join(&self.config, data_dir_id)?)?;
-        let answer = joining::ask(&self.config, address, self.tls.clone(), call).await;
+        let request = Request::join(&self.config, data_dir_id)?;
+        let answer = joining::ask(&self.config, address, self.tls.clone(), &request).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
         store_number(&data_dir.join(DIRECTORY), data_dir_id)?;

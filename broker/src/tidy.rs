@@ -31,12 +31,12 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     ),
     (
         "ctl",
-        "warren-admin-api warren-config warren-core warren-host aes base64 blowfish bytes clap md-5 pbkdf2 rand serde serde_json sha2 thiserror",
+        "warren-admin-api warren-config warren-core warren-host base64 clap rand serde serde_json sha2",
     ),
     ("host", "anyhow rustix serde serde_json"),
     (
         "core",
-        "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 prost rustc-hash serde serde_json sha2 subtle thiserror",
+        "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 percent-encoding prost rustc-hash serde serde_json sha2 subtle thiserror",
     ),
     ("codec", "warren-core warren-proto bytes thiserror"),
     // Without actix and tokio, a protocol stays a pure translation.

@@ -181,6 +181,7 @@ pub(crate) struct NodeProcess {
 fn bootstrap(process: u64) -> Bootstrap {
     Bootstrap {
         cluster_id: format!("simulation-{process}"),
+        token_key: "key".into(),
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "call", rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub enum CheckCall {
     /// Checks that each quorum queue with a matching name has a leader. Answers with no rows, or fails with
     /// [`status::UNAVAILABLE`](super::status::UNAVAILABLE).

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 /// A diagnostic request that RabbitMQ's tools do not have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "about", rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub enum InspectCall {
     /// An [`EventRow`] for each recent cluster event, oldest first.
     Events,

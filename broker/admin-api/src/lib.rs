@@ -1,7 +1,7 @@
 //! The protocol between the command-line tools and a node: requests and answer rows, each a JSON document.
 //!
 //! ```text
-//! warrenctl -> node   {"verb":"list_queues","vhost":"/","columns":["name","messages"]}
+//! warrenctl -> node   {"list_queues":{"vhost":"/","columns":["name","messages"]}}
 //! node -> warrenctl   {"name":"orders","durable":true,...,"messages":17,...}       one document per row
 //!                     ...
 //! node -> warrenctl   done, or an error: an exit status of [`status`] and a text
@@ -109,7 +109,7 @@ pub mod status {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub enum Request {
     Ping,
     Status,
@@ -431,6 +431,17 @@ pub enum Request {
         /// The definitions to import, as a JSON document.
         definitions: String,
     },
+}
+
+/// These functions are not generic, so the large code that serde derives is compiled once, in this crate.
+impl Request {
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("requests are text, numbers and JSON")
+    }
+
+    pub fn decode(text: &str) -> serde_json::Result<Self> {
+        json::read(text)
+    }
 }
 
 /// A node's name and advertised address.

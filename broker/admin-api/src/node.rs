@@ -5,7 +5,7 @@ use serde_json::Value;
 
 /// A request that concerns only the called node. The comments say what the node answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "call", rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub enum NodeCall {
     /// Ends the process. One [`ProcessRow`].
     Stop,

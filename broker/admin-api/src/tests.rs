@@ -3,18 +3,18 @@ use bytes::Bytes;
 use super::*;
 
 #[test]
-fn requests_read_as_they_are_written() {
+fn requests_round_trip_through_json() {
     let cases = [
-        (Request::Ping, r#"{"verb":"ping"}"#),
+        (Request::Ping, r#""ping""#),
         (
             Request::ListQueues {
                 vhost: "/".into(),
                 columns: vec!["name".into()],
                 only: None,
             },
-            r#"{"verb":"list_queues","vhost":"/","columns":["name"]}"#,
+            r#"{"list_queues":{"vhost":"/","columns":["name"]}}"#,
         ),
-        (Request::ListConnections, r#"{"verb":"list_connections"}"#),
+        (Request::ListConnections, r#""list_connections""#),
         (
             Request::DeleteQueue {
                 vhost: "v".into(),
@@ -22,7 +22,7 @@ fn requests_read_as_they_are_written() {
                 if_unused: true,
                 if_empty: false,
             },
-            r#"{"verb":"delete_queue","vhost":"v","queue":"q","if_unused":true,"if_empty":false}"#,
+            r#"{"delete_queue":{"vhost":"v","queue":"q","if_unused":true,"if_empty":false}}"#,
         ),
     ];
     for (request, text) in cases {
@@ -32,7 +32,7 @@ fn requests_read_as_they_are_written() {
             request
         );
     }
-    assert!(serde_json::from_str::<Request>(r#"{"verb":"eval"}"#).is_err());
+    assert!(serde_json::from_str::<Request>(r#""eval""#).is_err());
     assert!(serde_json::from_str::<Request>("17").is_err());
 }
 
@@ -50,7 +50,7 @@ fn rows_of_another_version_are_read() {
 }
 
 #[test]
-fn columns_are_rabbitmqctls() {
+fn columns_have_rabbitmqctls_names() {
     let columns = QueueRow::columns();
     for name in [
         "name",

@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use futures_util::future::join;
 use warren_admin_api::{DeletedRow, Request, status};
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{
@@ -15,7 +14,6 @@ use warren_runtime::passwords::Passwords;
 use super::local::Replica;
 use super::one_shot::ask_queue;
 use super::settings::check_queue_type;
-use super::sign_ins::revocations;
 use super::{Failure, Inner, Rows, json};
 
 impl Inner {
@@ -142,9 +140,7 @@ impl Inner {
     }
 
     pub(super) async fn submit(&self, change: Change) -> Rows {
-        let revoked = revocations([&change]);
-        let (outcome, ()) = join(self.metadata.submit(change), self.revoke_sign_ins(revoked)).await;
-        match outcome {
+        match self.metadata.submit(change).await {
             Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
             Ok(Outcome::Refused(refusal)) => Err(match refusal {
                 Refusal::NoUser(user) => Failure::new(status::NO_USER, format!("User \"{user}\" does not exist")),

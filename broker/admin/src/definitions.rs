@@ -13,13 +13,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use warren_admin_api::{ImportedRow, status};
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
 use warren_runtime::contain::contain;
 use warren_runtime::metadata::client::MetadataClient;
 
-use super::sign_ins::revocations;
 use super::{Admin, Failure, Inner, Rows, json};
 
 pub mod arguments;
@@ -158,9 +157,7 @@ impl Inner {
     /// Submits independent changes concurrently.
     async fn make(&self, metadata: &MetadataClient, changes: &[PlannedChange]) -> Result<(), Failure> {
         let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
-        let revoked = revocations(changes.iter().map(|planned| &planned.change));
-        let (outcomes, ()) = join(join_all(asked), self.revoke_sign_ins(revoked)).await;
-        for (planned, outcome) in changes.iter().zip(outcomes) {
+        for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
             match outcome {
                 Ok(Outcome::Done | Outcome::Queue(_)) => {}
                 Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,

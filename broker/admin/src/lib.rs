@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use warren_admin_api::{Listener, Request, status};
@@ -64,7 +64,6 @@ mod replays;
 mod report;
 mod settings;
 mod shrink;
-pub mod sign_ins;
 mod statistics;
 
 pub use api::NodeFacts;
@@ -213,7 +212,6 @@ struct Inner {
     events: events::Events,
     replays: replays::Replays,
     scan_worker: browse::Worker,
-    sign_ins: sign_ins::SignIns,
     actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     orders: watch::Sender<Option<Order>>,
@@ -280,7 +278,6 @@ impl Admin {
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
                 scan_worker: browse::Worker::default(),
-                sign_ins: sign_ins::SignIns::default(),
                 actions_tx,
                 orders: watch::Sender::new(None),
             }),
@@ -450,7 +447,12 @@ impl Inner {
         gathered
     }
 
-    async fn perform(&self, request: Request) -> Rows {
+    fn perform(&self, request: Request) -> BoxFuture<'_, Rows> {
+        // Every caller of an `async fn` compiles it again, and this one includes all handlers.
+        Box::pin(self.dispatch(request))
+    }
+
+    async fn dispatch(&self, request: Request) -> Rows {
         match request {
             Request::Ping => Ok(Vec::new()),
             Request::Status => self.status(),
@@ -566,7 +568,7 @@ impl Inner {
 
 impl AdminHandler for Admin {
     fn call(&self, call: String, answer: AdminAnswer) {
-        let request: Request = match serde_json::from_str(&call) {
+        let request = match Request::decode(&call) {
             Ok(request) => request,
             Err(error) => {
                 answer.fail(

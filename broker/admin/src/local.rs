@@ -7,7 +7,6 @@ use tokio::sync::oneshot;
 use warren_admin_api::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
-use warren_runtime::clock;
 use warren_runtime::directory::{Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::session::Certificate;
@@ -17,12 +16,11 @@ use warren_runtime::statistics::StatsQuery;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
-use super::sign_ins::{Revocations, SignIn};
 use super::{Inner, NODES_TIMEOUT, json};
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "ask", rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Question {
     /// Asks for a [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
     Replicas {
@@ -53,13 +51,6 @@ pub(super) enum Question {
     StopReplay { id: u32 },
     /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
-    /// Asks for the node's record of a console sign-in, after merging `copy` into it. The answer has one row with the
-    /// [`SignIn`], if the node has it.
-    SignIn { id: String, copy: Option<SignIn> },
-    /// Asks which of these console sign-ins have ended. The answer has a row with the id of each.
-    EndedSignIns { ids: Vec<String> },
-    /// Tells the node to revoke the console sign-ins of these users. The answer has no rows.
-    RevokeSignIns { users: Revocations },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse {
         group: u64,
@@ -293,15 +284,6 @@ impl Inner {
                 if row.node != self.info.name {
                     self.replays.insert_copy((**row).clone());
                 }
-                Vec::new()
-            }
-            Question::SignIn { id, copy } => {
-                let own = self.sign_ins.merge(id, copy.as_ref(), clock::wall_ms());
-                own.iter().map(json).collect()
-            }
-            Question::EndedSignIns { ids } => self.sign_ins.ended_among(ids),
-            Question::RevokeSignIns { users } => {
-                self.sign_ins.revoke(users);
                 Vec::new()
             }
             Question::StopReplay { id } => {

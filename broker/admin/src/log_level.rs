@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_level_is_one_that_the_log_knows() {
+    fn every_rabbitmq_log_level_maps_to_a_valid_filter() {
         for level in ["debug", "info", "notice", "warning", "error", "critical", "none"] {
             let directives = log_directives(level).expect("RabbitMQ has it");
             assert!(EnvFilter::try_new(directives).is_ok(), "{level}");

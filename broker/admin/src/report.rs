@@ -118,7 +118,7 @@ impl Inner {
     pub(super) async fn report(&self) -> Rows {
         let mut parts = Vec::new();
         let single = async |request| {
-            let rows = Box::pin(self.perform(request)).await.unwrap_or_default();
+            let rows = self.perform(request).await.unwrap_or_default();
             rows.first()
                 .and_then(|row| warren_admin_api::json::read::<Value>(row).ok())
         };
@@ -135,7 +135,7 @@ impl Inner {
         } in of_cluster().into_iter().chain(vhosts)
         {
             parts.push(ReportPart::Listing { title, columns });
-            let rows = Box::pin(self.perform(request)).await.unwrap_or_default();
+            let rows = self.perform(request).await.unwrap_or_default();
             let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
             parts.extend(rows.map(ReportPart::Row));
         }

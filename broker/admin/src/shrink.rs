@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_the_status_that_scripts_know() {
+    fn refusals_have_rabbitmqctls_exit_statuses() {
         assert_eq!(Refusal::NotHere.status(), status::DATA);
         assert_eq!(Refusal::MajorityRuns.status(), status::SOFTWARE);
     }

@@ -196,7 +196,7 @@ fn every_option_can_be_given_by_variable_and_by_flag() {
 }
 
 #[test]
-fn values_are_read_as_they_are_meant() {
+fn values_are_parsed_by_their_type() {
     let config = everything_changed();
     assert_eq!(config.cluster.seeds[0].address.to_string(), "[::1]:2");
     assert_eq!(config.cluster.seeds[0].address.host(), "::1");

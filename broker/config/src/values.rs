@@ -206,21 +206,13 @@ pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
 pub(super) fn size(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit.trim_start() {
-        "" | "B" => 1,
-        "kB" | "KB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
+    let unit = match unit.trim_start() {
+        "" | "B" => "",
+        unit @ ("kB" | "KB" | "MB" | "GB" | "TB" | "KiB" | "MiB" | "GiB" | "TiB") => unit,
         _ => return Err("must be a number of bytes, or one with KiB, MiB, GiB, TiB, kB, MB, GB or TB".into()),
     };
     let number: u64 = number.parse().map_err(|_| "must be a size such as 16MiB".to_owned())?;
-    number
-        .checked_mul(factor)
+    crate::rabbitmq_size(&format!("{number}{unit}"))
         .filter(|bytes| *bytes <= i64::MAX as u64)
         .ok_or_else(|| "is too large".to_owned())
 }

@@ -126,3 +126,11 @@ pub fn node_id(name: &str) -> warren_proto::NodeId {
     });
     hash.max(1)
 }
+
+/// Decodes a name from a URI. `None` if an escape is malformed, or the result is not UTF-8.
+pub fn percent_decode(text: &str) -> Option<String> {
+    let is_escape =
+        |rest: &str| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8().ok()?;
+    text.split('%').skip(1).all(is_escape).then(|| decoded.into_owned())
+}

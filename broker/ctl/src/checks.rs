@@ -201,7 +201,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
         // Vhosts are part of the metadata and have no processes that could fail.
         Diagnostic::CheckVirtualHosts => ok(format!("Node {node} reported all vhosts as running")),
         Diagnostic::Listeners => {
-            let lines: Vec<String> = row.listeners.iter().map(report::interface).collect();
+            let lines: Vec<String> = row.listeners.iter().map(report::format_listener).collect();
             CheckResult {
                 json: json!({"result": "ok", "node": node, "listeners": row.listeners}),
                 ..good(lines.join("\n"))
@@ -301,8 +301,8 @@ fn memory(row: &StatusRow, unit: ByteUnit) -> CheckResult {
         let percentage = (part.bytes as f64 * 10_000.0 / row.memory_used.max(1) as f64).round() / 100.0;
         let budget = part
             .budget
-            .map(|bytes| format!(", budget {}", report::amount(bytes, unit)));
-        let (name, amount) = (&part.name, report::amount(part.bytes, unit));
+            .map(|bytes| format!(", budget {}", report::format_bytes(bytes, unit)));
+        let (name, amount) = (&part.name, report::format_bytes(part.bytes, unit));
         lines.push(format!(
             "{name}: {amount} ({percentage:?}%){}",
             budget.unwrap_or_default()

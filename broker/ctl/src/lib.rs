@@ -24,7 +24,6 @@ use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::policy::{Definition, is_without_effect};
 
 mod checks;
-mod encryption;
 mod expressions;
 mod format;
 mod line;
@@ -236,7 +235,7 @@ impl Invocation {
             return None;
         };
         let file = self.plugins_file.display().to_string();
-        plugins::offline(command, self.style, &self.called, &file, &self.enabled_plugins)
+        plugins::result_without_node(command, self.style, &self.called, &file, &self.enabled_plugins)
     }
 
     /// For `join_cluster`: the configuration of the joining node. The node must be stopped, and its data directory is
@@ -437,7 +436,7 @@ impl Invocation {
                 })
             }
             Err(_) if let Show::Plugins(command @ Plugins::List { .. }) = &self.plan.show => Next::Exit(
-                plugins::online(command, self.style, &self.called, &self.enabled_plugins, None),
+                plugins::result_from_node(command, self.style, &self.called, &self.enabled_plugins, None),
             ),
             Err(Failure::Refused { status, text }) => {
                 // While a node starts or is stopped, health checks fail with their usual status.
@@ -558,7 +557,7 @@ impl Invocation {
             Show::Diagnostic(check) => return Next::Exit(self.check_exit(checks::judge(check, &status_row(first())))),
             Show::Plugins(command) => {
                 let row = status_row(first());
-                return Next::Exit(plugins::online(
+                return Next::Exit(plugins::result_from_node(
                     command,
                     self.style,
                     &row.node,

@@ -14,7 +14,7 @@ mod settings;
 mod troubleshooting;
 
 pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
-pub(super) use self::checks::{ByteUnit, Diagnostic, Encrypted, Query, SuiteFormat};
+pub(super) use self::checks::{ByteUnit, Diagnostic, Query, SuiteFormat};
 pub(super) use self::inspect::Inspection;
 pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord};
 pub(super) use self::node::Node;

@@ -54,7 +54,7 @@ impl EnabledPlugins {
 
 /// The result of a command that needs no call to a node; `None` for the others. `file` is the path of the file with the
 /// enabled plugins.
-pub(super) fn offline(
+pub(super) fn result_without_node(
     command: &Plugins,
     style: Style,
     node: &str,
@@ -166,7 +166,7 @@ fn changed(
 }
 
 /// The result of a command that asks the node. `row` is the node's status, or `None` if it does not answer.
-pub(super) fn online(
+pub(super) fn result_from_node(
     command: &Plugins,
     style: Style,
     node: &str,

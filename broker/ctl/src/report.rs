@@ -54,7 +54,7 @@ pub(super) fn cluster_status(row: &Value, banner: bool) -> String {
 
 pub(super) fn status(row: &Value, banner: bool, unit: ByteUnit) -> String {
     let row: StatusRow = read(row);
-    let amount = |bytes| amount(bytes, unit);
+    let size = |bytes| format_bytes(bytes, unit);
     let mut text = Text::new(banner, "Status", &row.node);
     text.section(
         "Runtime",
@@ -86,25 +86,25 @@ pub(super) fn status(row: &Value, banner: bool, unit: ByteUnit) -> String {
     let setting = |name: &str| row.vm_memory_high_watermark_setting.get(name);
     let watermark = match (setting("relative"), setting("absolute").and_then(Value::as_u64)) {
         (Some(part), _) => format!("{part} of available memory"),
-        (None, Some(bytes)) => amount(bytes),
+        (None, Some(bytes)) => size(bytes),
         (None, None) => "unknown".to_owned(),
     };
     text.section(
         "Memory",
         [
-            format!("Total memory used: {}", amount(row.memory_used)),
+            format!("Total memory used: {}", size(row.memory_used)),
             format!("Calculation strategy: {}", row.memory.strategy),
             format!(
                 "Memory high watermark setting: {watermark}, computed to: {}",
-                amount(row.vm_memory_high_watermark_limit)
+                size(row.vm_memory_high_watermark_limit)
             ),
         ],
     );
     text.section(
         "Free Disk Space",
         [
-            format!("Low free disk space watermark: {}", amount(row.disk_free_limit)),
-            format!("Free disk space: {}", amount(row.disk_free)),
+            format!("Low free disk space watermark: {}", size(row.disk_free_limit)),
+            format!("Free disk space: {}", size(row.disk_free)),
         ],
     );
     text.section(
@@ -115,7 +115,7 @@ pub(super) fn status(row: &Value, banner: bool, unit: ByteUnit) -> String {
             format!("Virtual host count: {}", row.totals.virtual_host_count),
         ],
     );
-    text.section("Listeners", row.listeners.iter().map(interface));
+    text.section("Listeners", row.listeners.iter().map(format_listener));
     text.0
 }
 
@@ -205,7 +205,7 @@ impl Text {
 }
 
 /// Formats a listener in reports about one node.
-pub(super) fn interface(listener: &Listener) -> String {
+pub(super) fn format_listener(listener: &Listener) -> String {
     let Listener {
         node: _,
         protocol,
@@ -229,7 +229,7 @@ fn listener(listener: &Listener) -> String {
 }
 
 /// Formats a size with four decimals.
-pub(super) fn amount(bytes: u64, unit: ByteUnit) -> String {
+pub(super) fn format_bytes(bytes: u64, unit: ByteUnit) -> String {
     let (size, name) = match unit {
         ByteUnit::Bytes => return format!("{bytes} bytes"),
         ByteUnit::Kb => (1_000, "kb"),

@@ -54,7 +54,7 @@ fn queues() -> Value {
 }
 
 #[test]
-fn tables_are_rabbitmqctls() {
+fn tables_are_formatted_as_by_rabbitmqctl() {
     check(
         &["list_queues"],
         &queues(),
@@ -324,19 +324,19 @@ fn lines_become_requests() {
     let cases: [(&[&str], Value); 16] = [
         (
             &["list_queues", "name"],
-            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"]}),
+            json!({"list_queues": {"vhost": "/", "columns": ["name"]}}),
         ),
         (
             &["-p", "v", "list_exchanges"],
-            json!({"verb": "list_exchanges", "vhost": "v", "columns": ["name", "type"]}),
+            json!({"list_exchanges": {"vhost": "v", "columns": ["name", "type"]}}),
         ),
         (
             &["add_user", "u", "p"],
-            json!({"verb": "add_user", "user": "u", "password": "p", "hashed": false}),
+            json!({"add_user": {"user": "u", "password": "p", "hashed": false}}),
         ),
         (
             &["change_password", "u", "p", "--pre-hashed-password"],
-            json!({"verb": "change_password", "user": "u", "password": "p", "hashed": true}),
+            json!({"change_password": {"user": "u", "password": "p", "hashed": true}}),
         ),
         (
             &[
@@ -349,51 +349,51 @@ fn lines_become_requests() {
                 "^q",
                 r#"{"expires":1}"#,
             ],
-            json!({"verb": "set_policy", "vhost": "/", "name": "p", "operator": false, "pattern": "^q",
-                   "apply_to": "queues", "priority": -1, "definition": r#"{"expires":1}"#}),
+            json!({"set_policy": {"vhost": "/", "name": "p", "operator": false, "pattern": "^q",
+                   "apply_to": "queues", "priority": -1, "definition": r#"{"expires":1}"#}}),
         ),
         (
             &["clear_operator_policy", "-p", "v", "p"],
-            json!({"verb": "clear_policy", "vhost": "v", "name": "p", "operator": true}),
+            json!({"clear_policy": {"vhost": "v", "name": "p", "operator": true}}),
         ),
         (
             &["clear_vhost_limits", "-p", "v"],
-            json!({"verb": "set_vhost_limits", "vhost": "v", "limits": "{}"}),
+            json!({"set_vhost_limits": {"vhost": "v", "limits": "{}"}}),
         ),
         (
             &["clear_topic_permissions", "u"],
-            json!({"verb": "clear_topic_permissions", "vhost": "/", "user": "u", "exchange": null}),
+            json!({"clear_topic_permissions": {"vhost": "/", "user": "u", "exchange": null}}),
         ),
         (
             &["close_all_connections", "--global", "why"],
-            json!({"verb": "close_connections", "vhost": null, "user": null, "reason": "why"}),
+            json!({"close_connections": {"vhost": null, "user": null, "reason": "why"}}),
         ),
         (
             &["update_vhost_metadata", "v", "--tags", "a,b"],
-            json!({"verb": "update_vhost", "vhost": "v", "description": null, "tags": ["a", "b"],
-                   "default_queue_type": null, "protected": null}),
+            json!({"update_vhost": {"vhost": "v", "description": null, "tags": ["a", "b"],
+                   "default_queue_type": null, "protected": null}}),
         ),
         (
             &["export_definitions", "--only-vhost", "-p", "v", "-"],
-            json!({"verb": "export_definitions", "vhost": "v"}),
+            json!({"export_definitions": {"vhost": "v"}}),
         ),
         (
             &["set_user_tags", "u", "a", "b"],
-            json!({"verb": "set_user_tags", "user": "u", "tags": ["a", "b"]}),
+            json!({"set_user_tags": {"user": "u", "tags": ["a", "b"]}}),
         ),
         (
             &["set_permissions", "-p", "v", "u", "^a", "", ".*"],
-            json!({"verb": "set_permissions", "vhost": "v", "user": "u", "configure": "^a", "write": "", "read": ".*"}),
+            json!({"set_permissions": {"vhost": "v", "user": "u", "configure": "^a", "write": "", "read": ".*"}}),
         ),
         (
             &["delete_queue", "q", "--if-empty"],
-            json!({"verb": "delete_queue", "vhost": "/", "queue": "q", "if_unused": false, "if_empty": true}),
+            json!({"delete_queue": {"vhost": "/", "queue": "q", "if_unused": false, "if_empty": true}}),
         ),
         (
             &["add_vhost", "v", "--tags", "a,b"],
-            json!({"verb": "add_vhost", "vhost": "v", "description": "", "tags": ["a", "b"], "default_queue_type": ""}),
+            json!({"add_vhost": {"vhost": "v", "description": "", "tags": ["a", "b"], "default_queue_type": ""}}),
         ),
-        (&["await_online_nodes", "3"], json!({"verb": "cluster_status"})),
+        (&["await_online_nodes", "3"], json!("cluster_status")),
     ];
     for (line, expected) in cases {
         let invocation = parse(line, &[]).expect("the line means something");
@@ -673,5 +673,25 @@ fn unsupported_commands_say_so_whatever_their_arguments() {
         let exit = parse(line, &[]).expect_err("it needs an Erlang VM");
         assert_eq!(exit.status, 64);
         assert!(exit.text.contains("there is no Erlang VM"), "{}", exit.text);
+    }
+}
+
+#[test]
+fn commands_for_encrypted_values_are_refused_without_showing_their_arguments() {
+    for command in [
+        "encode",
+        "decode",
+        "encrypt_conf_value",
+        "decrypt_conf_value",
+        "list_ciphers",
+        "list_hashes",
+    ] {
+        let exit = parse(&[command, "--cipher", "aes_256_cbc", "value", "hush"], &[]).expect_err("it is refused");
+        assert_eq!(exit.status, 64);
+        assert!(
+            exit.text.contains("encrypted values") && !exit.text.contains("hush"),
+            "{}",
+            exit.text
+        );
     }
 }

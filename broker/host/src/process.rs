@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_runs_is_told_from_one_that_has_ended() {
+    fn only_a_running_process_has_a_start_time() {
         let own = started(std::process::id());
         assert!(own.is_some_and(|at| at > 0));
         assert_eq!(own, started(std::process::id()));

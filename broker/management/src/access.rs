@@ -7,21 +7,15 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use warren_admin::Admin;
-use warren_cluster::admission::source_of;
 use warren_core::auth::may_connect_from;
 use warren_core::metadata::{Catalog, User, View};
+use warren_runtime::clock::wall_ms;
 use warren_runtime::passwords::Passwords;
 use warren_runtime::statistics::Statistics;
 
 use super::answer::Answer;
-use super::permits::Permits;
 use super::request::{Call, Login};
 use super::sign_in;
-
-/// How many unknown tokens may be looked up on the other nodes at a time, in total and for one address.
-const LOOKUPS_MAX: usize = 8;
-const LOOKUPS_PER_ADDRESS_MAX: usize = 2;
 
 /// The access level that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +118,6 @@ pub(super) struct Logins {
     view: View,
     passwords: Arc<Passwords>,
     loopback_users: Vec<String>,
-    lookups: Permits<IpAddr>,
     statistics: Arc<Statistics>,
 }
 
@@ -139,24 +132,20 @@ impl Logins {
             view,
             passwords,
             loopback_users,
-            lookups: Permits::new(LOOKUPS_MAX, LOOKUPS_PER_ADDRESS_MAX),
             statistics,
         }
     }
 
     /// Authenticates a request by its `Authorization` header.
-    pub(super) async fn login(
-        &self,
-        admin: &Admin,
-        peer: IpAddr,
-        authorization: Option<&str>,
-    ) -> Result<Login, Answer> {
+    pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Answer> {
         let challenge = |answer: Answer| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
         let Some(authorization) = authorization else {
             return Err(challenge(refused()));
         };
-        if let Some(id) = sign_in::id_in(authorization) {
-            return self.login_with_token(admin, peer, &id).await;
+        if let Some(token) = sign_in::bearer(authorization) {
+            let (user, _) = sign_in::verify(&self.view.catalog(), token, wall_ms()).ok_or_else(refused)?;
+            self.check_address(user.name.as_str(), peer)?;
+            return Ok(Login { user });
         }
         let Some((name, password)) = credentials(authorization) else {
             return Err(refused());
@@ -173,17 +162,6 @@ impl Logins {
             return Err(refused());
         };
         self.check_address(&name, peer)?;
-        Ok(Login { user })
-    }
-
-    async fn login_with_token(&self, admin: &Admin, peer: IpAddr, id: &str) -> Result<Login, Answer> {
-        // An unknown token costs a query of all nodes.
-        let _permit = match admin.knows_sign_in(id) {
-            true => None,
-            false => Some(self.lookups.acquire(source_of(peer), 1).await),
-        };
-        let user = sign_in::user(admin, id).await.ok_or_else(refused)?;
-        self.check_address(user.name.as_str(), peer)?;
         Ok(Login { user })
     }
 

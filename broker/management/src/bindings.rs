@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use warren_admin::definitions::arguments::to_json;
@@ -71,26 +72,17 @@ impl Bound {
     }
 }
 
-/// Form encoding: keeps letters, digits, `.`, `-` and `_`, writes a space as `+` and everything else as `%XX`.
+/// What form encoding writes as `%XX`: everything but letters, digits, `.`, `-` and `_`.
+const IN_FORM: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+const IN_PATH: &AsciiSet = &IN_FORM.remove(b'~');
+
+/// Form encoding, which writes a space as `+`.
 fn escaped(text: &str) -> String {
-    text.bytes().fold(String::new(), |out, byte| match byte {
-        b' ' => out + "+",
-        byte => push(out, byte, b".-_"),
-    })
+    utf8_percent_encode(text, IN_FORM).to_string().replace("%20", "+")
 }
 
-/// Percent-encodes a path segment. Unlike [`escaped`], it writes a space as `%20` and keeps `~`.
 fn in_path(text: &str) -> String {
-    text.bytes().fold(String::new(), |out, byte| push(out, byte, b".-_~"))
-}
-
-fn push(mut out: String, byte: u8, plain: &[u8]) -> String {
-    if byte.is_ascii_alphanumeric() || plain.contains(&byte) {
-        out.push(byte.into());
-    } else {
-        out.push_str(&format!("%{byte:02X}"));
-    }
-    out
+    utf8_percent_encode(text, IN_PATH).to_string()
 }
 
 /// The id of a binding in URLs, built from its routing key and arguments. It is the same on every node.

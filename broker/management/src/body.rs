@@ -92,7 +92,10 @@ impl Producer {
 }
 
 /// Runs a handler until it finishes or sends the first chunk of a streamed response.
-pub(super) async fn begin(mut handler: LocalBoxFuture<'static, Answered>, outlet: ChunkSink) -> Answered {
+pub(super) async fn run_until_first_chunk(
+    mut handler: LocalBoxFuture<'static, Answered>,
+    outlet: ChunkSink,
+) -> Answered {
     let begun = poll_fn(|context| match handler.as_mut().poll(context) {
         Poll::Ready(answer) => Poll::Ready(Err(answer)),
         Poll::Pending => outlet.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok(piece))),
@@ -286,7 +289,9 @@ mod tests {
             }
             Ok(Answer::text("7".repeat(1_000)))
         };
-        let answer = begin(Box::pin(handler), outlet).await.expect("it does not fail");
+        let answer = run_until_first_chunk(Box::pin(handler), outlet)
+            .await
+            .expect("it does not fail");
         let mut client = HeaderMap::new();
         client.insert(ACCEPT_ENCODING, HeaderValue::from_static(accept));
         let body = Body::new(answer.body, answer.rest, &client);

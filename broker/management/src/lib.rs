@@ -75,18 +75,18 @@ type Replicas = BTreeMap<u64, Vec<Replica>>;
 
 /// The cached result of a cluster-wide query, with its expiry time. Concurrent callers share one query.
 ///
-/// The TTL is [`TTL_FACTOR`] times the query's duration, up to [`TTL_MAX`]. So ten monitors cost little more than one,
+/// A result is kept for [`CACHE_AGE_FACTOR`] times the query's duration, up to [`CACHE_AGE_MAX`]. So ten monitors cost little more than one,
 /// and a small cluster's statistics stay fresh.
 struct CachedQuery<T> {
-    /// The minimum TTL.
+    /// A result is kept for at least this long.
     min: Duration,
     last: Mutex<Option<(Instant, Rc<T>)>>,
 }
 
-const TTL_FACTOR: u32 = 5;
-const TTL_MAX: Duration = Duration::from_secs(2);
+const CACHE_AGE_FACTOR: u32 = 5;
+const CACHE_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long queues' statistics are cached. Equal to the interval at which queues report them.
-const STATISTICS_TTL: Duration = Duration::from_secs(1);
+const STATISTICS_CACHE_AGE: Duration = Duration::from_secs(1);
 
 impl<T> CachedQuery<T> {
     const fn new(min: Duration) -> Self {
@@ -104,8 +104,8 @@ impl<T> CachedQuery<T> {
         }
         let seen = Rc::new(ask.await);
         let now = Instant::now();
-        let ttl = ((now - began) * TTL_FACTOR).clamp(self.min, TTL_MAX);
-        *last = Some((now + ttl, seen.clone()));
+        let age_max = ((now - began) * CACHE_AGE_FACTOR).clamp(self.min, CACHE_AGE_MAX);
+        *last = Some((now + age_max, seen.clone()));
         seen
     }
 
@@ -150,12 +150,12 @@ impl Api {
             internal_sessions,
             logins,
             path_prefix: config.management.path_prefix.clone(),
-            node_facts: CachedQuery::new(STATISTICS_TTL),
+            node_facts: CachedQuery::new(STATISTICS_CACHE_AGE),
             queue_lists: Cache::new(),
             scrapes: Cache::new(),
             scraping: Mutex::new(()),
             replicas: CachedQuery::new(Duration::ZERO),
-            leaders: CachedQuery::new(STATISTICS_TTL),
+            leaders: CachedQuery::new(STATISTICS_CACHE_AGE),
             latest_leaders: RefCell::default(),
             queue_table: console::queues::Table::default(),
             replays: console::replay::permits(Sockets::of_process().internal),

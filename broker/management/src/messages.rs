@@ -292,7 +292,7 @@ mod tests {
     use warren_core::model::Table;
 
     use super::*;
-    use crate::body::{Body, begin};
+    use crate::body::{Body, run_until_first_chunk};
 
     fn received(header: &str, body: &str) -> Received {
         let mut headers = Table::new();
@@ -335,7 +335,7 @@ mod tests {
         }
         let outlet = ChunkSink::default();
         let sink = outlet.clone();
-        let answer = begin(Box::pin(async move { fetched.write(&sink).await }), outlet).await;
+        let answer = run_until_first_chunk(Box::pin(async move { fetched.write(&sink).await }), outlet).await;
         let answer = answer.expect("it does not fail");
         assert!(answer.body.len() < 7 * CHUNK_LEN);
         let body = Body::new(answer.body, answer.rest, &hyper::HeaderMap::new());

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use warren_core::metadata::User;
+use warren_core::name::percent_decode;
 
 use super::answer::Answer;
 use super::body::ChunkSink;
@@ -176,36 +177,17 @@ pub(super) fn segments(path: &str) -> Option<Vec<String>> {
     if parts.last() == Some(&"") {
         parts.pop();
     }
-    parts.into_iter().map(|part| decode(part, false)).collect()
+    parts.into_iter().map(percent_decode).collect()
 }
 
 /// The parameters of a query, in order.
 pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
+    let decode = |text: &str| percent_decode(&text.replace('+', " "));
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs
-        .filter_map(|(name, value)| Some((decode(name, true)?, decode(value, true)?)))
+        .filter_map(|(name, value)| Some((decode(name)?, decode(value)?)))
         .collect()
-}
-
-/// Percent-decodes `text`. With `is_form`, also decodes `+` as a space.
-pub(super) fn decode(text: &str, is_form: bool) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => {
-                let digits = [rest.next()?, rest.next()?];
-                if !digits.iter().all(u8::is_ascii_hexdigit) {
-                    return None;
-                }
-                u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
-            }
-            b'+' if is_form => b' ',
-            other => other,
-        });
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]
@@ -234,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_forms() {
+    fn query_strings_are_form_decoded() {
         let expected = [("name", "a b&"), ("x", ""), ("y", "1=2")];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(parameters("name=a+b%26&x&&y=1=2&bad=%4"), expected);

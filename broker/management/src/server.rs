@@ -130,7 +130,6 @@ pub fn start(
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
-        actix_rt::spawn(admin.clone().watch_sign_ins());
         let sockets = Sockets::of_process();
         let server = Rc::new(Server {
             api: Rc::new(Api::new(&config, admin, internal_sessions)),
@@ -351,7 +350,7 @@ impl Server {
         };
         let outlet = ChunkSink::default();
         let written = metrics::write(self.api.clone(), wanted, outlet.clone());
-        let answer = permits::run(permit, body::begin(Box::pin(written), outlet)).await?;
+        let answer = permits::run(permit, body::run_until_first_chunk(Box::pin(written), outlet)).await?;
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
     }
 
@@ -420,7 +419,7 @@ impl Server {
         let mut permit = None;
         if route.access != Access::Anybody {
             let authorization = call.header("authorization");
-            let login = Box::pin(self.api.logins.login(&self.api.admin, peer, authorization)).await?;
+            let login = Box::pin(self.api.logins.login(peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             let user = login.user.name.clone();
             call.login = Some(login);
@@ -438,7 +437,7 @@ impl Server {
         let run = |call: Call| {
             let outlet = call.outlet.clone();
             let handler = (route.handler)(self.api.clone(), call);
-            permits::run(permit.clone(), body::begin(handler, outlet))
+            permits::run(permit.clone(), body::run_until_first_chunk(handler, outlet))
         };
         let answer = run(call.clone()).await;
         // Some clients form-encode names in the path, so retry with `+` decoded as a space.

@@ -68,21 +68,6 @@ impl FromStr for Uri {
     }
 }
 
-/// Percent-decoding.
 fn decode(text: &str) -> Result<String, String> {
-    let bad = || format!("{text:?} is not percent-encoded UTF-8");
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        rest = after;
-        if first != b'%' {
-            bytes.push(first);
-            continue;
-        }
-        let (digits, after) = rest.split_at_checked(2).ok_or_else(bad)?;
-        let digits = std::str::from_utf8(digits).map_err(|_| bad())?;
-        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| bad())?);
-        rest = after;
-    }
-    String::from_utf8(bytes).map_err(|_| bad())
+    warren_core::name::percent_decode(text).ok_or_else(|| format!("{text:?} is not percent-encoded UTF-8"))
 }

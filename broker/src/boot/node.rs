@@ -410,6 +410,7 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
     let password = config.users.default_pass.reveal().as_bytes();
     Bootstrap {
         cluster_id: format!("{:032x}", rand::random::<u128>()),
+        token_key: format!("{:032x}", rand::random::<u128>()),
         vhost: first.vhost.as_str().into(),
         user: AddUser {
             name: first.user.as_str().into(),

@@ -25,7 +25,7 @@ const CALLS_MAX: usize = 16;
 
 /// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which the process
 /// restarts. Returns `None` if the process should end.
-pub async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
+pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
     let data_dir = &config.node.data_dir;

@@ -8,7 +8,7 @@ fn directory(name: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn a_directory_keeps_its_number_and_what_was_answered() {
+fn a_data_directory_keeps_its_id_and_the_join_answer() {
     let path = directory("number");
     let number = assign_data_dir_id(&path).expect("nothing is there");
     assert!(number > 0);

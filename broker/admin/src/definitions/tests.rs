@@ -29,6 +29,7 @@ impl World {
         };
         world.apply(&Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
+            token_key: "key".into(),
             vhost: "/".into(),
             user: AddUser {
                 name: "guest".into(),

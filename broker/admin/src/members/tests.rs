@@ -35,7 +35,7 @@ fn leaders(led: &[LeaderAssignment]) -> Vec<(u64, NodeId)> {
 }
 
 #[test]
-fn leaders_are_spread_and_the_shortest_queues_go() {
+fn rebalancing_spreads_leaders_and_moves_the_shortest_queues() {
     let mut queues: Vec<LeaderAssignment> = (1..=6).map(|group| led(group, 1, &[1, 2, 3], 100 - group)).collect();
     balance(&mut queues, &[1, 2, 3]);
     let moved = leaders(&queues);

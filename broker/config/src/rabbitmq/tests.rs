@@ -245,7 +245,7 @@ fn a_lone_node_keeps_the_name_of_its_data() {
 }
 
 #[test]
-fn what_will_not_work_is_named_and_opens_nothing() {
+fn unsupported_settings_are_reported_and_grant_no_access() {
     check(
         &[
             (
@@ -268,7 +268,7 @@ fn what_will_not_work_is_named_and_opens_nothing() {
 }
 
 #[test]
-fn only_what_warren_does_anyway_goes_unmentioned() {
+fn only_settings_that_match_warrens_behaviour_are_not_reported() {
     let conf = "log.console = true\ndefault_permissions.read = .*\nlog.console.use_colors = true";
     let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
     let notes = config.rabbitmq.found.notes;
@@ -279,7 +279,7 @@ fn only_what_warren_does_anyway_goes_unmentioned() {
 }
 
 #[test]
-fn what_is_closed_in_rabbitmq_is_closed_here() {
+fn access_restrictions_of_rabbitmq_are_kept() {
     let open = ("conf.d/10-defaults.conf", "loopback_users.guest = false");
     let terms = |text| ("rabbitmq.config", text);
     check(

@@ -1,5 +1,6 @@
 //! Applies a log entry: each command is checked completely, then performed, then answered.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_proto::NodeId;
@@ -124,11 +125,22 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             if edit.catalog.user(&add.name).is_some() {
                 return Err(Refusal::UserExists(add.name));
             }
-            edit.put_user(user(add));
+            edit.put_user(user(add, edit.id));
         }
         Change::ChangePassword { name, password } => {
             let user = known_user(edit.catalog, &name)?;
-            edit.put_user(User { password, ..user });
+            if password != user.password {
+                edit.put_user(User {
+                    password,
+                    password_epoch: edit.id,
+                    ..user
+                });
+            }
+        }
+        Change::RevokeToken { user, token } => {
+            let mut user = known_user(edit.catalog, &user)?;
+            user.revoke_token(token);
+            edit.put_user(user);
         }
         Change::SetTags { name, tags } => {
             let user = known_user(edit.catalog, &name)?;
@@ -338,13 +350,15 @@ fn vhost(describe: DescribeVhost) -> Vhost {
     }
 }
 
-fn user(add: AddUser) -> User {
+fn user(add: AddUser, password_epoch: u64) -> User {
     let AddUser { name, password, tags } = add;
     User {
         name,
         password,
         tags,
         limits: Limits::default(),
+        password_epoch,
+        revoked_tokens: BTreeSet::new(),
     }
 }
 
@@ -360,6 +374,7 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
         return;
     }
     edit.catalog.cluster_id = bootstrap.cluster_id;
+    edit.catalog.token_key = bootstrap.token_key;
     if edit.catalog.vhost(&bootstrap.vhost).is_none() {
         edit.add_vhost(Vhost {
             name: bootstrap.vhost.clone(),
@@ -367,7 +382,7 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
         });
     }
     let name = bootstrap.user.name.clone();
-    edit.put_user(user(bootstrap.user));
+    edit.put_user(user(bootstrap.user, edit.id));
     edit.put_permission(name, bootstrap.vhost, Permission::new(".*", ".*", ".*"));
 }
 

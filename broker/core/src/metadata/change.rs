@@ -36,6 +36,11 @@ pub enum Change {
     DeleteUser {
         name: UserName,
     },
+    /// Revokes one of the user's console tokens.
+    RevokeToken {
+        user: UserName,
+        token: u64,
+    },
     SetPermissions(SetPermissions),
     ClearPermissions {
         user: UserName,
@@ -180,6 +185,7 @@ impl Change {
             | Self::ChangePassword { .. }
             | Self::SetTags { .. }
             | Self::DeleteUser { .. }
+            | Self::RevokeToken { .. }
             | Self::SetPermissions(_)
             | Self::ClearPermissions { .. }
             | Self::DeclareExchange(_)
@@ -216,6 +222,9 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
     pub cluster_id: String,
+    /// The random key that signs the console's tokens. Unlike the cluster's id, it is never shown.
+    #[serde(default)]
+    pub token_key: String,
     pub vhost: VhostName,
     /// The first user, who gets every permission in `vhost`.
     pub user: AddUser,

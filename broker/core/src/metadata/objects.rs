@@ -2,6 +2,7 @@
 //!
 //! Those that derive `Serialize` are stored as they are: see `codec.rs`.
 
+use std::collections::BTreeSet;
 use std::{fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
@@ -458,9 +459,36 @@ pub struct User {
     /// permissions.
     pub tags: Vec<String>,
     pub limits: Limits,
+    /// The id of the change that set the password. Console tokens are bound to it, so an old token stays invalid even
+    /// if an import brings its password hash back.
+    #[serde(default)]
+    pub password_epoch: u64,
+    /// The highest ids of the user's revoked console tokens. Once the set is full, all lower ids count as revoked.
+    #[serde(default)]
+    pub revoked_tokens: BTreeSet<u64>,
 }
 
+/// How many revoked tokens are stored for each user.
+const REVOKED_TOKENS_MAX: usize = 256;
+
 impl User {
+    /// Every token with an id below this one is revoked.
+    pub fn token_floor(&self) -> u64 {
+        let is_full = self.revoked_tokens.len() >= REVOKED_TOKENS_MAX;
+        self.revoked_tokens.first().copied().filter(|_| is_full).unwrap_or(0)
+    }
+
+    pub fn is_token_revoked(&self, token: u64) -> bool {
+        token < self.token_floor() || self.revoked_tokens.contains(&token)
+    }
+
+    pub(super) fn revoke_token(&mut self, token: u64) {
+        self.revoked_tokens.insert(token);
+        if self.revoked_tokens.len() > REVOKED_TOKENS_MAX {
+            self.revoked_tokens.pop_first();
+        }
+    }
+
     /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
     pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
         self.password.as_ref().filter(|_| !password.is_empty())

@@ -30,6 +30,8 @@ enum Row {
         /// The agreed entry version. Every build that supports it must be able to read the other rows.
         version: u16,
         cluster_id: String,
+        #[serde(default)]
+        token_key: String,
         routing_version: u64,
     },
     /// Which requests of one node were applied, for deduplicating retries: see [`AppliedRequests`].
@@ -101,6 +103,7 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     out.push(Row::Header {
         version: catalog.version(),
         cluster_id: catalog.cluster_id.clone(),
+        token_key: catalog.token_key.clone(),
         routing_version: catalog.routing_version,
     });
     for (node, applied) in &catalog.requests.nodes {
@@ -236,6 +239,7 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     let Some(Row::Header {
         version,
         cluster_id,
+        token_key,
         routing_version,
     }) = rows.next().transpose()?
     else {
@@ -243,6 +247,7 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     };
     catalog.version = version;
     catalog.cluster_id = cluster_id;
+    catalog.token_key = token_key;
     let mut found = 1;
     let expected = loop {
         match rows.next().transpose()? {

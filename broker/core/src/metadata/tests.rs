@@ -161,6 +161,7 @@ fn session(id: u64) -> SessionId {
 fn bootstrap() -> Change {
     Change::Bootstrap(Bootstrap {
         cluster_id: "cluster".into(),
+        token_key: "key".into(),
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),
@@ -403,6 +404,50 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
         node.refused(&Change::DeleteUser { name: "u".into() }),
         Refusal::NoUser("u".into())
     );
+}
+
+#[test]
+fn revoked_tokens_stay_revoked_in_bounded_space() {
+    let mut node = Node::bootstrapped();
+    for token in (1..=1_000).chain([1]) {
+        let (user, token) = ("guest".into(), 2 * token);
+        node.apply(&Change::RevokeToken { user, token });
+    }
+    let node = node.restored();
+    assert_eq!(node.catalog().token_key(), "key");
+    let user = node.catalog().user("guest").expect("bootstrapped").clone();
+    assert_eq!(user.revoked_tokens.len(), 256);
+    assert!((1..=1_000).all(|token| user.is_token_revoked(2 * token)));
+    assert_eq!(
+        [3, 1_999, 2_001].map(|token| user.is_token_revoked(token)),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn a_password_epoch_is_never_reused() {
+    let mut node = Node::bootstrapped();
+    let guest = |node: &Node| User::clone(node.catalog().user("guest").expect("it exists"));
+    let User {
+        name,
+        password,
+        tags,
+        password_epoch,
+        ..
+    } = guest(&node);
+    let set = |password| Change::ChangePassword {
+        name: name.clone(),
+        password,
+    };
+    node.apply(&set(password.clone()));
+    assert_eq!(guest(&node).password_epoch, password_epoch, "the hash is the same");
+    node.apply(&set(None));
+    node.apply(&set(password.clone()));
+    let restored = guest(&node).password_epoch;
+    assert!(restored > password_epoch);
+    node.apply(&Change::DeleteUser { name: name.clone() });
+    node.apply(&Change::AddUser(AddUser { name, password, tags }));
+    assert!(guest(&node).password_epoch > restored);
 }
 
 /// A request that is retried after a lost reply is not performed again.

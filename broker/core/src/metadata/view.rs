@@ -106,6 +106,7 @@ impl View {
 pub struct Catalog {
     /// The cluster's id; empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
+    pub(super) token_key: String,
     pub(super) routing_version: u64,
     /// The agreed entry version; 0 in an empty catalog.
     pub(super) version: u16,
@@ -275,6 +276,11 @@ impl Catalog {
 
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
+    }
+
+    /// The secret key that signs the console's tokens; empty until the cluster has been bootstrapped.
+    pub fn token_key(&self) -> &str {
+        &self.token_key
     }
 
     #[inline]

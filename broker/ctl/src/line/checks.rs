@@ -1,6 +1,6 @@
 //! Health checks and other commands about one node, from rabbitmq-diagnostics and rabbitmq-upgrade.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 
 /// Units of sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -28,21 +28,6 @@ pub(crate) enum SuiteFormat {
     Openssl,
     Iana,
     Erlang,
-}
-
-/// A value of a configuration file, and how it is encrypted.
-#[derive(Debug, Args)]
-pub(crate) struct Encrypted {
-    /// An Erlang term to encrypt: <<"text">>, "text", an atom or an integer; or the encrypted value to decrypt
-    #[arg(allow_hyphen_values = true)]
-    pub(crate) value: String,
-    pub(crate) passphrase: String,
-    #[arg(long, default_value = "aes_256_cbc")]
-    pub(crate) cipher: String,
-    #[arg(long, default_value = "sha512")]
-    pub(crate) hash: String,
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) iterations: u32,
 }
 
 /// Commands that need only the node's status.
@@ -189,18 +174,6 @@ pub(crate) enum Query {
         #[arg(short, long)]
         all: bool,
     },
-    /// Lists the ciphers that the encode command supports
-    ListCiphers,
-    /// Lists the hash functions that the encode command supports
-    ListHashes,
-    /// Encrypts a value for RabbitMQ's advanced.config
-    Encode(Encrypted),
-    /// Decrypts what encode has encrypted
-    Decode(Encrypted),
-    /// Encrypts a value for RabbitMQ's rabbitmq.conf
-    EncryptConfValue(Encrypted),
-    /// Decrypts what encrypt_conf_value has encrypted
-    DecryptConfValue(Encrypted),
     /// Lists the supported TLS versions
     TlsVersions,
     /// Lists deprecated features of RabbitMQ and whether they work here

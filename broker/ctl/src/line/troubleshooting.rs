@@ -44,6 +44,8 @@ pub(crate) enum Troubleshooting {
     ConsumeEventStream(AnyArguments),
     #[command(hide = true)]
     DeactivateFreeDiskSpaceMonitoring(AnyArguments),
+    #[command(hide = true, aliases = ["decode", "decrypt_conf_value", "encrypt_conf_value", "list_ciphers", "list_hashes"])]
+    Encode(AnyArguments),
     #[command(hide = true)]
     ErlangCookieSources(AnyArguments),
     #[command(hide = true)]

@@ -1,13 +1,12 @@
 //! Plans of health checks and of other commands about one node.
 
 use warren_admin_api::DEPRECATED;
-use warren_admin_api::{CertificateRow, CheckCall, QueueKind, ReplicaRow, Request, ThreadRow, status};
+use warren_admin_api::{CertificateRow, CheckCall, QueueKind, ReplicaRow, Request, ThreadRow};
 
 use super::{Exit, Plan, Show};
 use crate::checks;
-use crate::encryption::{self, Method};
 use crate::expressions::Expression;
-use crate::line::{Diagnostic, Encrypted, Query, SuiteFormat, commands_with};
+use crate::line::{Diagnostic, Query, SuiteFormat, commands_with};
 
 pub(super) fn check(check: Diagnostic) -> Plan {
     Plan {
@@ -74,40 +73,6 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
             };
             let lines = SUITES.iter().map(|suite| format!("{}\n", name(suite)));
             text(lines.collect()).with_banner(format!("Listing available cipher suites in {banner} format"))
-        }
-        Query::ListCiphers => {
-            let names = encryption::ciphers().join(",");
-            text(format!("[{names}]\n")).with_banner("Listing supported ciphers ...".to_owned())
-        }
-        Query::ListHashes => {
-            let names = encryption::HASHES.join(",");
-            text(format!("[{names}]\n")).with_banner("Listing supported hash algorithms ...".to_owned())
-        }
-        Query::Encode(line) => encrypted(
-            &line,
-            "Encrypting value to be used in advanced.config...",
-            |method, line| {
-                let hidden = method.encrypt(&line.value, &line.passphrase)?;
-                Ok(format!("{{encrypted,<<\"{hidden}\">>}}"))
-            },
-        )?,
-        Query::EncryptConfValue(line) => encrypted(
-            &line,
-            "Encrypting value to be used in rabbitmq.conf...",
-            |method, line| {
-                let hidden = method.encrypt(&line.value, &line.passphrase)?;
-                Ok(format!("encrypted:{hidden}"))
-            },
-        )?,
-        Query::Decode(line) => encrypted(
-            &line,
-            "Decrypting an advanced.config (Erlang term) value...",
-            |method, line| method.decrypt(&line.value, &line.passphrase),
-        )?,
-        Query::DecryptConfValue(line) => {
-            encrypted(&line, "Decrypting a rabbitmq.conf string value...", |method, line| {
-                method.decrypt(&line.value, &line.passphrase)
-            })?
         }
         Query::TlsVersions => text("tlsv1.3\ntlsv1.2\n".to_owned()),
         Query::ListDeprecatedFeatures { used } => {
@@ -211,28 +176,4 @@ fn text(text: String) -> Plan {
         show: Show::Text(text),
         ..Plan::done(Request::Ping, "")
     }
-}
-
-/// Encrypts or decrypts a value.
-fn encrypted(
-    line: &Encrypted,
-    banner: &str,
-    work: impl Fn(&Method, &Encrypted) -> Result<String, encryption::Error>,
-) -> Result<Plan, Exit> {
-    let method = Method {
-        cipher: line.cipher.clone(),
-        hash: line.hash.clone(),
-        iterations: line.iterations,
-    };
-    let result = work(&method, line).map_err(|error| match error {
-        encryption::Error::Cipher | encryption::Error::Hash => Exit {
-            status: status::DATA,
-            text: format!("Error (argument validation): {error}\n"),
-        },
-        encryption::Error::Value | encryption::Error::Encrypted => Exit {
-            status: status::UNAVAILABLE,
-            text: format!("Error:\n{error}\n"),
-        },
-    })?;
-    Ok(text(result + "\n").with_banner(banner.to_owned()))
 }

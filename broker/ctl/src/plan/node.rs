@@ -186,7 +186,7 @@ mod tests {
     use warren_config::rabbitmq_size as bytes;
 
     #[test]
-    fn sizes_are_rabbitmqs() {
+    fn sizes_have_rabbitmqs_units() {
         for (text, expected) in [
             ("1000", Some(1_000)),
             ("50MB", Some(50_000_000)),

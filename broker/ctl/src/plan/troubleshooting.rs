@@ -86,6 +86,9 @@ pub(super) fn plan(command: Troubleshooting, vhost: String) -> Result<Plan, Exit
             "there is no Erlang event bus; use 'list_events' or 'log_tail_stream'",
         )),
         Troubleshooting::DeactivateFreeDiskSpaceMonitoring(_) => Err(unsupported("use 'set_disk_free_limit 0'")),
+        Troubleshooting::Encode(_) => Err(unsupported(
+            "encrypted values in configuration files are not read; decrypt them with RabbitMQ's tool",
+        )),
         Troubleshooting::ErlangCookieSources(_) => Err(unsupported(
             "nodes share cluster.secret; compare it with 'erlang_cookie_hash'",
         )),

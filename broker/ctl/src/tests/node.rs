@@ -18,88 +18,78 @@ fn asks(line: &[&str], expected: &Value) {
 
 #[test]
 fn lines_become_calls() {
-    let node = |call: Value| {
-        let mut call = call;
-        call["verb"] = json!("node");
-        call
-    };
+    let node = |call: Value| json!({"node": call});
     for (line, expected) in [
-        (&["stop"][..], node(json!({"call": "stop"}))),
-        (&["stop", "/run/rabbit.pid"], node(json!({"call": "stop"}))),
-        (&["shutdown", "--no-wait"], node(json!({"call": "stop"}))),
-        (&["stop_app"], node(json!({"call": "stop_app"}))),
-        (&["start_app"], node(json!({"call": "start_app"}))),
-        (&["reset"], node(json!({"call": "reset", "force": false}))),
-        (&["force_reset"], node(json!({"call": "reset", "force": true}))),
-        (&["force_boot"], node(json!({"call": "force_boot"}))),
-        (&["environment"], node(json!({"call": "environment"}))),
-        (&["report"], node(json!({"call": "report"}))),
+        (&["stop"][..], node(json!("stop"))),
+        (&["stop", "/run/rabbit.pid"], node(json!("stop"))),
+        (&["shutdown", "--no-wait"], node(json!("stop"))),
+        (&["stop_app"], node(json!("stop_app"))),
+        (&["start_app"], node(json!("start_app"))),
+        (&["reset"], node(json!({"reset": {"force": false}}))),
+        (&["force_reset"], node(json!({"reset": {"force": true}}))),
+        (&["force_boot"], node(json!("force_boot"))),
+        (&["environment"], node(json!("environment"))),
+        (&["report"], node(json!("report"))),
         (
             &["set_log_level", "debug"],
-            node(json!({"call": "set_log_level", "level": "debug"})),
+            node(json!({"set_log_level": {"level": "debug"}})),
         ),
-        (
-            &["clear_password", "u"],
-            node(json!({"call": "clear_password", "user": "u"})),
-        ),
+        (&["clear_password", "u"], node(json!({"clear_password": {"user": "u"}}))),
         (
             &["set_vm_memory_high_watermark", "0.4"],
-            node(json!({"call": "set_memory_part", "thousandths": 400})),
+            node(json!({"set_memory_part": {"thousandths": 400}})),
         ),
         (
             &["set_vm_memory_high_watermark", "0.0000001"],
-            node(json!({"call": "set_memory_part", "thousandths": 0})),
+            node(json!({"set_memory_part": {"thousandths": 0}})),
         ),
         (
             &["set_vm_memory_high_watermark", "absolute", "2GB"],
-            node(json!({"call": "set_memory_bytes", "bytes": 2_000_000_000_u64})),
+            node(json!({"set_memory_bytes": {"bytes": 2_000_000_000_u64}})),
         ),
         (
             &["set_disk_free_limit", "50MB"],
-            node(json!({"call": "set_disk_free_limit", "bytes": 50_000_000})),
+            node(json!({"set_disk_free_limit": {"bytes": 50_000_000}})),
         ),
         (
             &["set_disk_free_limit", "-1"],
-            node(json!({"call": "set_disk_free_limit", "bytes": 0})),
+            node(json!({"set_disk_free_limit": {"bytes": 0}})),
         ),
         (
             &["set_disk_free_limit", "mem_relative", "1.5"],
-            node(json!({"call": "set_disk_free_part", "thousandths": 1_500})),
+            node(json!({"set_disk_free_part": {"thousandths": 1_500}})),
         ),
-        (&["suspend_listeners"], node(json!({"call": "suspend_listeners"}))),
-        (&["resume_listeners"], node(json!({"call": "resume_listeners"}))),
+        (&["suspend_listeners"], node(json!("suspend_listeners"))),
+        (&["resume_listeners"], node(json!("resume_listeners"))),
         (
             &["trace_on", "-p", "v"],
-            node(json!({"call": "trace", "vhost": "v", "on": true})),
+            node(json!({"trace": {"vhost": "v", "on": true}})),
         ),
-        (
-            &["trace_off"],
-            node(json!({"call": "trace", "vhost": "/", "on": false})),
-        ),
+        (&["trace_off"], node(json!({"trace": {"vhost": "/", "on": false}}))),
         (
             &["list_unresponsive_queues", "--local", "--queue-timeout", "100"],
-            node(json!({"call": "list_unresponsive_queues", "vhost": "/", "timeout_ms": 100, "local": true})),
+            node(json!({"list_unresponsive_queues": {"vhost": "/", "timeout_ms": 100, "local": true}})),
         ),
         (
             &["set_cluster_name", "prod-mq"],
-            json!({"verb": "set_parameter", "vhost": "", "component": "", "name": "cluster_name",
-                   "value": "\"prod-mq\""}),
+            json!({"set_parameter": {"vhost": "", "component": "", "name": "cluster_name",
+                   "value": "\"prod-mq\""}}),
         ),
         (
             &["list_queues", "--online"],
-            json!({"verb": "list_queues", "vhost": "/", "columns": ["name", "messages"], "only": "online"}),
+            json!({"list_queues": {"vhost": "/", "columns": ["name", "messages"], "only": "online"}}),
         ),
         (
             &["list_queues", "--offline", "name"],
-            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"], "only": "offline"}),
+            json!({"list_queues": {"vhost": "/", "columns": ["name"], "only": "offline"}}),
         ),
         (
             &["list_queues", "--local", "name"],
-            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"], "only": "local"}),
+            json!({"list_queues": {"vhost": "/", "columns": ["name"], "only": "local"}}),
         ),
         (
             &["list_queues", "--online", "--offline", "name"],
-            json!({"verb": "list_queues", "vhost": "/", "columns": ["name"]}),
+            json!({"list_queues": {"vhost": "/", "columns": ["name"]}}),
         ),
     ] {
         asks(line, &expected);
@@ -223,12 +213,12 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         assert!(invocation.is_order() && invocation.joins().is_none());
         assert_eq!(invocation.node, "127.0.0.1:7109");
         let request = serde_json::to_value(invocation.request()).expect("plain data");
-        assert_eq!(request, json!({"verb": "node", "call": "join", "address": address}));
+        assert_eq!(request, json!({"node": {"join": {"address": address}}}));
     }
 }
 
 #[test]
-fn a_process_that_is_to_end_is_waited_for() {
+fn the_tool_waits_until_a_stopping_process_has_exited() {
     let process = json!({"node": "a", "pid": 7, "started": 4_711});
     let next = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");

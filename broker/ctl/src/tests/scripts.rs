@@ -9,13 +9,12 @@ use crate::{Exit, Failure, Next};
 /// Command lines that need no call to a node.
 #[test]
 fn commands_without_a_call() {
-    let cases: [(&[&str], &str); 11] = [
+    let cases: [(&[&str], &str); 10] = [
         (&["version"], "4.3.6\n"),
         (&["--version"], "4.3.6\n"),
         (&["-q", "version"], "4.3.6\n"),
         (&["--dry-run", "delete_user", "u"], "Deleting user \"u\" ...\n"),
         (&["-q", "--dry-run", "delete_user", "u"], ""),
-        (&["-q", "list_hashes"], "[sha512,sha384,sha256,sha224,md5]\n"),
         (
             &["-s", "list_deprecated_features", "--formatter", "table"],
             "classic_queue_mirroring\tremoved\tdenied\nglobal_qos\tdenied_by_default\tpermitted\n\

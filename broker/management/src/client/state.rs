@@ -365,6 +365,7 @@ mod tests {
         };
         let bootstrap = Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
+            token_key: "key".into(),
             vhost: "v".into(),
             user,
         });

@@ -36,7 +36,7 @@ fn ask(query: &str) -> (u16, String) {
 }
 
 #[test]
-fn lists_are_cut_sorted_and_searched() {
+fn lists_are_paginated_sorted_and_filtered() {
     let paged = |filtered, count, page, pages, size, items| {
         format!(
             r#"{{"filtered_count":{filtered},"item_count":{count},"page":{page},"page_count":{pages},"page_size":{size},"total_count":3,"items":{items}}}"#

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_what_prometheus_reads() {
+    fn metrics_have_the_prometheus_text_format() {
         let mut text = Text::new("rabbitmq_", ChunkSink::default());
         text.metric("queue_messages", Type::Gauge, "All messages");
         text.series(&labels([("vhost", "/"), ("queue", "a\"b\\c\nd")]), Number::Integer(3));

@@ -67,6 +67,7 @@ pub(crate) fn session(id: u64) -> SessionId {
 fn bootstrap() -> Change {
     Change::Bootstrap(Bootstrap {
         cluster_id: "cluster".into(),
+        token_key: "key".into(),
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),

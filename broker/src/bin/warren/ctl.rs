@@ -15,7 +15,7 @@ use warren_admin::diagnostics;
 use warren_admin_api::{CheckCall, NodeCall, ProcessRow, Request, json, status};
 use warren_broker::joining::{self, Joined};
 use warren_broker::{boot, cluster_port, recovery};
-use warren_cluster::transport::{AdminError, admin_call};
+use warren_cluster::transport::AdminError;
 use warren_config::process_env;
 use warren_ctl::{Exit, Failure, Invocation, Next, PluginChange};
 
@@ -328,21 +328,18 @@ async fn call(
             text: error.to_string(),
         })
     };
-    let request = serde_json::to_string(request).map_err(failed)?;
     let cluster = &invocation.cluster;
     let tls = cluster_port::credentials(cluster).map_err(|error| Failure::Refused {
         status: status::CONFIG,
         text: error.to_string(),
     })?;
-    let rows = admin_call(node, &cluster.name, cluster_port::secret(cluster), tls, request)
-        .await
-        .map_err(|error| {
-            if error.status == u32::from(status::UNAVAILABLE) {
-                Failure::Unreachable(error.text)
-            } else {
-                refused(&error)
-            }
-        })?;
+    let rows = cluster_port::call(cluster, node, tls, request).await.map_err(|error| {
+        if error.status == u32::from(status::UNAVAILABLE) {
+            Failure::Unreachable(error.text)
+        } else {
+            refused(&error)
+        }
+    })?;
     show_banner(banner);
     let rows = rows.collect().await.map_err(|error| refused(&error))?;
     rows.iter().map(|row| json::read(row).map_err(failed)).collect()

@@ -2,14 +2,12 @@
 
 use std::process::ExitCode;
 
-use actix_rt::System;
 use warren_admin::log_level;
 use warren_admin::log_line::{Documents, Lines};
 use warren_broker::boot;
 use warren_broker::startup;
 use warren_config::{Config, EXIT_CONFIG, LogFormat};
 use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
-use warren_runtime::reset;
 use warren_runtime::stage::Stage;
 
 pub(super) fn main() -> ExitCode {
@@ -53,11 +51,7 @@ pub(super) fn main() -> ExitCode {
     startup::begin(&config);
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });
-    let ended = reset::finish(&config.node.data_dir).and_then(|()| match stage {
-        Stage::Stopped { failed } => System::new().block_on(boot::run_stopped(config, failed)),
-        stage => System::new().block_on(boot::run(config, stage)),
-    });
-    let error = match ended {
+    let error = match boot::run(config, stage) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(next)) => next.enter().into(),
         // Keep the process alive, so that the operator who started the node gets the error and can react.

@@ -237,6 +237,7 @@ impl Broker {
         };
         broker.change(Change::Bootstrap(Bootstrap {
             cluster_id: "test".to_owned(),
+            token_key: "key".into(),
             vhost: "/".into(),
             user,
         }));

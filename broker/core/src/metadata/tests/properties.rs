@@ -190,6 +190,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => vhost().prop_map(|name| Change::DeleteVhost { name }),
         1 => user().prop_map(|name| Change::AddUser(AddUser { name, password: None, tags: vec!["t".into()] })),
         1 => user().prop_map(|name| Change::DeleteUser { name }),
+        1 => (user(), 0..4_u64).prop_map(|(user, token)| Change::RevokeToken { user, token }),
         1 => (user(), vhost()).prop_map(|(user, vhost)| {
             let (configure, write, read) = ("a".into(), "(".into(), String::new());
             Change::SetPermissions(SetPermissions { user, vhost, configure, write, read })

@@ -113,6 +113,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
     }
     let bootstrap = Change::Bootstrap(Bootstrap {
         cluster_id: "test".to_owned(),
+        token_key: "key".into(),
         vhost: "/".into(),
         user: AddUser {
             name: "guest".into(),

@@ -117,10 +117,10 @@ suite() {
 # the tests.
 crate_tests() {
   local crate options=()
-  for crate in $(sed -s -n '2s/^name = "\(.*\)"$/\1/p' broker/Cargo.toml broker/*/Cargo.toml | grep -v fuzz); do
+  while read -r crate; do
     options+=(--config "profile.release.package.$crate.opt-level=0")
     options+=(--config "profile.release.package.$crate.debug=false")
-  done
+  done < <(sed -s -n '2s/^name = "\(.*\)"$/\1/p' broker/Cargo.toml broker/*/Cargo.toml | grep -v fuzz)
   cargo test --release --workspace "${options[@]}" --no-fail-fast --lib "$@"
 }
 

@@ -9,7 +9,7 @@
 //! `reserve.rs`.
 //!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
-//! `connection/blocking.rs`.
+//! `session/io.rs`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -86,6 +86,8 @@ mod unacked;
 
 /// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
 const CREDIT_STEP: u64 = 500;
+/// The capacity that a session's buffers keep between turns.
+const KEPT_SLOTS: usize = 64;
 
 /// Where and when a client has connected.
 #[derive(Clone, Copy, Debug)]
@@ -418,9 +420,10 @@ impl Session {
     pub fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
-        if self.operations.is_empty() && self.operations.capacity() > limits::REQUESTS_MAX {
-            self.operations.shrink_to_fit();
-        }
+        // No budget counts these buffers, so a burst must not leave them large.
+        self.operations.shrink_to(KEPT_SLOTS);
+        self.events.shrink_to(KEPT_SLOTS);
+        self.notices.shrink_to(KEPT_SLOTS);
         self.replies_in_transit.update(&self.effects, self.now_ms);
     }
 

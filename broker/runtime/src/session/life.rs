@@ -224,7 +224,8 @@ impl Session {
                 tracing::warn!(%peer, "missed heartbeats from the client");
                 self.hang_up();
             } else if now_ms >= self.io.sent_ms + pause_ms.min(heartbeat_ms / 2) && self.io.output.is_empty() {
-                self.events.push_back(Event::HeartbeatDue);
+                // Before the timeouts above, one of which may close the connection.
+                self.events.push_front(Event::HeartbeatDue);
                 self.io.sent_ms = now_ms;
             }
         }

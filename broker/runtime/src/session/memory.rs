@@ -74,6 +74,8 @@ impl Session {
         let (buffers, declared) = (self.count_buffers(buffered), self.count_declared());
         if let Err(refusal) = buffers.and(declared)
             && self.phase == Phase::Running
+            // The broker's own clients have bounds of their own, and must be able to end in order.
+            && !self.login.is_internal
         {
             self.fail(refusal);
         }

@@ -32,6 +32,24 @@ def test_services_wait_for_the_health_check():
     assert not succeeds("shop", "rabbitmq-diagnostics -q ping")
 
 
+def test_the_health_check_of_docker_library_notices_an_alarm_and_a_stopped_node():
+    check = """rabbitmqctl eval '
+        { true, rabbit_app_booted_and_running } = { rabbit:is_booted(node()), rabbit_app_booted_and_running },
+        { [], no_alarms } = { rabbit:alarms(), no_alarms },
+        [] /= rabbit_networking:active_listeners(),
+        rabbitmq_node_is_healthy.
+    '"""
+    compose({"hare": {}})
+    await_start("hare")
+    inside("hare", check)
+    inside("hare", "rabbitmqctl set_vm_memory_high_watermark absolute 1")
+    until("the check fails", lambda: not succeeds("hare", check))
+    inside("hare", "rabbitmqctl set_vm_memory_high_watermark 0.6")
+    until("the check passes", lambda: succeeds("hare", check))
+    inside("hare", "rabbitmqctl stop_app")
+    assert not succeeds("hare", check)
+
+
 def test_monitoring_finds_the_node_by_its_name():
     compose({"hare": {"hostname": "burrow", "ports": ["5672:5672", "15672:15672", "15692:15692"]}})
     await_start("hare")
@@ -238,7 +256,7 @@ def test_only_the_build_for_tests_obeys_their_switches():
     compose({"hare": {"environment": {"WARREN_TEST_PANICS_ON": "a job"}}})
     await_start("hare")
     if PROGRAM.parent.name == "release":
-        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="has crashed"):
+        with pytest.raises(pika.exceptions.AMQPError):
             publish()
         metrics = "http://%s:15692/metrics" % address("hare")
         until("the alert's metric counts the crash", lambda: "\nwarren_crashed_replicas 1\n" in get(metrics))

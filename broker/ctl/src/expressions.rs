@@ -54,6 +54,14 @@ pub(super) enum Expression {
     Setting(String),
 }
 
+/// Whether `code` is that of the script in docker-library/healthcheck, which fails unless the node runs without alarms.
+pub(super) fn is_health_check(code: &str) -> bool {
+    code.split_whitespace().collect::<String>()
+        == "{true,rabbit_app_booted_and_running}={rabbit:is_booted(node()),rabbit_app_booted_and_running},\
+            {[],no_alarms}={rabbit:alarms(),no_alarms},\
+            []/=rabbit_networking:active_listeners(),rabbitmq_node_is_healthy."
+}
+
 /// Recognises `code`, and returns the request that provides its value. `None` if it is not supported.
 pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     let written = code;

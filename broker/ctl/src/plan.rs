@@ -160,6 +160,9 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             show: Show::Status(unit),
             ..Plan::done(Request::Status, "")
         },
+        Command::Eval { code } if expressions::is_health_check(&code.concat()) => {
+            checks::check(Diagnostic::CheckLocalAlarms)
+        }
         Command::Eval { code } => match expressions::find(&code.concat()) {
             Some((request, expression)) => Plan {
                 show: Show::Value(expression),

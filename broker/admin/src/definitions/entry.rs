@@ -34,7 +34,8 @@ impl<'a> Entry<'a> {
     pub(super) fn text(&self, key: &str) -> Checked<&'a str> {
         match self.fields.get(key) {
             Some(Value::String(text)) => Ok(text),
-            Some(other) => self.fault(format_args!("{key} must be text, not {other}")),
+            // The value is not shown, because it may be a password.
+            Some(_) => self.fault(format_args!("{key} must be text in quotes")),
             None => self.fault(format_args!("{key} is missing")),
         }
     }

@@ -274,6 +274,10 @@ fn a_fault_names_its_entry() {
             "queues[0] 'q': invalid arg 'x-message-ttl' for queue 'q' in vhost '/': {value_negative,-1}",
         ),
         (
+            json!({"users": [{"name": "u", "password": 1234}]}),
+            "users[0] 'u': password must be text in quotes",
+        ),
+        (
             json!({"users": [{"name": "u", "password_hash": "***"}]}),
             "users[0] 'u': password_hash is no base64",
         ),

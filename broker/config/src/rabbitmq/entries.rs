@@ -9,17 +9,16 @@ use regex::{Captures, Regex};
 
 use super::Translation;
 use crate::erlang::{self, Expr};
-use crate::{Error, Origin};
+use crate::{Error, Origin, log_directives};
 
 /// The list of the nodes that form a cluster.
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
 
 /// Variables that stand for one key, without their prefix. The official image refuses most of them by now.
-const VARIABLE_KEYS: [(&str, &str); 12] = [
+const VARIABLE_KEYS: [(&str, &str); 11] = [
     ("DEFAULT_USER", "default_user"),
     ("DEFAULT_PASS", "default_pass"),
     ("DEFAULT_VHOST", "default_vhost"),
-    ("LOG", "log.console.level"),
     ("SSL_CACERTFILE", "ssl_options.cacertfile"),
     ("SSL_CERTFILE", "ssl_options.certfile"),
     ("SSL_KEYFILE", "ssl_options.keyfile"),
@@ -242,8 +241,10 @@ fn read_conf(path: &Path, text: &str, env: &BTreeMap<String, String>, entries: &
             line,
             reason,
         };
+        // `default_pass: c2VjcmV0==` must not pass for an unknown key, which is ignored and logged.
         let (key, value) = text
             .split_once('=')
+            .filter(|(key, _)| !key.trim().contains([' ', '\t', ':']))
             .ok_or_else(|| wrong("expected KEY = VALUE".into()))?;
         let quoted = value
             .trim_start()
@@ -437,6 +438,11 @@ fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Re
             let text = text.map_err(|error| variable.wrong(&format!("cannot be read: {error}")))?;
             entries.push(variable.with(key, text.trim_end_matches(['\r', '\n'])));
         }
+    }
+    if let Some(variable) = variables.take("LOG") {
+        // Beside the level it may have categories and flags, which have no effect: `connection=debug,warning,+color`.
+        let key = |word| log_directives(word).map_or(word, |_| "log.console.level");
+        entries.extend(variable.value.split(',').map(|word| variable.with(key(word), word)));
     }
     if let Some(variable) = variables.take("VM_MEMORY_HIGH_WATERMARK") {
         let percent = variable

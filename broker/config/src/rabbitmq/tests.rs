@@ -192,6 +192,16 @@ fn variables_that_the_official_image_refuses_are_honoured() {
 }
 
 #[test]
+fn the_log_variable_may_have_more_than_a_level() {
+    check(
+        &[("RABBITMQ_LOG", "connection=debug,warning,+color")],
+        r#"# RABBITMQ_LOG: connection=debug has no effect
+           # RABBITMQ_LOG: +color has no effect
+           filter = "warn""#,
+    );
+}
+
+#[test]
 fn pods_join_the_first_one() {
     let pod = |name| {
         let conf = (
@@ -327,6 +337,7 @@ fn a_wrong_value_names_its_file_and_line() {
             "rabbitmq.conf:2: amqp.heartbeat_s = soon: must be a whole number",
         ),
         ("heartbeat", "rabbitmq.conf:1: expected KEY = VALUE"),
+        ("default_pass: aHVzaA==", "rabbitmq.conf:1: expected KEY = VALUE"),
         (
             "log.console.level = loud",
             "rabbitmq.conf:1: log.console.level = loud: must be debug",

@@ -61,7 +61,7 @@ const MAY_USE: &[(&str, &str)] = &[
         "directory",
         "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics",
     ),
-    ("exchange", "model name"),
+    ("exchange", "message model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),

@@ -5,8 +5,9 @@
 //! log entry of a queue = batch*
 //! batch                = node:u64 incarnation:u64 id:u64 first_seq:u64 count:u32 len:u32 command*     (len bytes)
 //! command              = kind:u8 len:u32 payload                                                      (len bytes)
-//! publish payload      = flags:u8 priority:u8 [ttl_ms:u64 if FLAG_TTL]
+//! publish payload      = protocol:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
 //!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
+//!                        [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
@@ -85,6 +86,8 @@ const FLAG_PRIORITY: u8 = 4;
 const FLAG_ORIGIN: u8 = 8;
 const FLAG_BCC: u8 = 16;
 const FLAG_MOVED: u8 = 32;
+const FLAG_ANNOTATIONS: u8 = 64;
+const FLAGS_UNKNOWN: u8 = 128;
 
 const FLAG_REDELIVERED: u8 = 1;
 const FLAG_EARLY: u8 = 2;
@@ -175,9 +178,26 @@ pub struct Origin {
     pub floor: u64,
 }
 
-/// A message that a publisher's session sends to a queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Publish<'a> {
+/// The protocol in which a message was published. It determines the encoding of the message's properties and body.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Protocol {
+    /// AMQP 0-9-1, and the HTTP API. The properties are the flags and values of the content header frame, without
+    /// class, weight and body size.
+    #[default]
+    Amqp091 = 0,
+}
+
+/// A message that a session sends to a queue. Its body is in parts that follow each other.
+pub type Publish<'a> = Payload<'a, &'a [Bytes]>;
+/// The fields of an encoded publish payload, as slices of it: nothing is copied.
+pub type Stored<'a> = Payload<'a, &'a [u8]>;
+
+/// The fields of a publish payload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Payload<'a, Body> {
+    /// The protocol in which the message was published.
+    pub protocol: Protocol,
     /// Whether the delivery-mode property is 2.
     pub persistent: bool,
     /// The priority property.
@@ -191,96 +211,129 @@ pub struct Publish<'a> {
     pub is_moved: bool,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never see them.
     pub bcc: &'a [u8],
+    /// What the broker has added to the message: an encoded [`queue::Annotations`], or nothing.
+    pub annotations: &'a [u8],
     /// The exchange that the message was published to; at most 255 bytes.
     pub exchange: &'a [u8],
     /// The routing key that the message was published with; at most 255 bytes.
     pub routing_key: &'a [u8],
-    /// Property flags and values exactly as in the content header frame, without class, weight and body size.
+    /// The publisher's properties, which stay the same from queue to queue.
     pub properties: &'a [u8],
-    /// The body, in parts that follow each other.
-    pub body: &'a [Bytes],
+    /// The publisher's body.
+    pub body: Body,
 }
 
 impl Publish<'_> {
     /// Length of this message's publish payload in bytes.
     pub fn payload_len(&self) -> usize {
         let body: usize = self.body.iter().map(Bytes::len).sum();
+        let priority = usize::from(self.priority.is_some());
         let ttl = if self.ttl_ms.is_some() { 8 } else { 0 };
         let origin = if self.origin.is_some() { 24 } else { 0 };
-        let bcc = if self.bcc.is_empty() { 0 } else { 4 + self.bcc.len() };
-        2 + ttl + origin + bcc + 1 + self.exchange.len() + 1 + self.routing_key.len() + 4 + self.properties.len() + body
+        let optional = |bytes: &[u8]| if bytes.is_empty() { 0 } else { 4 + bytes.len() };
+        let head = 2 + priority + ttl + origin + optional(self.bcc) + optional(self.annotations);
+        head + 1 + self.exchange.len() + 1 + self.routing_key.len() + 4 + self.properties.len() + body
+    }
+
+    /// Appends the publish payload to `out`.
+    ///
+    /// # Panics
+    ///
+    /// If the exchange or the routing key is longer than 255 bytes.
+    #[inline]
+    pub fn encode(&self, out: &mut BytesMut) {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags = flag(self.ttl_ms.is_some(), FLAG_TTL)
+            | flag(self.persistent, FLAG_PERSISTENT)
+            | flag(self.priority.is_some(), FLAG_PRIORITY)
+            | flag(self.origin.is_some(), FLAG_ORIGIN)
+            | flag(!self.bcc.is_empty(), FLAG_BCC)
+            | flag(self.is_moved, FLAG_MOVED)
+            | flag(!self.annotations.is_empty(), FLAG_ANNOTATIONS);
+        out.put_u8(self.protocol as u8);
+        out.put_u8(flags);
+        if let Some(priority) = self.priority {
+            out.put_u8(priority);
+        }
+        if let Some(ttl_ms) = self.ttl_ms {
+            out.put_u64_le(ttl_ms);
+        }
+        if let Some(origin) = self.origin {
+            out.put_u64_le(origin.group);
+            out.put_u64_le(origin.id);
+            out.put_u64_le(origin.floor);
+        }
+        for optional in [self.bcc, self.annotations] {
+            if !optional.is_empty() {
+                out.put_u32_le(optional.len() as u32);
+                out.put_slice(optional);
+            }
+        }
+        for short in [self.exchange, self.routing_key] {
+            out.put_u8(u8::try_from(short.len()).expect("a short string has at most 255 bytes"));
+            out.put_slice(short);
+        }
+        out.put_u32_le(self.properties.len() as u32);
+        out.put_slice(self.properties);
+        for part in self.body {
+            out.put_slice(part);
+        }
     }
 }
 
-/// The fields of an encoded publish payload, as slices of it: nothing is copied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored<'a> {
-    /// Whether the delivery-mode property is 2.
-    pub persistent: bool,
-    /// The priority property.
-    pub priority: Option<u8>,
-    /// The expiration property, in milliseconds.
-    pub ttl_ms: Option<u64>,
-    /// For a dead letter: the queue that it comes from, and its number there.
-    pub origin: Option<Origin>,
-    /// The message is moved here from another queue, which keeps it unless this queue confirms it. So a refusal does
-    /// not dead-letter it, and `origin` only says that it was dead-lettered once.
-    pub is_moved: bool,
-    /// The routing keys of the BCC header, which consumers never see. [`short_strings`] reads them.
-    pub bcc: &'a [u8],
-    /// The exchange that the message was published to.
-    pub exchange: &'a [u8],
-    /// The routing key that the message was published with.
-    pub routing_key: &'a [u8],
-    /// Property flags and values, as in the content header frame.
-    pub properties: &'a [u8],
-    /// The whole body.
-    pub body: &'a [u8],
-}
-
 impl<'a> Stored<'a> {
-    /// Decodes a publish payload.
+    /// Decodes a publish payload. Fails if it has a protocol or a flag that this build does not know.
     pub fn decode(payload: &'a [u8]) -> Result<Self> {
-        let mut rest = payload;
-        let flags = take_u8(&mut rest, "publish flags")?;
-        let priority = take_u8(&mut rest, "priority")?;
-        let ttl_ms = if flags & FLAG_TTL != 0 {
-            Some(take_u64(&mut rest, "ttl")?)
-        } else {
-            None
+        let rest = &mut &*payload;
+        let protocol = match take_u8(rest, "protocol")? {
+            0 => Protocol::Amqp091,
+            _ => return Err(Error::Invalid("protocol")),
         };
-        let origin = if flags & FLAG_ORIGIN != 0 {
-            Some(Origin {
-                group: take_u64(&mut rest, "origin")?,
-                id: take_u64(&mut rest, "origin")?,
-                floor: take_u64(&mut rest, "origin")?,
-            })
-        } else {
-            None
-        };
-        let bcc = if flags & FLAG_BCC != 0 {
-            let len = take_u32(&mut rest, "bcc")? as usize;
-            take(&mut rest, len, "bcc")?
-        } else {
-            &[]
-        };
-        let exchange = take_short(&mut rest, "exchange")?;
-        let routing_key = take_short(&mut rest, "routing key")?;
-        let properties_len = take_u32(&mut rest, "properties length")? as usize;
-        let properties = take(&mut rest, properties_len, "properties")?;
+        let flags = take_u8(rest, "publish flags")?;
+        let has = |flag: u8| flags & flag != 0;
+        if has(FLAGS_UNKNOWN) {
+            return Err(Error::Invalid("publish flag"));
+        }
+        let optional = |flag, rest: &mut &'a [u8], what| if has(flag) { take_long(rest, what) } else { Ok(&[][..]) };
         Ok(Self {
-            persistent: flags & FLAG_PERSISTENT != 0,
-            // A non-zero priority can only come from the publisher, so it counts as set even without `FLAG_PRIORITY`.
-            priority: (flags & FLAG_PRIORITY != 0 || priority != 0).then_some(priority),
-            ttl_ms,
-            origin,
-            is_moved: flags & FLAG_MOVED != 0,
-            bcc,
-            exchange,
-            routing_key,
-            properties,
+            protocol,
+            persistent: has(FLAG_PERSISTENT),
+            is_moved: has(FLAG_MOVED),
+            priority: has(FLAG_PRIORITY).then(|| take_u8(rest, "priority")).transpose()?,
+            ttl_ms: has(FLAG_TTL).then(|| take_u64(rest, "ttl")).transpose()?,
+            origin: match has(FLAG_ORIGIN) {
+                true => Some(Origin {
+                    group: take_u64(rest, "origin")?,
+                    id: take_u64(rest, "origin")?,
+                    floor: take_u64(rest, "origin")?,
+                }),
+                false => None,
+            },
+            bcc: optional(FLAG_BCC, rest, "bcc")?,
+            annotations: optional(FLAG_ANNOTATIONS, rest, "annotations")?,
+            exchange: take_short(rest, "exchange")?,
+            routing_key: take_short(rest, "routing key")?,
+            properties: take_long(rest, "properties")?,
             body: rest,
         })
+    }
+
+    /// The same message with this body, to send it to another queue.
+    pub fn with_body(&self, body: &'a [Bytes]) -> Publish<'a> {
+        Publish {
+            protocol: self.protocol,
+            persistent: self.persistent,
+            priority: self.priority,
+            ttl_ms: self.ttl_ms,
+            origin: self.origin,
+            is_moved: self.is_moved,
+            bcc: self.bcc,
+            annotations: self.annotations,
+            exchange: self.exchange,
+            routing_key: self.routing_key,
+            properties: self.properties,
+            body,
+        }
     }
 }
 
@@ -437,49 +490,7 @@ impl BatchWriter {
         let len = message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
         self.header(KIND_PUBLISH, len);
-        let mut flags = 0;
-        if message.ttl_ms.is_some() {
-            flags |= FLAG_TTL;
-        }
-        if message.priority.is_some() {
-            flags |= FLAG_PRIORITY;
-        }
-        if message.origin.is_some() {
-            flags |= FLAG_ORIGIN;
-        }
-        if !message.bcc.is_empty() {
-            flags |= FLAG_BCC;
-        }
-        if message.persistent {
-            flags |= FLAG_PERSISTENT;
-        }
-        if message.is_moved {
-            flags |= FLAG_MOVED;
-        }
-        self.bytes.put_u8(flags);
-        self.bytes.put_u8(message.priority.unwrap_or(0));
-        if let Some(ttl_ms) = message.ttl_ms {
-            self.bytes.put_u64_le(ttl_ms);
-        }
-        if let Some(origin) = message.origin {
-            self.bytes.put_u64_le(origin.group);
-            self.bytes.put_u64_le(origin.id);
-            self.bytes.put_u64_le(origin.floor);
-        }
-        if !message.bcc.is_empty() {
-            self.bytes.put_u32_le(message.bcc.len() as u32);
-            self.bytes.put_slice(message.bcc);
-        }
-        for short in [message.exchange, message.routing_key] {
-            self.bytes
-                .put_u8(u8::try_from(short.len()).expect("a short string has at most 255 bytes"));
-            self.bytes.put_slice(short);
-        }
-        self.bytes.put_u32_le(message.properties.len() as u32);
-        self.bytes.put_slice(message.properties);
-        for part in message.body {
-            self.bytes.put_slice(part);
-        }
+        message.encode(&mut self.bytes);
     }
 
     /// Adds a settlement. `ranges` must not be empty.
@@ -922,6 +933,11 @@ fn take_u64(rest: &mut &[u8], what: &'static str) -> Result<u64> {
 
 fn take_short<'a>(rest: &mut &'a [u8], what: &'static str) -> Result<&'a [u8]> {
     let len = take_u8(rest, what)? as usize;
+    take(rest, len, what)
+}
+
+fn take_long<'a>(rest: &mut &'a [u8], what: &'static str) -> Result<&'a [u8]> {
+    let len = take_u32(rest, what)? as usize;
     take(rest, len, what)
 }
 

@@ -13,9 +13,9 @@ use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, oneshot};
 use warren_admin_api::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan, status};
+use warren_core::message::Message;
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::Stored;
 use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
 
@@ -274,17 +274,17 @@ impl Scanner {
             if (1..self.scan.since).contains(&message.time_ms) {
                 continue;
             }
-            let Ok(stored) = Stored::decode(&message.payload) else {
+            let Ok(read) = Message::read(&message.payload) else {
                 continue;
             };
-            let Ok(properties) = Properties::decode(&message.payload.slice_ref(stored.properties)) else {
+            let Some(properties) = read.properties() else {
                 continue;
             };
             let contents = Contents {
-                exchange: std::str::from_utf8(stored.exchange).unwrap_or_default(),
-                routing_key: std::str::from_utf8(stored.routing_key).unwrap_or_default(),
+                exchange: std::str::from_utf8(read.stored.exchange).unwrap_or_default(),
+                routing_key: std::str::from_utf8(read.stored.routing_key).unwrap_or_default(),
                 properties: &properties,
-                body: stored.body,
+                body: read.body,
             };
             if contents.is_meant(&self.scan, &self.words) {
                 self.found.add(message, &contents);

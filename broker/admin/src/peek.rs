@@ -1,12 +1,11 @@
 //! Shows a ready message to an operator. The message stays in its queue, and no delivery is counted.
 
-use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use warren_admin_api::status;
+use warren_core::message::Message;
 use warren_core::metadata::Kind;
-use warren_core::model::Properties;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{Command, Stored};
+use warren_proto::record::Command;
 
 use super::definitions::arguments::properties_to_json;
 use super::one_shot::ask_for_message;
@@ -30,11 +29,8 @@ impl Inner {
         });
         match ask_for_message(self.directory.clone(), queue.group, &get).await {
             Some((Reply::GetOk(_), Some(delivery))) => {
-                let fields = Stored::decode(&delivery.payload)
-                    .ok()
-                    .map(|stored| fields(&stored, delivery.failed));
-                let fields = fields.ok_or_else(|| refused("the message cannot be read"))?;
-                Ok(vec![json(&fields)])
+                let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
+                Ok(vec![json(&fields(&message, delivery.failed))])
             }
             Some((Reply::GetEmpty(_), _)) => Err(refused("Target queue does not have a message at that position")),
             _ => Err(Failure::unavailable()),
@@ -43,10 +39,9 @@ impl Inner {
 }
 
 /// The message's fields, with the names that rabbitmq-queues prints.
-fn fields(stored: &Stored<'_>, failed: u32) -> Map<String, Value> {
+fn fields(message: &Message<'_>, failed: u32) -> Map<String, Value> {
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
-    let properties = Properties::decode(&Bytes::copy_from_slice(stored.properties));
-    let mut fields = properties.map_or_else(|_| Map::new(), |properties| properties_to_json(&properties));
+    let mut fields = properties_to_json(&message.properties().unwrap_or_default());
     if let Some(Value::Object(headers)) = fields.remove("headers") {
         fields.extend(
             headers
@@ -54,11 +49,11 @@ fn fields(stored: &Stored<'_>, failed: u32) -> Map<String, Value> {
                 .map(|(name, value)| (format!("header.{name}"), value)),
         );
     }
-    let shown = stored.body.get(..SHOWN).unwrap_or(stored.body);
+    let shown = message.body.get(..SHOWN).unwrap_or(message.body);
     fields.extend([
         ("header.x-delivery-count".to_owned(), json!(failed)),
-        ("exchange".to_owned(), text(stored.exchange)),
-        ("routing_keys".to_owned(), json!([text(stored.routing_key)])),
+        ("exchange".to_owned(), text(message.stored.exchange)),
+        ("routing_keys".to_owned(), json!([text(message.stored.routing_key)])),
         (format!("payload (max {SHOWN} bytes)"), text(shown)),
     ]);
     fields

@@ -22,6 +22,7 @@ pub use self::random::Random;
 pub use self::targets::Targets;
 pub use self::topic::Topic;
 pub use self::work::{TURN_STEPS_MAX, Work};
+use crate::message::DELAY;
 use crate::model::{Table, Value};
 use crate::name::ExchangeName;
 
@@ -107,9 +108,6 @@ impl Kind {
         named.filter(|kind| *kind != Self::Delayed).unwrap_or(Self::Direct)
     }
 }
-
-/// The header with a message's delay in milliseconds, for delayed exchanges.
-pub const DELAY: &str = "x-delay";
 
 /// The longest delay: ten years, as for expiration. Longer delays are reduced to it.
 const DELAY_MS_MAX: u64 = 315_360_000_000;

@@ -1,16 +1,100 @@
-//! The parts of a message's properties that the broker itself reads and writes.
+//! What the broker reads from a message: its attributes when it is published, and its contents once it is stored.
+//!
+//! A stored message has the publisher's properties and body, encoded as in the publisher's protocol. Only
+//! [`Message::read`] interprets them. What the broker adds stands beside them: see [`annotations`].
+
+use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use warren_proto::record::{Stored, put_short_string};
+use warren_proto::queue::Annotations;
+use warren_proto::record::{self, Protocol, Stored, put_short_string};
 
+use self::annotations::DeliveryAnnotation;
 use crate::model::short_str::LEN_MAX;
 use crate::model::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
+pub mod annotations;
+
+/// The header with a message's delay in milliseconds, for delayed exchanges.
+pub const DELAY: &str = "x-delay";
 /// The `delivery_mode` of a persistent message.
 const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
+
+/// A stored message, with its properties and body in the form of [`crate::model`].
+#[derive(Debug)]
+pub struct Message<'a> {
+    pub stored: Stored<'a>,
+    pub annotations: Annotations,
+    /// The publisher's properties, encoded: without the annotations.
+    pub published: &'a [u8],
+    pub body: &'a [u8],
+}
+
+impl<'a> Message<'a> {
+    /// Reads a publish payload.
+    #[inline]
+    pub fn read(payload: &'a [u8]) -> record::Result<Self> {
+        let stored = Stored::decode(payload)?;
+        let (published, body) = match stored.protocol {
+            Protocol::Amqp091 => (stored.properties, stored.body),
+        };
+        let annotations = match stored.annotations {
+            [] => Annotations::default(),
+            encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
+        };
+        Ok(Self {
+            stored,
+            annotations,
+            published,
+            body,
+        })
+    }
+
+    /// The properties, with the annotations as headers. `None` if they are malformed, which publishers cannot cause.
+    pub fn properties(&self) -> Option<Properties> {
+        self.annotate(&Bytes::copy_from_slice(self.published))
+    }
+
+    /// The encoded properties as an AMQP 0-9-1 consumer gets them: the publisher's bytes, with the message's and the
+    /// delivery's annotations as headers. Without annotations, nothing is decoded or copied.
+    #[inline]
+    pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
+        if self.stored.annotations.is_empty() && delivery.is_none() {
+            return Cow::Borrowed(self.published);
+        }
+        self.encode(delivery).map_or(Cow::Borrowed(self.published), Cow::Owned)
+    }
+
+    fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Vec<u8>> {
+        let published = Bytes::copy_from_slice(self.published);
+        let mut headers = self.annotate(&published)?.headers;
+        if let Some(delivery) = delivery {
+            delivery.write_headers(headers.get_or_insert_default());
+        }
+        let encoded = with_headers(&published, headers.as_ref(), !self.annotations.is_expiration_removed);
+        encoded.ok().map(Vec::from)
+    }
+
+    fn annotate(&self, published: &Bytes) -> Option<Properties> {
+        let mut properties = Properties::decode(published).ok()?;
+        if self.annotations != Annotations::default() {
+            annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
+            properties
+                .expiration
+                .take_if(|_| self.annotations.is_expiration_removed);
+        }
+        Some(properties)
+    }
+
+    /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in the properties.
+    fn header(&self, name: &str) -> Option<Value> {
+        may_have(self.published, name).then(|| self.properties()?.headers?.remove(name))?
+    }
+}
 
 /// Why the broker does not accept a message's properties.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -175,21 +259,23 @@ const DEDUPLICATION: &str = "x-deduplication-header";
 
 /// Whether the properties might contain a deduplication key. Cheap, but can be true for properties without one.
 pub(crate) fn may_have_deduplication_key(properties: &[u8]) -> bool {
-    properties
-        .windows(DEDUPLICATION.len())
-        .any(|window| window == DEDUPLICATION.as_bytes())
+    may_have(properties, DEDUPLICATION)
 }
 
-/// A digest of the deduplication key; 0 if the message has none. The same in every build. Equal numbers have the same
-/// digest, whatever their integer type.
-pub(crate) fn deduplication_key(properties: &[u8]) -> u128 {
-    if !may_have_deduplication_key(properties) {
-        return 0;
-    }
-    // Properties were checked when the message was published, so decoding does not fail.
-    let properties = Properties::decode(&Bytes::copy_from_slice(properties)).unwrap_or_default();
-    let headers = properties.headers.unwrap_or_default();
-    let Some(value) = headers.get(DEDUPLICATION) else {
+#[inline]
+fn may_have(properties: &[u8], header: &str) -> bool {
+    properties
+        .windows(header.len())
+        .any(|window| window == header.as_bytes())
+}
+
+/// A digest of the deduplication key in a publish payload; 0 if it has none. The same in every build. Equal numbers
+/// have the same digest, whatever their integer type.
+pub(crate) fn deduplication_key(payload: &[u8]) -> u128 {
+    let Some(value) = Message::read(payload)
+        .ok()
+        .and_then(|message| message.header(DEDUPLICATION))
+    else {
         return 0;
     };
     let digest = match (value.as_i64(), value.as_str()) {
@@ -206,58 +292,16 @@ pub(crate) fn deduplication_key(properties: &[u8]) -> u128 {
     u128::from_le_bytes(half.try_into().expect("sixteen bytes")).max(1)
 }
 
-/// The properties of a redelivered message, for consumers of a quorum queue: with the headers `x-acquired-count` and
-/// `x-delivery-count`.
-///
-/// If the properties cannot be decoded, they stay unchanged. Publishers cannot store such properties.
-pub fn redelivery(properties: &Bytes, acquired: u32, failed: u32) -> Bytes {
-    let Ok(decoded) = Properties::decode(properties) else {
-        return properties.clone();
-    };
-    let mut headers = decoded.headers.unwrap_or_default();
-    headers.remove("x-delivery-count");
-    headers.insert("x-acquired-count", Value::I64(i64::from(acquired)));
-    if failed > 0 {
-        headers.insert("x-delivery-count", Value::I64(i64::from(failed)));
-    }
-    with_headers(properties, Some(&headers), true).unwrap_or_else(|_| properties.clone())
-}
-
 /// The timestamp property of the message in a publish payload.
 pub fn timestamp(payload: &Bytes) -> Option<u64> {
-    let stored = Stored::decode(payload).ok()?;
-    Properties::decode(&payload.slice_ref(stored.properties))
-        .ok()?
-        .timestamp
+    Message::read(payload).ok()?.properties()?.timestamp
 }
-
-const FILTER_VALUE: &str = "x-stream-filter-value";
-const OFFSET: &str = "x-stream-offset";
 
 /// The filter value of the message in a publish payload, for streams; `None` if it has none, or one that is not a
 /// string.
 pub fn filter_value(payload: &Bytes) -> Option<String> {
-    let stored = Stored::decode(payload).ok()?;
-    let may_have = |window: &[u8]| window == FILTER_VALUE.as_bytes();
-    if !stored.properties.windows(FILTER_VALUE.len()).any(may_have) {
-        return None;
-    }
-    let properties = Properties::decode(&payload.slice_ref(stored.properties)).ok()?;
-    let headers = properties.headers?;
-    headers.get(FILTER_VALUE)?.as_str().map(str::to_owned)
-}
-
-/// The properties of a message from a stream, with its offset as a header.
-///
-/// If the properties cannot be decoded, they stay unchanged. Publishers cannot store such properties.
-pub fn with_offset(properties: &Bytes, offset: u64) -> Bytes {
-    let Ok(decoded) = Properties::decode(properties) else {
-        return properties.clone();
-    };
-    let mut headers = decoded.headers.unwrap_or_default();
-    headers.remove(OFFSET);
-    headers.insert(OFFSET, Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)));
-    with_headers(properties, Some(&headers), true).unwrap_or_else(|_| properties.clone())
+    let value = Message::read(payload).ok()?.header("x-stream-filter-value")?;
+    value.as_str().map(str::to_owned)
 }
 
 #[cfg(test)]

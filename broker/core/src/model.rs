@@ -1,7 +1,7 @@
 //! The broker's data model: typed values, tables of them, and a message's properties.
 //!
 //! The broker itself interprets these, whichever protocol a client speaks: it compares the arguments of queues and
-//! bindings, routes by headers, and adds headers to dead letters. It also stores them, in the metadata and in the logs of
+//! bindings, routes by headers, and shows its annotations as headers. It also stores them, in the metadata and in the logs of
 //! queues, so their encoding is a storage format and must not change.
 //!
 //! That encoding was chosen to equal AMQP 0-9-1's, so that this protocol can pass properties on without converting or
@@ -17,6 +17,6 @@ pub mod properties;
 pub mod short_str;
 pub mod table;
 
-pub use properties::{Properties, PropertySummary, peek_properties, with_expiration, with_headers, with_reply_to};
+pub use properties::{Properties, PropertySummary, peek_properties, with_headers, with_reply_to};
 pub use short_str::ShortStr;
 pub use table::{Table, Value};

@@ -18,6 +18,8 @@ fn message(body: &[Bytes]) -> Publish<'_> {
             floor: 1,
         }),
         is_moved: true,
+        protocol: Protocol::Amqp091,
+        annotations: &[0x10, 1],
         bcc: b"\x01k",
         ttl_ms: Some(60_000),
         exchange: b"logs",
@@ -66,6 +68,27 @@ fn a_publish_is_found_by_its_offset() {
             ranges: vec![NumberRange { first: 5, len: 3 }]
         }
     );
+}
+
+#[test]
+fn a_publish_payload_has_a_fixed_encoding() {
+    let body = [Bytes::from_static(b"body")];
+    let mut payload = BytesMut::new();
+    message(&body).encode(&mut payload);
+    let numbers = [60_000_u64, 3, 2, 1].map(u64::to_le_bytes).concat();
+    let rest = b"\x02\0\0\0\x01k\x02\0\0\0\x10\x01\x04logs\x0dkern.critical\x05\0\0\0\x90\0\x01x\x02body";
+    assert_eq!(payload, [&[0, 127, 4][..], &numbers, rest].concat());
+    assert_eq!(payload.len(), message(&body).payload_len());
+    let stored = Stored::decode(&payload).expect("the payload decodes");
+    assert_eq!((stored.with_body(&body), stored.body), (message(&body), &b"body"[..]));
+}
+
+#[test]
+fn an_unknown_protocol_or_flag_is_an_error() {
+    let decode = |protocol, flags| Stored::decode(&[protocol, flags, 0, 0, 0, 0, 0, 0]).err();
+    assert_eq!(decode(0, 0), None);
+    assert_eq!(decode(1, 0), Some(Error::Invalid("protocol")));
+    assert_eq!(decode(0, 128), Some(Error::Invalid("publish flag")));
 }
 
 #[test]

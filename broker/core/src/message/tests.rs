@@ -1,4 +1,56 @@
+use warren_proto::queue::Death;
+use warren_proto::record::Publish;
+
 use super::*;
+
+fn payload(properties: &[u8], annotations: &[u8]) -> BytesMut {
+    let mut payload = BytesMut::new();
+    let publish = Publish {
+        properties,
+        annotations,
+        ..Publish::default()
+    };
+    publish.encode(&mut payload);
+    payload
+}
+
+fn delivered(properties: &[u8], annotations: &Annotations, delivery: Option<DeliveryAnnotation>) -> Bytes {
+    let payload = payload(properties, &annotations.encode_to_vec());
+    let message = Message::read(&payload).expect("a message");
+    Bytes::copy_from_slice(&message.encoded_properties(delivery))
+}
+
+#[test]
+fn a_message_without_annotations_is_not_copied() {
+    let payload = payload(&[0, 0], &[]);
+    let message = Message::read(&payload).expect("a message");
+    assert!(matches!(message.encoded_properties(None), Cow::Borrowed([0, 0])));
+}
+
+#[test]
+fn malformed_annotations_are_an_error() {
+    let error = Message::read(&payload(&[0, 0], &[0x0a, 5])).err();
+    assert_eq!(error, Some(record::Error::Invalid("annotation")));
+}
+
+#[test]
+fn annotations_change_only_headers_and_expiration() {
+    // A correlation id that is not UTF-8, and an expiration.
+    let published = b"\x05\x00\x02\xff\xfe\x0250";
+    let annotations = Annotations {
+        deaths: vec![Death::default()],
+        is_expiration_removed: true,
+        delayed_ms: Some(7),
+    };
+    let encoded = delivered(published, &annotations, Some(DeliveryAnnotation::Offset(9)));
+    assert!(encoded.ends_with(b"\x02\xff\xfe"));
+    let properties = Properties::decode(&encoded).expect("well formed");
+    assert_eq!(properties.expiration, None);
+    let headers = properties.headers.expect("headers");
+    assert_eq!(headers.get("x-delay"), Some(&Value::I64(-7)));
+    assert_eq!(headers.get("x-stream-offset"), Some(&Value::I64(9)));
+    assert!(headers.contains("x-death"));
+}
 
 #[test]
 fn different_deduplication_headers_have_different_keys() {
@@ -8,7 +60,7 @@ fn different_deduplication_headers_have_different_keys() {
             headers,
             ..Properties::default()
         };
-        deduplication_key(&properties.to_bytes())
+        deduplication_key(&payload(&properties.to_bytes(), &[]))
     };
     let text = |text: &'static str| Some(Value::LongStr(text.into()));
     assert_eq!(key(None), 0);
@@ -117,6 +169,10 @@ fn redeliveries_have_delivery_counts() {
             .headers
             .expect("headers");
         headers.get(name).and_then(Value::as_i64)
+    };
+    let redelivery = |properties: &Bytes, acquired, failed| {
+        let counts = DeliveryAnnotation::Counts { acquired, failed };
+        delivered(properties, &Annotations::default(), Some(counts))
     };
     let once = redelivery(&whole, 1, 0);
     assert_eq!(

@@ -94,26 +94,6 @@ pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration
     Ok(out.freeze())
 }
 
-/// Sets the expiration. All other properties are copied byte for byte.
-pub fn with_expiration(properties: &Bytes, expiration: &ShortStr) -> Result<Bytes, Error> {
-    // The properties are in the order of their flags, highest first.
-    let mut at = 2..2;
-    walk(properties, |flag, found| {
-        if flag > flag::EXPIRATION {
-            at = found.end..found.end;
-        } else if flag == flag::EXPIRATION {
-            at = found;
-        }
-        Ok(())
-    })?;
-    let mut out = BytesMut::with_capacity(properties.len() + 1 + expiration.len());
-    out.put_u16(u16::from_be_bytes([properties[0], properties[1]]) | flag::EXPIRATION);
-    out.put_slice(&properties[2..at.start]);
-    encoding::put_short_bytes(&mut out, expiration.as_bytes());
-    out.put_slice(&properties[at.end..]);
-    Ok(out.freeze())
-}
-
 /// Replaces reply-to, if it is present. All other properties are copied byte for byte.
 pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error> {
     let mut found = None;

@@ -529,7 +529,7 @@ impl QueueMachine {
                 let Ok(message) = Stored::decode(payload) else {
                     return false;
                 };
-                if self.ended || !self.publish(LogRef { index, offset, len }, &message) {
+                if self.ended || !self.publish(LogRef { index, offset, len }, &message, payload) {
                     self.record_refused(slot, seq);
                 }
             }

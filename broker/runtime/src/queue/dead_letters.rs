@@ -1,14 +1,14 @@
 //! Sends a queue's dead letters to its dead-letter exchange. Only the leader does this.
 //!
 //! ```text
-//!   state machine: dead letter ──▶ new headers ──▶ routing ──▶ QueueClient of each target ──▶ the target's leader
+//!   state machine: dead letter ──▶ annotations ──▶ routing ──▶ QueueClient of each target ──▶ the target's leader
 //!              ▲                                                        │
 //!              └──────────── DeadLettersDelivered in the log ◀──────────┘  once sent (at-most-once),
 //!                                                                          or once all targets have confirmed it
 //! ```
 //!
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
-//! queue that held them, without an `x-death` header, and always delivered at least once.
+//! queue that held them, without a death, and always delivered at least once.
 //!
 //! Each target gets a copy of the message. The copies of a large dead letter are sent a few at a time, as the targets
 //! apply earlier ones. The dead letter stays in the state machine at least until its last copy is sent.
@@ -26,7 +26,7 @@ use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
 use warren_core::metadata::{Purpose, Queue, Unroutable, View};
 use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
-use warren_proto::record::{Command, NumberRange, Origin, SessionId, put_short_string, system};
+use warren_proto::record::{Command, NumberRange, Origin, SessionId, system};
 
 use self::outgoing::OutgoingMessage;
 pub use self::outgoing::Revived;
@@ -280,7 +280,7 @@ impl DeadLetterPublisher {
         let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
-            properties: &outgoing.properties,
+            properties: &Bytes::copy_from_slice(outgoing.message.published),
             draw: pseudo_random(queue.group, id),
             work: Work::default(),
             node: self.directory.node(),
@@ -301,7 +301,7 @@ impl DeadLetterPublisher {
         };
         session.steps += outgoing.steps() + arrival.work.steps();
         let routed = targets.len();
-        let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name, dead_letter.reason);
+        let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name);
         targets.retain(|target| !is_cycle(target));
         if targets.len() < routed {
             if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
@@ -326,24 +326,10 @@ impl DeadLetterPublisher {
             Purpose::History => None,
         };
         let targets = targets.iter().map(|target| (target.group, ttl_ms(target))).collect();
-        let mut further = Vec::new();
-        for key in &keys[1..] {
-            put_short_string(&mut further, key.as_bytes());
-        }
-        let message = OwnedPublish {
-            persistent: outgoing.stored.persistent,
-            priority: outgoing.stored.priority,
-            ttl_ms: outgoing.ttl_ms,
-            bcc: further,
-            // A delayed message keeps the exchange that it was published to.
-            exchange: if queue.is_delay() {
-                payload.slice_ref(outgoing.stored.exchange)
-            } else {
-                Bytes::copy_from_slice(exchange.as_bytes())
-            },
-            routing_key: Bytes::copy_from_slice(keys[0].as_bytes()),
-            properties: outgoing.properties,
-            body: vec![payload.slice_ref(outgoing.stored.body)],
+        // A delayed message keeps the exchange that it was published to.
+        let exchange = match queue.is_delay() {
+            true => outgoing.message.stored.exchange,
+            false => exchange.as_bytes(),
         };
         session.fanout = Some(DeadLetterFanout {
             origin: Origin {
@@ -351,7 +337,7 @@ impl DeadLetterPublisher {
                 id,
                 floor,
             },
-            message,
+            message: outgoing.to_publish(exchange, payload),
             targets,
             at_least_once,
             waiting_since_ms: now_ms,

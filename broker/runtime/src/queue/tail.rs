@@ -110,6 +110,8 @@ mod tests {
             ttl_ms: None,
             origin: None,
             is_moved: false,
+            protocol: warren_proto::record::Protocol::Amqp091,
+            annotations: &[],
             bcc: &[],
             exchange: b"",
             routing_key: b"q",

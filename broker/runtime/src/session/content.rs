@@ -1,51 +1,49 @@
 //! Converts a stored message to what its consumer receives.
 
-use bytes::Bytes;
-use warren_core::message;
-use warren_core::metadata::Kind;
-use warren_proto::record::{Delivery, Stored};
+use std::borrow::Cow;
 
-/// A stored message, with the headers that its queue's type adds: delivery counts for quorum queues, the offset for
-/// streams.
+use bytes::Bytes;
+use warren_core::message::Message;
+use warren_core::message::annotations::DeliveryAnnotation;
+use warren_core::metadata::Kind;
+use warren_proto::record::Delivery;
+
+/// A stored message with its annotations, and with those that its queue's type adds: delivery counts for quorum queues,
+/// the offset for streams.
 pub struct Content<'a> {
     pub exchange: &'a [u8],
     pub routing_key: &'a [u8],
     pub body: Bytes,
-    stored: &'a [u8],
-    /// The properties with added headers; `None`: as stored.
-    changed: Option<Bytes>,
+    properties: Cow<'a, [u8]>,
 }
 
 impl<'a> Content<'a> {
     /// Decodes a delivery's payload; `None` if it is malformed. Queues only store valid messages, so that would be a
     /// bug of the node that wrote it.
     pub(crate) fn of(delivery: &'a Delivery, kind: Kind) -> Option<Self> {
-        let stored = match Stored::decode(&delivery.payload) {
-            Ok(stored) => stored,
+        let message = match Message::read(&delivery.payload) {
+            Ok(message) => message,
             Err(error) => {
                 tracing::error!(message = delivery.seq, %error, "a stored message cannot be read");
                 return None;
             }
         };
-        let properties = || delivery.payload.slice_ref(stored.properties);
-        let changed = match kind {
-            Kind::Quorum if delivery.acquired > 0 => {
-                Some(message::redelivery(&properties(), delivery.acquired, delivery.failed))
-            }
-            Kind::Stream => Some(message::with_offset(&properties(), delivery.seq)),
+        let Delivery { acquired, failed, .. } = *delivery;
+        let added = match kind {
+            Kind::Quorum if acquired > 0 => Some(DeliveryAnnotation::Counts { acquired, failed }),
+            Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
             Kind::Quorum | Kind::Classic => None,
         };
         Some(Self {
-            exchange: stored.exchange,
-            routing_key: stored.routing_key,
-            body: delivery.payload.slice_ref(stored.body),
-            stored: stored.properties,
-            changed,
+            exchange: message.stored.exchange,
+            routing_key: message.stored.routing_key,
+            body: delivery.payload.slice_ref(message.body),
+            properties: message.encoded_properties(added),
         })
     }
 
     /// The encoded properties, see [`warren_core::model::properties`].
     pub fn properties(&self) -> &[u8] {
-        self.changed.as_deref().unwrap_or(self.stored)
+        &self.properties
     }
 }

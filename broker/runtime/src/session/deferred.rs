@@ -9,9 +9,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::Publish;
+use warren_proto::record::{Publish, Stored};
 
 use super::Session;
 
@@ -58,43 +58,23 @@ pub(crate) struct DeferredPublish {
 /// Like [`Publish`], but owns its data.
 #[derive(Debug)]
 pub(crate) struct OwnedPublish {
-    pub(crate) persistent: bool,
-    pub(crate) priority: Option<u8>,
-    pub(crate) ttl_ms: Option<u64>,
-    pub(crate) bcc: Vec<u8>,
-    pub(crate) exchange: Bytes,
-    pub(crate) routing_key: Bytes,
-    pub(crate) properties: Bytes,
-    pub(crate) body: Vec<Bytes>,
+    /// The publish payload up to the body.
+    head: BytesMut,
+    body: Vec<Bytes>,
 }
 
 impl OwnedPublish {
-    pub(super) fn of(publish: &Publish<'_>) -> Self {
-        Self {
-            persistent: publish.persistent,
-            priority: publish.priority,
-            ttl_ms: publish.ttl_ms,
-            bcc: publish.bcc.to_vec(),
-            exchange: Bytes::copy_from_slice(publish.exchange),
-            routing_key: Bytes::copy_from_slice(publish.routing_key),
-            properties: Bytes::copy_from_slice(publish.properties),
-            body: publish.body.to_vec(),
-        }
+    pub(crate) fn of(publish: &Publish<'_>) -> Self {
+        let without_body = Publish { body: &[], ..*publish };
+        let mut head = BytesMut::with_capacity(without_body.payload_len());
+        without_body.encode(&mut head);
+        let body = publish.body.to_vec();
+        Self { head, body }
     }
 
     pub(crate) fn as_publish(&self) -> Publish<'_> {
-        Publish {
-            persistent: self.persistent,
-            priority: self.priority,
-            ttl_ms: self.ttl_ms,
-            origin: None,
-            is_moved: false,
-            bcc: &self.bcc,
-            exchange: &self.exchange,
-            routing_key: &self.routing_key,
-            properties: &self.properties,
-            body: &self.body,
-        }
+        let head = Stored::decode(&self.head).expect("`of` has encoded it");
+        head.with_body(&self.body)
     }
 }
 

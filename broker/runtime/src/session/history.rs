@@ -15,13 +15,13 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use warren_core::exchange::{RoutingInput, Work};
-use warren_core::message::expiration_ms;
+use warren_core::message::{Message, expiration_ms};
 use warren_core::metadata::{Bind, Destination, Queue};
-use warren_core::model::{Table, peek_properties};
 use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{Command, Delivery, Publish, Stored};
+use warren_proto::record::{Command, Delivery, Publish};
 
 use super::deferred::HiddenQueueTtls;
 use super::{Answer, Operation, Progress, Session};
@@ -222,25 +222,21 @@ impl Session {
         history.largest = history.largest.max(Some(delivery.payload.len()));
         // The first message is fetched only to learn its size, so it is not copied: see `History::next_round`.
         if history.requested > 0
-            && let Ok(stored) = Stored::decode(&delivery.payload)
+            && let Ok(message) = Message::read(&delivery.payload)
         {
-            self.copy(channel, &mut history, &stored, delivery);
+            self.copy(channel, &mut history, &message, delivery);
         }
         self.continue_history(channel, history)
     }
 
-    fn copy(&mut self, channel: ChannelId, history: &mut History, stored: &Stored<'_>, delivery: &Delivery) {
-        let properties = delivery.payload.slice_ref(stored.properties);
-        let Ok(summary) = peek_properties(&properties) else {
-            return;
-        };
-        let headers = summary.headers.as_ref().and_then(|headers| Table::decode(headers).ok());
-        let ttl_ms = summary.expiration.and_then(|text| expiration_ms(&text).ok());
+    fn copy(&mut self, channel: ChannelId, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
+        let Some(properties) = message.properties() else { return };
+        let stored = message.stored;
         let routing_key = String::from_utf8_lossy(stored.routing_key);
         let arrival = RoutingInput {
             routing_keys: &[&routing_key],
-            headers: headers.as_ref(),
-            properties: &properties,
+            headers: properties.headers.as_ref(),
+            properties: &Bytes::copy_from_slice(message.published),
             draw: self.random_number(),
             node: self.id.node,
             work: Work::default(),
@@ -253,17 +249,12 @@ impl Session {
         let hidden = targets.iter().filter(|queue| queue.is_hidden());
         let due_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());
         let hidden_ttls = HiddenQueueTtls::new(hidden.map(|queue| (queue.group, due_ms(queue))));
+        let body = [delivery.payload.slice_ref(stored.body)];
         let copy = Publish {
-            persistent: stored.persistent,
-            priority: stored.priority,
-            ttl_ms,
+            ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
             origin: None,
             is_moved: false,
-            bcc: stored.bcc,
-            exchange: stored.exchange,
-            routing_key: stored.routing_key,
-            properties: &properties,
-            body: &[delivery.payload.slice_ref(stored.body)],
+            ..stored.with_body(&body)
         };
         let groups: Arc<[u64]> = targets.iter().map(|queue| queue.group).collect();
         history.copied_to.extend(groups.iter().copied());

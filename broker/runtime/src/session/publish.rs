@@ -8,7 +8,7 @@ use warren_core::message::MessageAttributes;
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_core::model::{PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::Publish;
+use warren_proto::record::{Protocol, Publish};
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
 use super::{BatchSender, Event, Reason, Refusal, Session};
@@ -225,12 +225,14 @@ impl Session {
         }
         let attributes = message.attributes;
         let mut publish = Publish {
+            protocol: Protocol::Amqp091,
             persistent: attributes.persistent,
             priority: attributes.priority,
             ttl_ms: attributes.ttl_ms,
             origin: None,
             is_moved: false,
             bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            annotations: &[],
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
             properties: message.stored_properties(),
@@ -275,13 +277,14 @@ impl Session {
             && self.queues.unapplied_bytes() < max
         {
             let mut publish = deferred.message.as_publish();
+            let own_ttl_ms = publish.ttl_ms;
             // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be sent.
             let room = max - self.queues.unapplied_bytes();
             let count = (room / publish.payload_len()).max(1);
             let end = deferred.groups.len().min(deferred.done + count);
             let confirm = deferred.confirm.map(|number| (deferred.channel, number));
             for group in &deferred.groups[deferred.done..end] {
-                publish.ttl_ms = deferred.hidden_ttls.ttl_ms(*group, deferred.message.ttl_ms);
+                publish.ttl_ms = deferred.hidden_ttls.ttl_ms(*group, own_ttl_ms);
                 self.queues.client(*group).publish(&publish, confirm, now_ms);
             }
             deferred.done = end;

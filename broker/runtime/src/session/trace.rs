@@ -10,10 +10,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use warren_core::exchange::RoutingInput;
+use warren_core::message::Message;
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::{Publish, Stored, short_strings};
+use warren_proto::record::{Publish, short_strings};
 
 use super::Session;
 use super::deferred::HiddenQueueTtls;
@@ -62,8 +63,7 @@ impl Traces {
 struct Traced<'a> {
     exchange: &'a str,
     routing_keys: Vec<Value>,
-    /// The message's encoded properties, see [`warren_core::model::properties`].
-    properties: &'a Bytes,
+    properties: Properties,
     body: &'a [Bytes],
 }
 
@@ -84,7 +84,7 @@ impl Session {
         let traced = Traced {
             exchange,
             routing_keys: routing_keys.iter().map(|key| text(key)).collect(),
-            properties,
+            properties: Properties::decode(properties).unwrap_or_default(),
             body,
         };
         self.trace(
@@ -103,7 +103,8 @@ impl Session {
         if self.deferred_bytes >= self.limits.unread_bytes_max {
             return;
         }
-        let Ok(stored) = Stored::decode(payload) else { return };
+        let Ok(message) = Message::read(payload) else { return };
+        let stored = message.stored;
         let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (exchange, routing_key) = (name(stored.exchange), name(stored.routing_key));
         if exchange == EXCHANGE {
@@ -113,19 +114,19 @@ impl Session {
         let Some(queue) = catalog.queue_by_group(group) else {
             return;
         };
-        let properties = payload.slice_ref(stored.properties);
+        let properties = message.properties().unwrap_or_default();
         let mut routing_keys = vec![text(&routing_key)];
-        let headers = Properties::decode(&properties)
-            .ok()
-            .and_then(|properties| properties.headers);
-        let copied = headers.as_ref().and_then(|headers| headers.get("CC")?.as_array());
+        let copied = properties
+            .headers
+            .as_ref()
+            .and_then(|headers| headers.get("CC")?.as_array());
         routing_keys.extend(copied.into_iter().flatten().filter_map(Value::as_str).map(text));
         routing_keys.extend(short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))));
         let traced = Traced {
             exchange: &exchange,
             routing_keys,
-            properties: &properties,
-            body: &[payload.slice_ref(stored.body)],
+            properties,
+            body: &[payload.slice_ref(message.body)],
         };
         let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
         self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
@@ -137,7 +138,7 @@ impl Session {
         let mut headers = Table::new();
         headers.insert("exchange_name", text(traced.exchange));
         headers.insert("routing_keys", Value::Array(traced.routing_keys.clone()));
-        headers.insert("properties", Value::Table(as_table(traced.properties)));
+        headers.insert("properties", Value::Table(as_table(&traced.properties)));
         headers.insert("node", text(&self.limits.node_name));
         headers.insert("vhost", text(&self.vhost));
         headers.insert("connection", text(&self.origin.to_string()));
@@ -161,16 +162,11 @@ impl Session {
             return;
         };
         let publish = Publish {
-            persistent: false,
-            priority: None,
-            ttl_ms: None,
-            origin: None,
-            is_moved: false,
-            bcc: &[],
             exchange: EXCHANGE.as_bytes(),
             routing_key: routing_key.as_bytes(),
             properties: &properties,
             body: traced.body,
+            ..Publish::default()
         };
         let groups = queues.iter().map(|queue| queue.group).collect();
         self.send_copies(channel, publish, groups, HiddenQueueTtls::default());
@@ -182,11 +178,8 @@ fn text(text: &str) -> Value {
 }
 
 /// A message's properties by name, with the types that RabbitMQ uses in trace messages.
-fn as_table(properties: &Bytes) -> Table {
+fn as_table(properties: &Properties) -> Table {
     let mut table = Table::new();
-    let Ok(properties) = Properties::decode(properties) else {
-        return table;
-    };
     let number = |number: u64| i32::try_from(number).map_or(Value::I64(number.cast_signed()), Value::I32);
     let string = |string: &Option<ShortStr>| string.as_ref().map(|string| text(string));
     let fields = [

@@ -22,6 +22,8 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
         ttl_ms: None,
         origin: None,
         is_moved: false,
+        protocol: warren_proto::record::Protocol::Amqp091,
+        annotations: &[],
         bcc: &[],
         exchange: b"",
         routing_key: b"q",

@@ -12,7 +12,7 @@ use super::{
     Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Overflow, QueueMachine,
     Reason, Totals, Unacked,
 };
-use crate::message::deduplication_key;
+use crate::message::{self, deduplication_key};
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
 /// dead-lettered. Otherwise dead letters could pile up without bound, and the limit would have no effect.
@@ -51,7 +51,7 @@ impl Remover<'_> {
 impl QueueMachine {
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
-    pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>) -> bool {
+    pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>, payload: &[u8]) -> bool {
         let origin = message.origin.filter(|_| !message.is_moved);
         if let Some(origin) = &origin
             && self.received_dead_letters.contains(origin)
@@ -67,7 +67,7 @@ impl QueueMachine {
             return true;
         }
         let key = if self.config.settings.deduplicates {
-            deduplication_key(message.properties)
+            deduplication_key(payload)
         } else {
             0
         };
@@ -87,7 +87,7 @@ impl QueueMachine {
             }
             return true;
         }
-        let size = self.size(message);
+        let size = self.size(payload);
         if self.exceeds_limit(size, origin.is_some()) {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
@@ -114,14 +114,18 @@ impl QueueMachine {
         true
     }
 
-    /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit.
-    fn size(&self, message: &Stored<'_>) -> u32 {
+    /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit. A quorum queue also counts the
+    /// properties, with the annotations as headers.
+    fn size(&self, payload: &[u8]) -> u32 {
         if self.config.settings.bytes_max.is_none() {
             return 0;
         }
+        let Ok(message) = message::Message::read(payload) else {
+            return 0;
+        };
         let properties = match self.config.kind {
             Kind::Classic | Kind::Stream => 0,
-            Kind::Quorum => message.properties.len(),
+            Kind::Quorum => message.encoded_properties(None).len(),
         };
         u32::try_from(message.body.len() + properties).unwrap_or(u32::MAX)
     }

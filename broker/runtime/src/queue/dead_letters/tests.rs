@@ -8,7 +8,7 @@ use warren_core::metadata::{
 };
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::Effect;
-use warren_proto::record::{BatchWriter, Events, Publish};
+use warren_proto::record::{BatchWriter, Events, Publish, put_short_string};
 
 use super::*;
 use crate::mailbox::{Mailbox, Refused};

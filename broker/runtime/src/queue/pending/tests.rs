@@ -23,6 +23,8 @@ fn publish(id: u64, first_seq: u64) -> Bytes {
         ttl_ms: None,
         origin: None,
         is_moved: false,
+        protocol: warren_proto::record::Protocol::Amqp091,
+        annotations: &[],
         bcc: &[],
         exchange: b"",
         routing_key: b"q",

@@ -462,6 +462,8 @@ const MESSAGE: Publish<'static> = Publish {
     ttl_ms: None,
     origin: None,
     is_moved: false,
+    protocol: warren_proto::record::Protocol::Amqp091,
+    annotations: &[],
     bcc: &[],
     exchange: b"",
     routing_key: b"q",

@@ -1,8 +1,39 @@
 use warren_core::metadata::{Kind, NodeIncarnation, Placement};
+use warren_core::model::Properties;
 use warren_core::queue::machine::LogRef;
 use warren_proto::record::{BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string};
 
 use super::*;
+
+const DEATHS: &str = "x-death";
+
+fn field<'a>(death: &'a Table, name: &str) -> &'a str {
+    death.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn long_str(text: &str) -> Value {
+    text.to_owned().into()
+}
+
+fn encode(publish: &Publish<'_>) -> Bytes {
+    let mut payload = bytes::BytesMut::new();
+    publish.encode(&mut payload);
+    payload.freeze()
+}
+
+/// The payload that a target queue stores for `letter`, which was built from `payload`.
+fn sent(letter: &OutgoingMessage<'_>, exchange: &str, payload: &Bytes) -> Bytes {
+    encode(&Publish {
+        origin: Some(Origin::default()),
+        ..letter.to_publish(exchange.as_bytes(), payload).as_publish()
+    })
+}
+
+/// The properties that a consumer gets.
+fn received(payload: &Bytes) -> Properties {
+    let message = Message::read(payload).expect("a message");
+    Properties::decode(&Bytes::copy_from_slice(&message.encoded_properties(None))).expect("well formed")
+}
 
 /// A message that was published to exchange `x` with routing key `k`, as stored in a queue's log.
 fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str], origin: bool) -> Bytes {
@@ -111,7 +142,7 @@ fn the_first_dead_lettering_adds_the_headers() {
     ] {
         expected.push((name, long_str(value)));
     }
-    let properties = Properties::decode(&letter.properties).expect("properties");
+    let properties = received(&sent(&letter, "dlx", &payload));
     assert_eq!(properties.headers, Some(table(expected)));
     assert_eq!(
         (properties.message_id.as_deref(), properties.expiration),
@@ -161,7 +192,7 @@ fn the_history_grows_and_reveals_cycles() {
         let queue = queue(name, None);
         let letter =
             OutgoingMessage::from_dead_letter(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
-        let circles = ["a", "b", "c"].map(|target| letter.is_cycle(target, reason));
+        let circles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
         (letter.headers, circles)
     };
     let summary = |headers: &Table| -> Vec<String> {
@@ -200,6 +231,59 @@ fn the_history_grows_and_reveals_cycles() {
 }
 
 #[test]
+fn deaths_and_replays_leave_the_published_message_unchanged() {
+    let die = |payload: &Bytes, name: &str, time_ms| {
+        let dead = dead_letter(Reason::Expired, time_ms);
+        let letter = OutgoingMessage::from_dead_letter(&queue(name, Some("other")), &dead, payload).expect("a message");
+        let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
+        let next = sent(&letter, &format!("{name}.dlx"), payload);
+        assert_eq!(
+            received(&next).headers,
+            Some(letter.headers),
+            "routing sees what consumers see"
+        );
+        (next, cycles)
+    };
+    let forged = table(vec![("x-death", keys(&["?"])), ("x-first-death-queue", long_str("?"))]);
+    let published = payload(Some(forged), Some("500"), &[], false);
+    let (once, cycles) = die(&published, "a", 1_000);
+    assert_eq!(cycles, [true, false]);
+    let (twice, cycles) = die(&once, "b", 2_000);
+    assert_eq!(cycles, [true, true]);
+    let (thrice, _) = die(&twice, "a", 3_000);
+    let headers = received(&thrice).headers.expect("headers");
+    let summary = [
+        "first-death-queue",
+        "first-death-exchange",
+        "last-death-queue",
+        "last-death-exchange",
+    ];
+    assert_eq!(
+        summary.map(|name| field(&headers, &format!("x-{name}"))),
+        ["a", "x", "a", "b.dlx"]
+    );
+    let deaths = Message::read(&thrice).expect("a message").annotations.deaths;
+    let deaths: Vec<_> = deaths
+        .iter()
+        .map(|death| (&*death.queue, death.count, death.time_ms, death.last_time_ms))
+        .collect();
+    assert_eq!(deaths, [("a", 2, 1_000, 3_000), ("b", 1, 2_000, 2_000)]);
+
+    let original = Stored::decode(&published).expect("a message");
+    for (target, expiration, ttl_ms) in [("a", Some("500"), Some(500)), ("b", None, None)] {
+        let revived = encode(&Revived::new(&thrice, target).expect("a message").as_publish());
+        let stored = Stored::decode(&revived).expect("a message");
+        assert_eq!((stored.properties, stored.body), (original.properties, original.body));
+        assert_eq!(
+            (stored.exchange, stored.routing_key, stored.ttl_ms),
+            (&b"x"[..], &b"k"[..], ttl_ms)
+        );
+        assert_eq!(received(&revived).expiration.as_deref(), expiration);
+        assert_eq!(received(&revived).headers.as_ref(), Some(&headers));
+    }
+}
+
+#[test]
 fn invalid_payloads_are_refused() {
     let bytes = Bytes::from_static(&[0, 0, 200]);
     assert!(OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::Expired, 0), &bytes).is_none());
@@ -219,7 +303,7 @@ fn a_delayed_message_is_sent_as_published() {
     assert_eq!(letter.headers.get("x-delay"), Some(&Value::I64(-5_000)));
     assert_eq!(letter.headers.get("own"), Some(&Value::I32(1)));
     assert!(letter.headers.get("x-death").is_none());
-    let properties = Properties::decode(&letter.properties).expect("well formed");
+    let properties = received(&sent(&letter, "x", &payload));
     assert_eq!(properties.headers.as_ref(), Some(&letter.headers));
     assert_eq!(properties.expiration.as_deref(), Some("500"));
     assert_eq!(properties.message_id.as_deref(), Some("id"));

@@ -19,7 +19,10 @@ fn parse(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     let state = fields.next()?;
-    (!matches!(state, "Z" | "X" | "x")).then(|| fields.nth(18)?.parse().ok())?
+    let threads: u64 = fields.nth(16)?.parse().ok()?;
+    // The main thread is a zombie while the others are still ending, and hold the process's ports and locks.
+    let has_ended = matches!(state, "Z" | "X" | "x") && threads <= 1;
+    (!has_ended).then(|| fields.nth(1)?.parse().ok())?
 }
 
 #[cfg(test)]
@@ -31,9 +34,12 @@ mod tests {
         let own = started(std::process::id());
         assert!(own.is_some_and(|at| at > 0));
         assert_eq!(own, started(std::process::id()));
-        let line = |state: &str| format!("7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711 20 21");
-        assert_eq!(parse(&line("S")), Some(4_711));
-        assert_eq!(parse(&line("Z")), None);
+        let line = |state: &str, threads: u8| {
+            format!("7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 4711 20")
+        };
+        assert_eq!(parse(&line("S", 1)), Some(4_711));
+        assert_eq!(parse(&line("Z", 2)), Some(4_711));
+        assert_eq!(parse(&line("Z", 1)), None);
         assert_eq!(parse(""), None);
     }
 }

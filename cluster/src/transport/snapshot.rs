@@ -115,16 +115,15 @@ async fn transfer(
     };
     let moved = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&moved);
+    // The stream stays open until the source's outcome is known here, or the peer's complaint could overtake it.
+    let mut open = Some(requests_tx.clone());
     let mut source = tokio::task::spawn_blocking(move || feed(header, chunks, &requests_tx, &counter));
     let stall = Duration::from_millis(shared.options.snapshot_stall_ms);
-    let mut fed = false;
     loop {
         let before = moved.load(Ordering::Relaxed);
         tokio::select! {
-            // Poll the snapshot's source first: if reading the snapshot failed, that is the cause of the peer's error.
-            biased;
-            outcome = &mut source, if !fed => match outcome {
-                Ok(Ok(())) => fed = true,
+            outcome = &mut source, if open.is_some() => match outcome {
+                Ok(Ok(())) => open = None,
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Err(SnapshotError::Source("it panicked".into())),
             },

@@ -280,7 +280,7 @@ impl DeadLetterPublisher {
         let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
-            properties: &Bytes::copy_from_slice(outgoing.message.published),
+            properties: &payload.slice_ref(outgoing.message.published),
             draw: pseudo_random(queue.group, id),
             work: Work::default(),
             node: self.directory.node(),

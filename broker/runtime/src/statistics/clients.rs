@@ -92,7 +92,6 @@ pub(super) struct Vhost {
 #[derive(Debug, Default)]
 pub(super) struct Sum {
     pub(super) tally: Tally,
-    pub(super) sizes: Sizes,
     pub(super) messages: TimeSeries<Messages>,
     pub(super) traffic: TimeSeries<Traffic>,
     pub(super) churn: TimeSeries<Churn>,
@@ -124,7 +123,6 @@ impl Clients {
         all.tally.replace(&connection.tally, &report.tally);
         all.messages.now.replace(&old, &new);
         all.traffic.now.replace(&old_traffic, &report.traffic);
-        all.sizes.add(&report.sizes);
         let of_protocol = self.protocols.entry(report.protocol).or_default();
         of_protocol.tally.replace(&connection.tally, &report.tally);
         of_protocol.sizes.add(&report.sizes);

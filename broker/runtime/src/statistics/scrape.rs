@@ -46,10 +46,11 @@ impl Statistics {
     /// This node's totals. Costs the same however many queues and connections there are.
     pub fn totals(&self) -> Totals {
         let clients = self.clients();
-        let all = &clients.all;
+        let (all, mut sizes) = (&clients.all, Sizes::default());
+        clients.protocols.values().for_each(|of| sizes.add(&of.sizes));
         let totals = Totals {
             tally: all.tally,
-            sizes: all.sizes,
+            sizes,
             traffic: all.traffic.now,
             churn: all.churn.now,
             connections: all.connections,

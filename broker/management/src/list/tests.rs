@@ -19,6 +19,12 @@ fn call(query: &str) -> Call {
     }
 }
 
+/// Runs a handler to its end. It pauses whenever it has worked for a while, which on a busy machine can be at any row.
+fn finish<T>(handler: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    runtime.expect("it needs no resources").block_on(handler)
+}
+
 fn ask(query: &str) -> (u16, String) {
     let call = call(query);
     let items = vec![("Apple", 3), ("banana", 10), ("cherry", 0)];
@@ -27,8 +33,7 @@ fn ask(query: &str) -> (u16, String) {
         len => json!({"name": name, "stats": {"len": len, "rate": 0.5}}),
     };
     let answered = answer(&call, items, |(name, _)| name, row);
-    let answer = answered.now_or_never().expect("so few rows are made without a pause");
-    let answer = answer.unwrap_or_else(|error| error);
+    let answer = finish(answered).unwrap_or_else(|error| error);
     (
         answer.status,
         String::from_utf8(answer.body.to_vec()).expect("JSON is text"),
@@ -129,8 +134,8 @@ fn a_nested_list_is_rendered_row_by_row() {
         ("columns=name", r#"{"name":"q"}"#),
     ] {
         let (call, object) = (call(query), fields(json!({"name": "q"})));
-        let answered = answer_nested(&call, object, "list", &[1, 2], |item| json!(item)).now_or_never();
-        assert_eq!(answered.expect("no pause").expect("no error").body, expected);
+        let answered = finish(answer_nested(&call, object, "list", &[1, 2], |item| json!(item)));
+        assert_eq!(answered.expect("no error").body, expected);
     }
     let rendered = std::cell::Cell::new(0);
     let row = |_: &u8| {

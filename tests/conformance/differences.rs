@@ -16,7 +16,8 @@ pub(crate) fn rows() -> Vec<&'static str> {
 fn named() -> BTreeSet<String> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
     let mut named = BTreeSet::new();
-    for file in fs::read_dir(directory).expect("the suite's sources are there") {
+    let files = |folder| fs::read_dir(directory.join(folder)).expect("the suite's sources are there");
+    for file in files(".").chain(files("amqp10")) {
         let path = file.expect("it is listed").path();
         if path.extension().is_none_or(|kind| kind != "rs") {
             continue;

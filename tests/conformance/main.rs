@@ -1,4 +1,4 @@
-//! AMQP 0-9-1 conformance tests over raw sockets, including the exact reply texts.
+//! AMQP 0-9-1 and 1.0 conformance tests over raw sockets, including the exact reply texts.
 //!
 //! All cases share the same brokers, which the suite starts unless it is given some: see [`warren_tests::brokers`].
 //! Cases use the first node and, where it matters, publish through one node and consume through another.
@@ -8,6 +8,7 @@
 
 mod accounts;
 mod acknowledgements;
+mod amqp10;
 mod argument_types;
 mod arguments;
 mod case;

@@ -9,28 +9,25 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{
     Client, End, Frame, HEARTBEAT, Input, Login, PATIENCE, PROTOCOL_HEADER, Socket, credentials, endpoints, plain,
 };
+use warren_tests::amqp10::{self, SASL_HEADER};
 
 use crate::case::{Case, bind, consume, ctl, differs, durable, exclusive, fill, ours_or_stock, passive, vhost_deleted};
 
 #[test]
 fn a_foreign_protocol_header_is_answered_with_ours() {
-    let headers: [&[u8; 8]; 6] = [
-        b"GET / HT",
-        b"\x16\x03\x01\x02\x00\x01\x00\x01",
-        b"AMQP\x00\x00\x08\x00",
-        b"AMQP\x00\x00\x09\x02",
-        b"AMQP\x01\x01\x08\x00",
-        b"amqp\x00\x00\x09\x01",
-    ];
-    for header in headers {
+    for (header, answer) in [
+        (b"GET / HT", SASL_HEADER),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01", SASL_HEADER),
+        (b"AMQP\x00\x00\x08\x00", SASL_HEADER),
+        (b"AMQP\x01\x01\x08\x00", SASL_HEADER),
+        (b"amqp\x00\x00\x09\x01", SASL_HEADER),
+        (b"AMQP\x00\x01\x00\x00", SASL_HEADER),
+        (b"AMQP\x02\x01\x00\x00", SASL_HEADER),
+        (b"AMQP\x00\x00\x09\x02", &PROTOCOL_HEADER),
+    ] {
         let mut socket = Socket::dial(0);
         socket.send(header);
-        let answer = socket.rest(PATIENCE);
-        assert_eq!(answer.len(), 8, "answer to {header:?}: {answer:?}");
-        assert_eq!(&answer[..4], b"AMQP");
-        if !differs("protocol-header") {
-            assert_eq!(answer, b"AMQP\x00\x00\x09\x01", "answer to {header:?}");
-        }
+        assert_eq!(socket.rest(PATIENCE), answer, "answer to {header:?}");
     }
 }
 
@@ -260,6 +257,7 @@ fn an_unfinished_handshake_is_dropped_after_ten_seconds() {
             heartbeat: 0,
         },
     );
+    let sasl = amqp10::Client::start(Socket::dial(0));
     let mut whole = login.connect();
     for (stage, mut socket) in [
         ("nothing said", silent),
@@ -267,6 +265,7 @@ fn an_unfinished_handshake_is_dropped_after_ten_seconds() {
         ("start", started.socket),
         ("start-ok", known.socket),
         ("tune-ok", tuned.socket),
+        ("the SASL header", sasl.socket),
     ] {
         let said = socket.rest(PATIENCE);
         let took = began.elapsed();
@@ -293,7 +292,7 @@ fn address_of_its_own() -> IpAddr {
 }
 
 /// Connects to a local broker from a non-loopback address, so that the client appears to be remote.
-fn from_elsewhere(endpoint: usize) -> Socket {
+pub(crate) fn from_elsewhere(endpoint: usize) -> Socket {
     // Connecting a UDP socket sends nothing, but reveals the host's source address.
     let probe = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     let known = probe.connect("192.0.2.1:9").and_then(|()| probe.local_addr());

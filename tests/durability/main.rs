@@ -6,6 +6,7 @@
 
 mod addresses;
 mod alarms;
+mod amqp10;
 mod bounds;
 mod consumers;
 mod crashes;

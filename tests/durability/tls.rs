@@ -14,6 +14,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::amqp::wire::Table;
 use warren_tests::amqp::{self, Client, Input, Login, PROTOCOL_HEADER, Socket};
+use warren_tests::amqp10;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 /// A certificate authority that writes its certificates to a directory.
@@ -148,6 +149,9 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
         ),
         (&true.into(), &"CN=guest,O=warren".into(), &"EXTERNAL".into())
     );
+
+    let socket = dial(&cluster, 1, authority.client(Some("client")));
+    assert_eq!(amqp10::Client::start(socket).log_in(&external()), Some(0));
 
     // EXTERNAL is not offered without a client certificate. A certificate from an unknown CA is rejected.
     let nameless = Login::start_over(dial(&cluster, 1, authority.client(None)));

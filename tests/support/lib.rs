@@ -1,6 +1,7 @@
-//! The harness for tests against real processes: an AMQP client, clusters, and a load that accounts for every message.
+//! The harness for tests against real processes: AMQP clients, clusters, and a load that accounts for every message.
 
 pub mod amqp;
+pub mod amqp10;
 pub mod brokers;
 pub mod cluster;
 pub mod load;

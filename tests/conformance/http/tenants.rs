@@ -7,6 +7,7 @@ use warren_tests::amqp::Client;
 use warren_tests::amqp::method::{BasicReject, QueueDeclare};
 use warren_tests::amqp::shorthand::{exchange, exclusive};
 use warren_tests::amqp::wire::{Properties, Table, Value};
+use warren_tests::{amqp10, of};
 
 use super::{GUEST, ask, base64, get, lacks_tenant_rules, next, read, send, until};
 use crate::case::{Account, Case, bind, counts, ctl, durable, fill, until_ready, with};
@@ -72,6 +73,26 @@ fn a_replayed_message_is_unchanged() {
         until_ready(&mut client, 1, "dead", 1);
         assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
     }
+}
+
+#[test]
+fn a_replay_keeps_the_bare_message_of_amqp_1_0() {
+    let case = Case::new();
+    let Some((mut old, vhost)) = begin(&case) else {
+        return;
+    };
+    let dead_letters = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "dead")];
+    old.call(1, &with("orders", "quorum", Table::from(dead_letters)));
+    old.call(1, &durable("dead"));
+    let mut client = amqp10::Client::connect(&Account { name: vhost.clone() }.login(0));
+    let (sender, link) = (client.sender("/queues/orders"), client.receiver("/queues/orders"));
+    let bare = [of!(properties: subject = "kept"), amqp10::amqp_value(7)];
+    client.publish(sender, &bare);
+    let got = client.take(link);
+    client.settle(&got, of!(rejected));
+    until_ready(&mut old, 1, "dead", 1);
+    assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
+    assert_eq!(client.take(link).bare, amqp10::encode(&bare));
 }
 
 #[test]

@@ -208,6 +208,17 @@ impl Socket {
         Some(Frame { kind, channel, payload })
     }
 
+    /// The next `count` bytes, or `None` if the connection ends first; panics if neither happens.
+    #[track_caller]
+    pub fn exactly(&mut self, count: usize, within: Duration) -> Option<Vec<u8>> {
+        let deadline = Instant::now() + within;
+        while self.buffer.len() < count && !self.gone {
+            let read = self.fill(deadline);
+            assert!(read || Instant::now() < deadline, "nothing within {within:?}");
+        }
+        (self.buffer.len() >= count).then(|| self.buffer.split_to(count).to_vec())
+    }
+
     /// All bytes up to the end of the connection; panics if it does not end.
     pub fn rest(&mut self, within: Duration) -> Vec<u8> {
         let deadline = Instant::now() + within;

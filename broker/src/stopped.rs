@@ -124,6 +124,7 @@ impl StoppedNode {
             | NodeCall::ClearPassword { .. }
             | NodeCall::SetMemoryPart { .. }
             | NodeCall::SetMemoryBytes { .. }
+            | NodeCall::ForceAlarm { .. }
             | NodeCall::SetDiskFreeLimit { .. }
             | NodeCall::SetDiskFreePart { .. }
             | NodeCall::SetConsumerTimeout { .. }

@@ -45,13 +45,17 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
         "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing",
     ),
     (
+        "amqp10",
+        "warren-codec warren-core warren-proto warren-runtime bytes tracing",
+    ),
+    (
         "perf",
         "warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio",
     ),
 ];
 
-/// Parts of a module that count as modules of their own, because they know nothing of the module around them.
-const CORES: [&str; 2] = ["queue/client", "queue/machine"];
+/// Parts of a module that count as modules of their own, because they are a layer below or above the rest of it.
+const CORES: [&str; 4] = ["amqp10/filter", "amqp10/message", "queue/client", "queue/machine"];
 
 /// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
@@ -61,11 +65,11 @@ const MAY_USE: &[(&str, &str)] = &[
         "directory",
         "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics",
     ),
-    ("exchange", "message model name"),
+    ("exchange", "like message model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),
-    ("message", "model"),
+    ("message", "amqp10 model"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),
     ("metrics", ""),
     ("model", ""),
@@ -88,9 +92,12 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 
 /// The pure modules outside `core`, which must not contain [`IMPURE`]: the root, the module, and those of its
 /// submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 6] = [
+const PURE: [(&str, &str, &str); 9] = [
     ("amqp091/src", "channel", ""),
     ("amqp091/src", "connection", ""),
+    ("amqp10/src", "channel", ""),
+    ("amqp10/src", "connection", ""),
+    ("amqp10/src", "management", ""),
     ("runtime/src", "replicas", "actor exchange metadata owner"),
     ("runtime/src", "session", "catch_up host"),
     (CLUSTER, "group", "shell"),
@@ -413,6 +420,7 @@ fn every_source_file_is_a_module() {
     for package in [
         ".",
         "amqp091",
+        "amqp10",
         "codec",
         "core",
         "perf",

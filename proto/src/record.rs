@@ -89,9 +89,6 @@ const FLAG_MOVED: u8 = 32;
 const FLAG_ANNOTATIONS: u8 = 64;
 const FLAGS_UNKNOWN: u8 = 128;
 
-const FLAG_REDELIVERED: u8 = 1;
-const FLAG_EARLY: u8 = 2;
-
 const KIND_PUBLISH: u8 = 1;
 const KIND_SETTLE: u8 = 2;
 const KIND_ATTACH: u8 = 3;
@@ -105,6 +102,8 @@ const KIND_REPLIES_RECEIVED: u8 = 10;
 const KIND_ALLOW: u8 = 11;
 const KIND_CLAIMS: u8 = 12;
 const KIND_FENCED: u8 = 13;
+const KIND_GRANT: u8 = 14;
+const KIND_MODIFY: u8 = 15;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
 const KIND_TICK: u8 = 22;
@@ -186,6 +185,8 @@ pub enum Protocol {
     /// class, weight and body size.
     #[default]
     Amqp091 = 0,
+    /// AMQP 1.0. The properties are the sections before the body, and the body is all other sections.
+    Amqp10 = 1,
 }
 
 /// A message that a session sends to a queue. Its body is in parts that follow each other.
@@ -287,6 +288,7 @@ impl<'a> Stored<'a> {
         let rest = &mut &*payload;
         let protocol = match take_u8(rest, "protocol")? {
             0 => Protocol::Amqp091,
+            1 => Protocol::Amqp10,
             _ => return Err(Error::Invalid("protocol")),
         };
         let flags = take_u8(rest, "publish flags")?;
@@ -369,6 +371,8 @@ pub enum Command<'a> {
         /// The messages' sequence numbers in the queue (not delivery tags), ascending within each range.
         ranges: Vec<NumberRange>,
     },
+    /// A consumer's session settles messages, and changes them.
+    Modify(queue::Modify),
     /// Starts a consumer.
     Attach(queue::Attach),
     /// Ends a consumer.
@@ -385,6 +389,8 @@ pub enum Command<'a> {
     Credit(queue::Credit),
     /// Changes how much of its channel's prefetch limit a consumer may use.
     Allow(queue::Allow),
+    /// Replaces a consumer's link credit.
+    Grant(queue::Grant),
     /// The session has accepted these early deliveries.
     Claims(queue::Claims),
     /// The session accepts no more early deliveries from the leaders before a handover.
@@ -514,6 +520,7 @@ impl BatchWriter {
     /// On `Publish` and `Settle`, which have methods of their own.
     pub fn push(&mut self, command: &Command<'_>) {
         match command {
+            Command::Modify(modify) => self.message(KIND_MODIFY, modify),
             Command::Attach(attach) => self.message(KIND_ATTACH, attach),
             Command::Cancel(cancel) => self.message(KIND_CANCEL, cancel),
             Command::Get(get) => self.message(KIND_GET, get),
@@ -522,6 +529,7 @@ impl BatchWriter {
             Command::Delete(delete) => self.message(KIND_DELETE, delete),
             Command::Credit(credit) => self.message(KIND_CREDIT, credit),
             Command::RepliesReceived(received) => self.message(KIND_REPLIES_RECEIVED, received),
+            Command::Grant(grant) => self.message(KIND_GRANT, grant),
             Command::Allow(allow) => self.message(KIND_ALLOW, allow),
             Command::Claims(claims) => self.message(KIND_CLAIMS, claims),
             Command::Fenced(fenced) => self.message(KIND_FENCED, fenced),
@@ -721,6 +729,7 @@ impl<'a> Commands<'a> {
                     ranges: take_ranges(payload)?,
                 }
             }
+            KIND_MODIFY => Command::Modify(queue::Modify::decode(payload).map_err(invalid("modify"))?),
             KIND_ATTACH => Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?),
             KIND_CANCEL => Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?),
             KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
@@ -731,6 +740,7 @@ impl<'a> Commands<'a> {
             KIND_REPLIES_RECEIVED => {
                 Command::RepliesReceived(queue::RepliesReceived::decode(payload).map_err(invalid("received"))?)
             }
+            KIND_GRANT => Command::Grant(queue::Grant::decode(payload).map_err(invalid("grant"))?),
             KIND_ALLOW => Command::Allow(queue::Allow::decode(payload).map_err(invalid("allow"))?),
             KIND_CLAIMS => Command::Claims(queue::Claims::decode(payload).map_err(invalid("claims"))?),
             KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
@@ -777,139 +787,6 @@ impl<'a> Iterator for Commands<'a> {
         let command = self.decode();
         self.failed = command.is_err();
         Some(command)
-    }
-}
-
-/// A message that a queue sends to a consumer's session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery {
-    /// The session's number for the consumer; 0 if this answers a basic.get.
-    pub consumer: u32,
-    /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
-    pub delivery_id: u64,
-    /// The message's sequence number in its queue, by which settlements refer to it. In a stream, the message's offset.
-    pub seq: u64,
-    /// For a basic.get, the sequence number of the command that this answers. For a stream, the offset at which the
-    /// consumer's previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
-    pub get_seq: u64,
-    /// Whether the message was delivered before.
-    pub redelivered: bool,
-    /// Whether the leader sends this before the delivery is committed. A session that accepts it must claim it: see
-    /// [`Command::Claims`].
-    pub is_early: bool,
-    /// How often the message was delivered before.
-    pub acquired: u32,
-    /// How many earlier deliveries of the message failed.
-    pub failed: u32,
-    /// The publish payload; [`Stored::decode`] reads it.
-    pub payload: Bytes,
-}
-
-/// What a queue tells one session after it has applied an entry.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Events {
-    /// The queue's group.
-    pub group: u64,
-    /// The recovery epoch of the leader that sends this. Terms can only be compared within one epoch.
-    pub recovery_epoch: u64,
-    /// The term of the leader that sends this.
-    pub term: u64,
-    /// The queue has applied all of the session's commands up to this sequence number. The publishes among them are
-    /// confirmed, except for those in `refused`.
-    pub applied: u64,
-    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 leaves it as it is.
-    pub credit: u32,
-    /// The sequence numbers of publishes that the queue did not accept.
-    pub refused: Vec<NumberRange>,
-    /// Replies to commands, each with the command's sequence number.
-    pub replies: Vec<(u64, queue::Reply)>,
-    /// Messages for consumers, in the order in which they must be delivered.
-    pub deliveries: Vec<Delivery>,
-}
-
-impl Events {
-    /// Appends the encoded events to `out`.
-    pub fn encode(&self, out: &mut BytesMut) {
-        let bodies: usize = self.deliveries.iter().map(|d| d.payload.len() + 48).sum();
-        out.reserve(64 + bodies);
-        out.put_u64_le(self.group);
-        out.put_u64_le(self.recovery_epoch);
-        out.put_u64_le(self.term);
-        out.put_u64_le(self.applied);
-        out.put_u32_le(self.credit);
-        out.put_u32_le(self.refused.len() as u32);
-        for range in &self.refused {
-            out.put_u64_le(range.first);
-            out.put_u32_le(range.len);
-        }
-        out.put_u32_le(self.replies.len() as u32);
-        for (seq, reply) in &self.replies {
-            out.put_u64_le(*seq);
-            out.put_u32_le(reply.encoded_len() as u32);
-            reply.encode(out).expect("a BytesMut grows as needed");
-        }
-        out.put_u32_le(self.deliveries.len() as u32);
-        for delivery in &self.deliveries {
-            out.put_u32_le(delivery.consumer);
-            out.put_u64_le(delivery.delivery_id);
-            out.put_u64_le(delivery.seq);
-            out.put_u64_le(delivery.get_seq);
-            let redelivered = if delivery.redelivered { FLAG_REDELIVERED } else { 0 };
-            out.put_u8(redelivered | if delivery.is_early { FLAG_EARLY } else { 0 });
-            out.put_u32_le(delivery.acquired);
-            out.put_u32_le(delivery.failed);
-            out.put_u32_le(delivery.payload.len() as u32);
-            out.put_slice(&delivery.payload);
-        }
-    }
-
-    /// Decodes what [`Events::encode`] wrote. The payloads of deliveries are slices of `bytes`, not copies.
-    pub fn decode(bytes: &Bytes) -> Result<Self> {
-        let mut rest: &[u8] = bytes;
-        let mut events = Self {
-            group: take_u64(&mut rest, "group")?,
-            recovery_epoch: take_u64(&mut rest, "recovery epoch")?,
-            term: take_u64(&mut rest, "term")?,
-            applied: take_u64(&mut rest, "applied")?,
-            credit: take_u32(&mut rest, "credit")?,
-            ..Self::default()
-        };
-        for _ in 0..take_u32(&mut rest, "refused count")? {
-            events.refused.push(take_range(&mut rest)?);
-        }
-        for _ in 0..take_u32(&mut rest, "reply count")? {
-            let seq = take_u64(&mut rest, "reply number")?;
-            let len = take_u32(&mut rest, "reply length")? as usize;
-            let reply = queue::Reply::decode(take(&mut rest, len, "reply")?).map_err(|_| Error::Invalid("reply"))?;
-            events.replies.push((seq, reply));
-        }
-        for _ in 0..take_u32(&mut rest, "delivery count")? {
-            let consumer = take_u32(&mut rest, "delivery")?;
-            let delivery_id = take_u64(&mut rest, "delivery")?;
-            let seq = take_u64(&mut rest, "delivery")?;
-            let get_seq = take_u64(&mut rest, "delivery")?;
-            let flags = take_u8(&mut rest, "delivery")?;
-            let acquired = take_u32(&mut rest, "delivery")?;
-            let failed = take_u32(&mut rest, "delivery")?;
-            let len = take_u32(&mut rest, "delivery length")? as usize;
-            let payload = bytes.slice_ref(take(&mut rest, len, "delivery payload")?);
-            events.deliveries.push(Delivery {
-                consumer,
-                delivery_id,
-                seq,
-                get_seq,
-                redelivered: flags & FLAG_REDELIVERED != 0,
-                is_early: flags & FLAG_EARLY != 0,
-                acquired,
-                failed,
-                payload,
-            });
-        }
-        if rest.is_empty() {
-            Ok(events)
-        } else {
-            Err(Error::Invalid("end of events"))
-        }
     }
 }
 
@@ -961,8 +838,10 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
     }
 }
 
+mod events;
 mod peek;
 #[cfg(test)]
 mod tests;
 
+pub use self::events::{Delivery, Events};
 pub use self::peek::{peek, reads_ready_messages};

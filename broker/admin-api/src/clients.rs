@@ -1,8 +1,9 @@
-//! Rows of connections, channels and consumers.
+//! Rows of connections, channels, consumers, and AMQP 1.0 sessions and links.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::Arguments;
+use super::{Arguments, Row};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -42,7 +43,7 @@ pub struct ConnectionRow {
     pub protocol: String,
     /// The protocol as the HTTP API names it: `AMQP 0-9-1`.
     pub protocol_title: String,
-    /// Always empty: only AMQP 1.0 connections have a container id.
+    /// The client's container id; empty unless it speaks AMQP 1.0.
     pub container_id: String,
     pub auth_mechanism: String,
     /// Whether the connection uses TLS. If not, the next four fields are empty.
@@ -102,3 +103,44 @@ pub struct ChannelRow {
     pub prefetch_count: u64,
     pub global_prefetch_count: u64,
 }
+
+/// An AMQP 1.0 session. Windows and ids count transfer frames.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SessionRow {
+    /// The connection's name.
+    pub connection: String,
+    pub channel_number: u16,
+    pub handle_max: u32,
+    pub next_incoming_id: u32,
+    pub incoming_window: u32,
+    pub next_outgoing_id: u32,
+    pub remote_incoming_window: u32,
+    pub remote_outgoing_window: u32,
+    pub outgoing_unsettled_deliveries: u64,
+    /// The links on which the client publishes, as the HTTP API shows them.
+    pub incoming_links: Vec<Value>,
+    /// The links on which the client consumes, as the HTTP API shows them.
+    pub outgoing_links: Vec<Value>,
+}
+
+impl Row for SessionRow {}
+
+/// An AMQP 1.0 link.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkRow {
+    /// The connection's name.
+    pub connection: String,
+    pub channel_number: u16,
+    pub handle: u32,
+    pub link_name: String,
+    /// `incoming` if the client publishes, `outgoing` if it consumes.
+    pub direction: String,
+    /// The target of an incoming link, the source of an outgoing one; empty for the anonymous terminus.
+    pub address: String,
+    pub delivery_count: u32,
+    pub credit: u32,
+}
+
+impl Row for LinkRow {}

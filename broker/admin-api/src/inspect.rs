@@ -11,6 +11,10 @@ use serde_json::{Map, Value};
 pub enum InspectCall {
     /// An [`EventRow`] for each recent cluster event, oldest first.
     Events,
+    /// A [`SessionRow`](crate::SessionRow) for each AMQP 1.0 session.
+    Sessions,
+    /// A [`LinkRow`](crate::LinkRow) for each AMQP 1.0 link.
+    Links,
     /// [`FindingRow`]s that explain why messages are or are not being delivered, the most serious first.
     Queue { vhost: String, queue: String },
     /// A [`SettingRow`] for each of the queue's effective settings.
@@ -102,6 +106,9 @@ pub struct MessageRow {
     pub exchange: String,
     pub routing_key: String,
     pub properties: Map<String, Value>,
+    /// The sections of an AMQP 1.0 message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub amqp10: Option<Value>,
     pub payload_bytes: u64,
     /// The body, truncated to the requested length.
     pub payload: String,

@@ -73,7 +73,7 @@ mod tests;
 
 pub use self::actions::{Action, ActionCall};
 pub use self::checks::{CheckCall, ThreadRow};
-pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow};
+pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
 pub use self::inspect::{
     BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, InspectCall, MessageRow, NodeLossRow, Origin,
     OverruledRow, ReplayRow, ReplayState, ResourceRow, RouteRow, Scan, SettingRow, Severity,

@@ -45,6 +45,11 @@ pub enum NodeCall {
     SetMemoryBytes {
         bytes: u64,
     },
+    /// Raises the disk or the memory alarm whatever the node measures, or stops doing so.
+    ForceAlarm {
+        is_disk: bool,
+        on: bool,
+    },
     SetDiskFreeLimit {
         bytes: u64,
     },

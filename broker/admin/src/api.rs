@@ -9,7 +9,7 @@ use std::sync::{Arc, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, Request};
+use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, Request, SessionRow};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
 use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
@@ -273,6 +273,14 @@ impl Admin {
             .await;
         rows.extend(stale);
         rows
+    }
+
+    /// The AMQP 1.0 sessions of a connection.
+    pub async fn sessions(&self, pid: String) -> Vec<SessionRow> {
+        let rows = self.inner.rows_of_all(Question::Sessions { pid: Some(pid) }).await;
+        rows.iter()
+            .filter_map(|row| warren_admin_api::json::read(row).ok())
+            .collect()
     }
 
     /// The queues that would lose their quorum without this node.

@@ -16,6 +16,7 @@ use warren_admin_api::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, 
 use warren_core::message::Message;
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_proto::record::{Protocol, Stored};
 use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
 
@@ -50,9 +51,19 @@ pub struct Contents<'a> {
     pub routing_key: &'a str,
     pub properties: &'a Properties,
     pub body: &'a [u8],
+    /// The publish payload.
+    pub stored: &'a [u8],
 }
 
 impl Contents<'_> {
+    /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`, such as the subject.
+    fn sections(&self) -> &[u8] {
+        match Stored::decode(self.stored) {
+            Ok(stored) if stored.protocol == Protocol::Amqp10 => stored.properties,
+            _ => &[],
+        }
+    }
+
     fn header(&self, name: &str) -> String {
         let headers = self.properties.headers.as_ref();
         let value = headers.and_then(|headers| headers.get(name)?.as_str());
@@ -96,7 +107,7 @@ impl Contents<'_> {
     pub fn digest(&self) -> String {
         let properties = Json::Object(self.published_properties()).to_string();
         let digest = Sha256::new_with_prefix([self.exchange, "\0", self.routing_key, "\0", &properties, "\0"].concat());
-        URL_SAFE_NO_PAD.encode(&digest.chain_update(self.body).finalize()[..12])
+        URL_SAFE_NO_PAD.encode(&digest.chain_update(self.sections()).chain_update(self.body).finalize()[..12])
     }
 
     /// Whether the message matches the scan's filters. `words` are the scan's search terms, in lower case.
@@ -108,8 +119,8 @@ impl Contents<'_> {
             return true;
         }
         let properties = Json::Object(properties_to_json(self.properties)).to_string();
-        let body = String::from_utf8_lossy(self.body);
-        let text = [self.exchange, self.routing_key, &properties, &body]
+        let [sections, body] = [self.sections(), self.body].map(String::from_utf8_lossy);
+        let text = [self.exchange, self.routing_key, &properties, &sections, &body]
             .join("\n")
             .to_lowercase();
         words.iter().all(|word| text.contains(word))
@@ -160,10 +171,21 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
         exchange: contents.exchange.to_owned(),
         routing_key: contents.routing_key.to_owned(),
         properties: properties_to_json(contents.properties),
+        amqp10: super::sections::to_json(contents.stored, body_max),
         payload_bytes: body_len as u64,
         payload,
         payload_encoding: encoding.to_owned(),
     }
+}
+
+/// About how many bytes a JSON value takes, decoded or as text.
+fn memory_of(value: &Json) -> usize {
+    let inside = match value {
+        Json::Array(items) => items.iter().map(memory_of).sum(),
+        Json::Object(fields) => fields.iter().map(|(name, value)| name.len() + memory_of(value)).sum(),
+        simple => simple.to_string().len(),
+    };
+    size_of::<Json>() + inside
 }
 
 /// Accumulates the result of a scan.
@@ -210,6 +232,7 @@ impl Found {
                 // A header value of one byte takes far more memory as JSON.
                 let values = contents.properties.headers.as_ref().map_or(0, Table::count_values);
                 *bytes += shown.payload.len() + contents.properties.to_bytes().len() + values * size_of::<Json>();
+                *bytes += shown.amqp10.as_ref().map_or(0, memory_of);
                 // JSON escapes most control characters with six bytes.
                 let is_escaped = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
                 *bytes += 5 * shown.payload.bytes().filter(is_escaped).count();
@@ -284,7 +307,8 @@ impl Scanner {
                 exchange: std::str::from_utf8(read.stored.exchange).unwrap_or_default(),
                 routing_key: std::str::from_utf8(read.stored.routing_key).unwrap_or_default(),
                 properties: &properties,
-                body: read.body,
+                body: &read.body(&message.payload),
+                stored: &message.payload,
             };
             if contents.is_meant(&self.scan, &self.words) {
                 self.found.add(message, &contents);
@@ -411,6 +435,7 @@ mod tests {
     fn search_covers_all_parts_of_a_message() {
         let properties = headers(&[("customer", "Müller"), ("x-first-death-queue", "orders")]);
         let contents = Contents {
+            stored: &[],
             exchange: "shop",
             routing_key: "order.new",
             properties: &properties,
@@ -457,6 +482,7 @@ mod tests {
             for number in 0..50 {
                 let queue = format!("{number}{}", "x".repeat(100_000));
                 let contents = Contents {
+                    stored: &[],
                     exchange: "e",
                     routing_key: "k",
                     properties: &headers(&[("x-first-death-queue", queue.as_str())]),
@@ -469,6 +495,7 @@ mod tests {
         }
         let body = vec![0; SHOWN_BYTES_MAX / 5];
         let contents = Contents {
+            stored: &[],
             exchange: "e",
             routing_key: "k",
             properties: &Properties::default(),
@@ -499,6 +526,7 @@ mod tests {
         let digest = |properties: &Properties, body: &[u8]| {
             let (exchange, routing_key) = ("e", "k");
             Contents {
+                stored: &[],
                 exchange,
                 routing_key,
                 properties,

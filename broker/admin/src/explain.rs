@@ -353,6 +353,8 @@ impl Inner {
     pub(super) async fn inspect(&self, call: InspectCall) -> Rows {
         match call {
             InspectCall::Events => self.list_events().await,
+            InspectCall::Sessions => Ok(self.rows_of_all(Question::Sessions { pid: None }).await),
+            InspectCall::Links => Ok(self.rows_of_all(Question::Links).await),
             InspectCall::Queue { vhost, queue } => {
                 let queue = self.queue(&vhost, &queue, status::DATA)?;
                 let diagnostics = self.diagnostics_of(&queue).await;

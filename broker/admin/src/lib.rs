@@ -62,6 +62,8 @@ mod peek;
 mod queues;
 mod replays;
 mod report;
+pub mod sections;
+mod sessions;
 mod settings;
 mod shrink;
 mod statistics;

@@ -16,7 +16,7 @@ use warren_runtime::statistics::StatsQuery;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
-use super::{Inner, NODES_TIMEOUT, json};
+use super::{Inner, NODES_TIMEOUT, json, sessions};
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,6 +39,10 @@ pub(super) enum Question {
     Connections,
     /// Asks for the node's channels: a [`ChannelRow`] for each.
     Channels,
+    /// Asks for the AMQP 1.0 sessions of the connection with this pid, or of all the node's connections.
+    Sessions { pid: Option<String> },
+    /// Asks for the node's AMQP 1.0 links.
+    Links,
     /// Tells the node to close the matching connections. The answer has a row for each.
     Close { meant: ConnectionFilter, reason: String },
     /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
@@ -304,6 +308,23 @@ impl Inner {
             Question::MessageSizes => vec![json(&self.directory.statistics().totals().sizes.counts)],
             Question::Statistics(ask) => self.directory.statistics().answer(ask),
             Question::Count { vhost, user } => vec![json(&self.counts.count(vhost, user))],
+            Question::Sessions { pid } => {
+                let mut described = self.connections().await;
+                described.retain(|one| pid.as_ref().is_none_or(|pid| *pid == self.pid(one.connection.session)));
+                described
+                    .iter()
+                    .flat_map(sessions::sessions)
+                    .map(|row| json(&row))
+                    .collect()
+            }
+            Question::Links => {
+                let described = self.connections().await;
+                described
+                    .iter()
+                    .flat_map(sessions::links)
+                    .map(|row| json(&row))
+                    .collect()
+            }
             Question::Channels => {
                 let described = self.connections().await;
                 described
@@ -384,7 +405,7 @@ impl Inner {
             channels: u64::from(connection.channels),
             protocol: connection.protocol.version.to_owned(),
             protocol_title: connection.protocol.title.to_owned(),
-            container_id: String::new(),
+            container_id: connection.container_id.clone(),
             auth_mechanism: connection.auth_mechanism.to_owned(),
             ssl: tls.is_some(),
             ssl_protocol: of_tls(|tls| tls.protocol),
@@ -412,7 +433,8 @@ impl Inner {
     fn channel_rows(&self, description: &Connection) -> Vec<String> {
         let connection = &description.connection;
         let name = self.name_of(connection.session.node);
-        let rows = description.channels.iter().map(|channel| ChannelRow {
+        let channels = description.channels.iter().filter(|channel| channel.amqp10.is_none());
+        let rows = channels.map(|channel| ChannelRow {
             pid: format!("<{name}.{}.{}>", connection.session.id, channel.number),
             connection: self.pid(connection.session),
             name: format!("{} ({})", connection.name, channel.number),

@@ -64,6 +64,11 @@ impl Inner {
                 self.alarms.set_memory(Watermark::Bytes(bytes));
                 Ok(Vec::new())
             }
+            NodeCall::ForceAlarm { is_disk, on } => {
+                tracing::warn!(is_disk, on, "an operator has set or cleared an alarm");
+                self.alarms.force(is_disk, on);
+                Ok(Vec::new())
+            }
             NodeCall::SetDiskFreeLimit { bytes } => {
                 self.alarms.set_disk_free(bytes);
                 Ok(Vec::new())

@@ -5,7 +5,7 @@ use warren_admin_api::status;
 use warren_core::message::Message;
 use warren_core::metadata::Kind;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::Command;
+use warren_proto::record::{Command, Delivery};
 
 use super::definitions::arguments::properties_to_json;
 use super::one_shot::ask_for_message;
@@ -30,7 +30,7 @@ impl Inner {
         match ask_for_message(self.directory.clone(), queue.group, &get).await {
             Some((Reply::GetOk(_), Some(delivery))) => {
                 let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
-                Ok(vec![json(&fields(&message, delivery.failed))])
+                Ok(vec![json(&fields(&message, &delivery))])
             }
             Some((Reply::GetEmpty(_), _)) => Err(refused("Target queue does not have a message at that position")),
             _ => Err(Failure::unavailable()),
@@ -39,7 +39,7 @@ impl Inner {
 }
 
 /// The message's fields, with the names that rabbitmq-queues prints.
-fn fields(message: &Message<'_>, failed: u32) -> Map<String, Value> {
+fn fields(message: &Message<'_>, delivery: &Delivery) -> Map<String, Value> {
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
     let mut fields = properties_to_json(&message.properties().unwrap_or_default());
     if let Some(Value::Object(headers)) = fields.remove("headers") {
@@ -49,9 +49,11 @@ fn fields(message: &Message<'_>, failed: u32) -> Map<String, Value> {
                 .map(|(name, value)| (format!("header.{name}"), value)),
         );
     }
-    let shown = message.body.get(..SHOWN).unwrap_or(message.body);
+    fields.extend(super::sections::to_json(&delivery.payload, SHOWN).map(|sections| ("amqp10".to_owned(), sections)));
+    let body = message.body(&delivery.payload);
+    let shown = body.get(..SHOWN).unwrap_or(&body);
     fields.extend([
-        ("header.x-delivery-count".to_owned(), json!(failed)),
+        ("header.x-delivery-count".to_owned(), json!(delivery.failed)),
         ("exchange".to_owned(), text(message.stored.exchange)),
         ("routing_keys".to_owned(), json!([text(message.stored.routing_key)])),
         (format!("payload (max {SHOWN} bytes)"), text(shown)),

@@ -465,7 +465,7 @@ impl Channel {
             if outcome == PublishOutcome::Lost {
                 transaction.lost(range);
             }
-            return transaction.answered(range, outcome != PublishOutcome::Refused);
+            return transaction.answered(range, !matches!(outcome, PublishOutcome::Refused(_)));
         }
         self.ledger.on_publish_outcome(range, outcome);
         self.schedule_confirms(client);
@@ -488,7 +488,7 @@ impl Channel {
                     delivery_tag: tag,
                     multiple,
                 },
-                Confirm::Nack { tag } => Method::BasicNack {
+                Confirm::Nack { tag, .. } => Method::BasicNack {
                     delivery_tag: tag,
                     multiple: false,
                     requeue: true,
@@ -543,6 +543,7 @@ impl Channel {
             prefetch_count: self.prefetch,
             global_prefetch_count: self.window.limit(),
             held_frames: self.held.len() as u64,
+            amqp10: None,
         }
     }
 }

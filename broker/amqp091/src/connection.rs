@@ -98,13 +98,16 @@ impl Protocol for Connection {
             }
             Event::Backlog(id, consumer) => self.on_channel(id, |channel, client| channel.on_backlog(client, consumer)),
             Event::Allowed(id, consumer) => self.on_channel(id, |channel, client| channel.on_allowed(client, consumer)),
+            // No consumer of this protocol has link credit.
+            Event::Granted(..) | Event::Active(..) | Event::TimedOut(..) => {}
             Event::LoggedIn => self.on_logged_in(),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
             Event::Unblocked if self.client.capabilities.connection_blocked => {
                 self.client.reply(0, &Method::ConnectionUnblocked {});
             }
-            Event::Unblocked => {}
+            Event::Unblocked | Event::QueueGone(_) => {}
+            Event::Silent => self.client.session.hang_up(),
             Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
             Event::Close(refusal) => self.fault(0, refusal.into()),
             Event::Ended => self.drop_channels(),
@@ -164,6 +167,7 @@ impl Protocol for Connection {
             unfinished: self.client.unfinished_bytes,
             transactions: self.client.transaction_bytes,
             held: self.held_bytes,
+            declared: 0,
         }
     }
 
@@ -171,6 +175,7 @@ impl Protocol for Connection {
         Details {
             frame_max: self.client.frame_max,
             channel_max: self.channel_max,
+            container_id: String::new(),
             channels: self.channels.values().map(Channel::describe).collect(),
         }
     }

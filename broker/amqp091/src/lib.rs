@@ -2,7 +2,6 @@
 //!
 //! Nothing here uses an actor, a socket or a clock.
 
-use warren_codec::amqp091::frame::PROTOCOL_HEADER;
 use warren_runtime::session::{Name, Offer};
 
 pub use self::connection::Connection;
@@ -10,13 +9,16 @@ pub use self::connection::Connection;
 mod channel;
 mod connection;
 
-/// How a listener serves this protocol. Old clients send the second header.
+/// The protocol header that old clients send.
+const OLD_HEADER: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
+
+/// How a listener serves this protocol. It also answers clients of other revisions of 0-9.
 pub const OFFER: Offer = Offer {
     name: &Name {
         label: "amqp091",
         title: "AMQP 0-9-1",
         version: "{0,9,1}",
     },
-    headers: &[&PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09"],
+    prefixes: &[b"AMQP\x00\x00\x09", &OLD_HEADER],
     start: |session| Box::new(Connection::new(session)),
 };

@@ -36,10 +36,10 @@ use warren_core::refusal::{Reason, Refusal};
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.reason {
-            Reason::AccessRefused => ReplyCode::AccessRefused,
+            Reason::AccessRefused | Reason::Forbidden => ReplyCode::AccessRefused,
             Reason::NotFound => ReplyCode::NotFound,
             Reason::Locked => ReplyCode::ResourceLocked,
-            Reason::PreconditionFailed => ReplyCode::PreconditionFailed,
+            Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => ReplyCode::PreconditionFailed,
             Reason::NotAllowed => ReplyCode::NotAllowed,
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,

@@ -10,7 +10,8 @@ use crate::erlang;
 pub const FILE: &str = "enabled_plugins";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 14] = [
+pub const BUILT_IN: [(&str, &str); 15] = [
+    ("rabbitmq_amqp1_0", "AMQP 1.0"),
     (
         "rabbitmq_auth_mechanism_ssl",
         "Login by a client's certificate (EXTERNAL)",

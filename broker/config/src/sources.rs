@@ -299,7 +299,7 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
 pub fn command() -> Command {
     let mut command = Command::new("warren")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A node of a Warren cluster: an AMQP 0-9-1 broker whose durable queues are Raft groups")
+        .about("A node of a Warren cluster: an AMQP broker whose durable queues are Raft groups")
         .after_help(
             "Each option is also a key of the file (--amqp-heartbeat-s: heartbeat_s in [amqp]) \
              and a variable (WARREN_AMQP_HEARTBEAT_S). Flags override variables, variables override the file.",

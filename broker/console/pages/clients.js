@@ -1,4 +1,4 @@
-// Client connections and their channels.
+// Client connections and their channels, or their AMQP 1.0 sessions and links.
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { bytes, count, date, duration, many, rate } from "../format.js";
@@ -35,6 +35,7 @@ const CONNECTIONS = [
   { name: "state", title: "State", cell: ({ state, flow_reason }) => html`<${State} state=${state} reason=${flow_reason} />` },
   { name: "user", title: "User", rank: 2, cell: ({ user }) => user },
   { name: "vhost", title: "Virtual host", rank: 3, cell: ({ vhost }) => vhost },
+  { name: "protocol", title: "Protocol", rank: 3, cell: ({ protocol }) => protocol },
   { name: "channels", title: "Channels", rank: 2, isNumber: true, cell: ({ channels }) => count(channels) },
   { name: "recv_oct_details.rate", title: "Sends", rank: 2, isNumber: true, cell: (row) => `${bytes(row.recv_oct_details.rate)}/s` },
   { name: "send_oct_details.rate", title: "Receives", rank: 2, isNumber: true, cell: (row) => `${bytes(row.send_oct_details.rate)}/s` },
@@ -52,6 +53,42 @@ const CHANNELS = [
   { name: "message_stats.publish_details.rate", title: "Publishes", rank: 2, isNumber: true, value: (row) => row.message_stats?.publish_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.publish_details?.rate) },
   { name: "message_stats.deliver_get_details.rate", title: "Deliveries", rank: 2, isNumber: true, value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.deliver_get_details?.rate) },
 ];
+
+const figure = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const label = (name, title, rank, absent) => ({ name, title, rank, value: (row) => row[name], cell: (row) => html`<span class="name">${row[name] ?? absent}</span>` });
+
+const SESSIONS = [
+  label("channel_number", "Session"),
+  figure("outgoing_unsettled_deliveries", "Unsettled"),
+  figure("incoming_window", "Node's window", 2),
+  figure("remote_incoming_window", "Client's window", 2),
+];
+const LINK = [label("link_name", "Link", 3), figure("channel_number", "Session", 3), figure("credit", "Credit"), figure("delivery_count", "Deliveries", 2)];
+const INCOMING = [label("target_address", "Target", 1, "named by each message"), ...LINK, figure("unconfirmed_messages", "Unconfirmed", 2)];
+const OUTGOING = [
+  label("source_address", "Source"),
+  ...LINK,
+  { name: "filter", title: "Filters", rank: 2, cell: ({ filter }) => html`<span class="name">${filter.map(({ name, value }) => `${name}: ${JSON.stringify(value)}`).join(", ")}</span>` },
+];
+
+function SessionsOf({ name }) {
+  const state = usePoll(path(["connections", name, "sessions"]));
+  const sessions = state.value.data;
+  if (!sessions) return html`<${Awaiting} state=${state} />`;
+  const links = (field) => sessions.flatMap((session) => session[field].map((link) => ({ ...link, channel_number: session.channel_number })));
+  const card = (title, columns, rows) =>
+    html`<${Card} title=${title}><${Table} caption=${title} columns=${columns} rows=${rows} keyOf=${(row) => `${row.channel_number} ${row.handle}`} /><//>`;
+  return [card("Sessions", SESSIONS, sessions), card("Publishing links", INCOMING, links("incoming_links")), card("Consuming links", OUTGOING, links("outgoing_links"))];
+}
+
+function ChannelsOf({ name }) {
+  const state = usePoll(path(["connections", name, "channels"]));
+  return html`<${Card} title="Channels">
+    ${state.value.data
+      ? html`<${Table} caption="Channels" columns=${CHANNELS} rows=${state.value.data} keyOf=${(row) => row.name} empty="It has no channel." />`
+      : html`<${Awaiting} state=${state} />`}
+  <//>`;
+}
 
 /** A list that the node searches, sorts and cuts into pages. */
 export function Listed({ title, of, columns, one, hint = "Address or port", keyOf = (row) => row.name, defaults }) {
@@ -81,7 +118,6 @@ export function Listed({ title, of, columns, one, hint = "Address or port", keyO
 
 function Connection({ name }) {
   const state = usePoll(path(["connections", name]));
-  const channels = usePoll(path(["connections", name, "channels"]));
   const { data: connection, error } = state.value;
   const above = html`<${Link} at=${["connections"]}>Connections<//>`;
   if (!connection) {
@@ -109,6 +145,8 @@ function Connection({ name }) {
         <${Facts} of=${[
           ["State", html`<${State} state=${connection.state} reason=${connection.flow_reason} />`],
           ["From", `${connection.peer_host}:${connection.peer_port}`],
+          ["Protocol", connection.protocol],
+          ["Container", connection.container_id],
           ["Node", connection.node],
           ["User", connection.user],
           ["Virtual host", connection.vhost],
@@ -123,11 +161,7 @@ function Connection({ name }) {
         <${Facts} of=${Object.entries(properties).map(([key, value]) => [key, text(value)])} />
       <//>
     </div>
-    <${Card} title="Channels">
-      ${channels.value.data
-        ? html`<${Table} caption="Channels" columns=${CHANNELS} rows=${channels.value.data} keyOf=${(row) => row.name} empty="It has no channel." />`
-        : html`<${Awaiting} state=${channels} />`}
-    <//>
+    <${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />
   <//>`;
 }
 

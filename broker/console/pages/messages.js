@@ -57,11 +57,32 @@ const FORMS = {
 const formOf = (message) =>
   message.payload_encoding === "base64" ? "Hex" : parsed(message.payload) !== undefined ? "JSON" : "Text";
 
+const isTruncated = (message) => message.payload_bytes > decoded(message).length;
+
+/** Replaces the encoded payload of an AMQP 1.0 value or sequence by its text or JSON. */
+function readable(message) {
+  const value = message.amqp10?.value;
+  if (value === undefined) return message;
+  return { ...message, isCut: isTruncated(message), payload: typeof value === "string" ? value : JSON.stringify(value), payload_encoding: "string" };
+}
+
+/** The named values of a message: its properties, and its maps by title. */
+function partsOf({ amqp10, properties: { headers = {}, ...properties } }) {
+  if (!amqp10) return [properties, { Headers: headers }];
+  const { header, message_annotations: published, application_properties: own = {}, body, footer } = amqp10;
+  // The headers also have what was added after the publish, such as deaths.
+  const added = Object.entries(headers).filter(([name]) => name.startsWith("x-") && !(name in own));
+  return [
+    { Protocol: "AMQP 1.0", "Body section": body, ...header, ...amqp10.properties },
+    { "Application properties": own, Annotations: { ...Object.fromEntries(added), ...published }, Footer: footer ?? {} },
+  ];
+}
+
 function Body({ message }) {
   const form = useSignal(formOf(message));
-  const isCut = message.payload_bytes > decoded(message).length;
+  const isCut = message.isCut ?? isTruncated(message);
   const forms = Object.keys(FORMS).filter((name) => name !== "JSON" || formOf(message) === "JSON");
-  const { headers = {}, ...properties } = message.properties;
+  const [properties, maps] = partsOf(message);
   return html`<div class="message">
     <div class="forms" role="group" aria-label="How the body is shown">
       ${forms.map(
@@ -80,15 +101,17 @@ function Body({ message }) {
         ...Object.entries(properties).map(([name, value]) => [name.replaceAll("_", " "), String(value)]),
       ].map(([name, value]) => [name, value === false ? "" : value])}
     />
-    ${Object.keys(headers).length > 0 &&
-    html`<h3>Headers</h3>
-      <${Facts} of=${Object.entries(headers).map(([name, value]) => [name, typeof value === "object" ? html`<code>${JSON.stringify(value)}</code>` : String(value)])} />`}
+    ${Object.entries(maps).map(
+      ([title, map]) => Object.keys(map).length > 0 && html`<h3>${title}</h3>
+        <${Facts} of=${Object.entries(map).map(([name, value]) => [name, typeof value === "object" ? html`<code>${JSON.stringify(value)}</code>` : String(value)])} />`,
+    )}
   </div>`;
 }
 
 const TONES = { ready: "", unacked: "warn", delayed: "warn" };
 
-export function Message({ message, isChosen, choose, isSample }) {
+export function Message({ message: row, isChosen, choose, isSample }) {
+  const message = readable(row);
   const isOpen = useSignal(false);
   const first = message.payload_encoding === "base64" ? "binary" : message.payload.slice(0, 200);
   return html`<li>
@@ -99,6 +122,7 @@ export function Message({ message, isChosen, choose, isSample }) {
         <span class="when muted">${message.published_at > 0 ? time(message.published_at) : ""}</span>
         <b>${message.routing_key}</b>
         <code>${first}</code>
+        ${message.amqp10 && html`<${Badge}>AMQP 1.0<//>`}
         ${message.state !== "ready" && html`<${Badge} tone=${TONES[message.state]}>${message.state}<//>`}
       </button>
     </div>
@@ -224,13 +248,13 @@ export function headersFrom(text) {
 /** The form that publishes a message, with a preview of the queues that it would be routed to. */
 export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   const exchanges = usePoll(path(["exchanges", vhost], { columns: "name,type,internal" }), 0);
-  const form = useSignal({ exchange, key: routingKey, headers: "", type: "application/json", body: "", isPersistent: true });
+  const form = useSignal({ exchange, key: routingKey, headers: "", type: "application/json", body: "", isPersistent: true, section: "", subject: "" });
   const goes = useSignal({ queues: undefined, error: null });
   const error = useSignal(null);
   const set = (name) => (event) => {
     form.value = { ...form.value, [name]: event.target.type === "checkbox" ? event.target.checked : event.target.value };
   };
-  const { exchange: chosen, key, headers, type, body, isPersistent } = form.value;
+  const { exchange: chosen, key, headers, type, body, isPersistent, section, subject } = form.value;
   useEffect(() => {
     // Waits until the user stops typing.
     let isCurrent = true;
@@ -248,21 +272,30 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
       clearTimeout(timer);
     };
   }, [vhost, chosen, key, headers]);
+  const given = Object.entries(headersFrom(headers));
+  const described = section
+    ? {
+        amqp10: {
+          header: { durable: isPersistent },
+          message_annotations: Object.fromEntries(given.filter(([name]) => name.startsWith("x-"))),
+          properties: { ...(subject && { subject }), ...(type && section === "data" && { content_type: type }) },
+          application_properties: Object.fromEntries(given.filter(([name]) => !name.startsWith("x-"))),
+          body: section,
+        },
+      }
+    : {
+        properties: {
+          ...(type && { content_type: type }),
+          delivery_mode: isPersistent ? 2 : 1,
+          ...(headers.trim() && { headers: headersFrom(headers) }),
+        },
+      };
   const request = [
     "POST",
     path(["exchanges", vhost, chosen || "amq.default", "publish"]),
-    {
-      routing_key: key,
-      payload: body,
-      payload_encoding: "string",
-      properties: {
-        ...(type && { content_type: type }),
-        delivery_mode: isPersistent ? 2 : 1,
-        ...(headers.trim() && { headers: headersFrom(headers) }),
-      },
-    },
+    { routing_key: key, payload: body, payload_encoding: "string", ...described },
   ];
-  const ctl = asUser(vhost, "publish_message", [chosen || "amq.default"], { "routing-key": key, payload: body, properties: request[2].properties });
+  const ctl = !section && asUser(vhost, "publish_message", [chosen || "amq.default"], { "routing-key": key, payload: body, properties: request[2].properties });
   const publish = async (event) => {
     event.preventDefault();
     error.value = null;
@@ -292,7 +325,15 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
             : queues && html`<${Badge} tone="bad">unroutable<//> No queue would get it.`}
       </p>
       <label class="wide">Body<textarea class="code" rows="6" value=${body} onInput=${set("body")} spellcheck=${false}></textarea></label>
-      <label>Content type<input value=${type} onInput=${set("type")} /></label>
+      <label>Format
+        <select value=${section} onChange=${set("section")}>
+          <option value="">AMQP 0-9-1</option>
+          <option value="data">AMQP 1.0, data</option>
+          <option value="amqp-value">AMQP 1.0, string value</option>
+        </select>
+      </label>
+      <label>Subject<input value=${subject} disabled=${!section} onInput=${set("subject")} /></label>
+      <label>Content type<input value=${type} disabled=${section === "amqp-value"} onInput=${set("type")} /></label>
       <label>Headers, one per line<textarea rows="2" value=${headers} onInput=${set("headers")} placeholder="name: value" spellcheck=${false}></textarea></label>
       <label class="check"><input type="checkbox" checked=${isPersistent} onChange=${set("isPersistent")} /> Persistent</label>
       <${Failure} error=${error.value} />

@@ -162,7 +162,7 @@ pub struct RoutingInput<'a> {
     pub routing_keys: &'a [&'a str],
     /// The headers property, if there is one.
     pub headers: Option<&'a Table>,
-    /// The properties as the client has encoded them.
+    /// The publisher's properties, in the encoding of [`crate::model`].
     pub properties: &'a Bytes,
     /// A random number, for exchanges that choose a target at random.
     pub draw: u64,

@@ -4,8 +4,10 @@
 //!
 //! There is no link-time optimization, so small functions that other crates call for each message are `#[inline]`.
 
+pub mod amqp10;
 pub mod auth;
 pub mod exchange;
+mod like;
 pub mod message;
 pub mod metadata;
 pub mod model;

@@ -1,7 +1,7 @@
 //! What the broker reads from a message: its attributes when it is published, and its contents once it is stored.
 //!
-//! A stored message has the publisher's properties and body, encoded as in the publisher's protocol. Only
-//! [`Message::read`] interprets them. What the broker adds stands beside them: see [`annotations`].
+//! A stored message has the publisher's properties and body, encoded as in the publisher's protocol. [`Message`]
+//! converts them when it is asked. What the broker adds stands beside them: see [`annotations`].
 
 use std::borrow::Cow;
 
@@ -12,6 +12,8 @@ use warren_proto::queue::Annotations;
 use warren_proto::record::{self, Protocol, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
+use crate::amqp10::convert::to_properties;
+use crate::amqp10::sections::{Body, Sections};
 use crate::model::short_str::LEN_MAX;
 use crate::model::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
@@ -23,15 +25,15 @@ pub const DELAY: &str = "x-delay";
 const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
+/// The most bytes of properties that fit into a content header frame of the default `frame_max`. AMQP 0-9-1 cannot split
+/// them, so a consumer does not get the largest headers if AMQP 1.0 clients have supplied more than that.
+pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 
-/// A stored message, with its properties and body in the form of [`crate::model`].
+/// A stored message of any protocol. It returns its properties and body in the form of [`crate::model`].
 #[derive(Debug)]
 pub struct Message<'a> {
     pub stored: Stored<'a>,
     pub annotations: Annotations,
-    /// The publisher's properties, encoded: without the annotations.
-    pub published: &'a [u8],
-    pub body: &'a [u8],
 }
 
 impl<'a> Message<'a> {
@@ -39,60 +41,103 @@ impl<'a> Message<'a> {
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let stored = Stored::decode(payload)?;
-        let (published, body) = match stored.protocol {
-            Protocol::Amqp091 => (stored.properties, stored.body),
-        };
         let annotations = match stored.annotations {
             [] => Annotations::default(),
             encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
         };
-        Ok(Self {
-            stored,
-            annotations,
-            published,
-            body,
-        })
+        Ok(Self { stored, annotations })
+    }
+
+    /// The sections of an AMQP 1.0 message.
+    fn sections(&self) -> Option<Sections<'a>> {
+        (self.stored.protocol == Protocol::Amqp10).then(|| Sections::of(self.stored.properties, self.stored.body))
+    }
+
+    /// The publisher's properties, encoded: without the annotations.
+    pub fn published(&self) -> Bytes {
+        match self.sections() {
+            Some(sections) => to_properties(&sections).to_bytes(),
+            None => Bytes::copy_from_slice(self.stored.properties),
+        }
+    }
+
+    /// The body, if possible as a slice of `payload`, from which the message was read.
+    #[inline]
+    pub fn body(&self, payload: &Bytes) -> Bytes {
+        body_of(self.stored.protocol, payload.slice_ref(self.stored.body))
     }
 
     /// The properties, with the annotations as headers. `None` if they are malformed, which publishers cannot cause.
     pub fn properties(&self) -> Option<Properties> {
-        self.annotate(&Bytes::copy_from_slice(self.published))
+        self.delivered_properties(None)
     }
 
-    /// The encoded properties as an AMQP 0-9-1 consumer gets them: the publisher's bytes, with the message's and the
-    /// delivery's annotations as headers. Without annotations, nothing is decoded or copied.
-    #[inline]
-    pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
-        if self.stored.annotations.is_empty() && delivery.is_none() {
-            return Cow::Borrowed(self.published);
-        }
-        self.encode(delivery).map_or(Cow::Borrowed(self.published), Cow::Owned)
-    }
-
-    fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Vec<u8>> {
-        let published = Bytes::copy_from_slice(self.published);
-        let mut headers = self.annotate(&published)?.headers;
-        if let Some(delivery) = delivery {
-            delivery.write_headers(headers.get_or_insert_default());
-        }
-        let encoded = with_headers(&published, headers.as_ref(), !self.annotations.is_expiration_removed);
-        encoded.ok().map(Vec::from)
-    }
-
-    fn annotate(&self, published: &Bytes) -> Option<Properties> {
-        let mut properties = Properties::decode(published).ok()?;
+    /// Like [`Message::properties`], with the delivery's annotations too.
+    pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
+        let mut properties = match self.sections() {
+            Some(sections) => to_properties(&sections),
+            None => Properties::decode(&self.published()).ok()?,
+        };
         if self.annotations != Annotations::default() {
             annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
             properties
                 .expiration
                 .take_if(|_| self.annotations.is_expiration_removed);
         }
+        if let Some(delivery) = delivery {
+            delivery.write_headers(properties.headers.get_or_insert_default());
+        }
         Some(properties)
+    }
+
+    /// The encoded properties as an AMQP 0-9-1 consumer gets them: the publisher's bytes, with the message's and the
+    /// delivery's annotations as headers. Without annotations or a conversion, nothing is decoded or copied.
+    #[inline]
+    pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
+        let stored = &self.stored;
+        if stored.protocol == Protocol::Amqp091 && stored.annotations.is_empty() && delivery.is_none() {
+            return Cow::Borrowed(stored.properties);
+        }
+        self.encode(delivery)
+            .map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
+    }
+
+    fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
+        let mut properties = self.delivered_properties(delivery)?;
+        let is_converted = self.stored.protocol != Protocol::Amqp091;
+        if is_converted || !self.annotations.modified.is_empty() {
+            properties.shrink_to(CONVERTED_LEN_MAX);
+        }
+        if is_converted {
+            return Some(properties.to_bytes());
+        }
+        let keep_expiration = !self.annotations.is_expiration_removed;
+        with_headers(&self.published(), properties.headers.as_ref(), keep_expiration).ok()
+    }
+
+    /// The size of the properties and annotations, for length limits.
+    pub(crate) fn properties_len(&self) -> usize {
+        match self.stored.protocol {
+            Protocol::Amqp091 => self.encoded_properties(None).len(),
+            Protocol::Amqp10 => self.stored.properties.len() + self.stored.annotations.len(),
+        }
     }
 
     /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in the properties.
     fn header(&self, name: &str) -> Option<Value> {
-        may_have(self.published, name).then(|| self.properties()?.headers?.remove(name))?
+        may_have(self.stored.properties, name).then(|| self.properties()?.headers?.remove(name))?
+    }
+}
+
+/// A body that was published in `protocol`, as plain bytes.
+#[inline]
+pub fn body_of(protocol: Protocol, published: Bytes) -> Bytes {
+    if protocol == Protocol::Amqp091 {
+        return published;
+    }
+    match Body(&published).bytes() {
+        Cow::Borrowed(part) => published.slice_ref(part),
+        Cow::Owned(joined) => joined.into(),
     }
 }
 
@@ -300,8 +345,12 @@ pub fn timestamp(payload: &Bytes) -> Option<u64> {
 /// The filter value of the message in a publish payload, for streams; `None` if it has none, or one that is not a
 /// string.
 pub fn filter_value(payload: &Bytes) -> Option<String> {
-    let value = Message::read(payload).ok()?.header("x-stream-filter-value")?;
-    value.as_str().map(str::to_owned)
+    const NAME: &str = "x-stream-filter-value";
+    let message = Message::read(payload).ok()?;
+    match message.sections() {
+        Some(sections) => sections.annotations.get(NAME)?.as_str().map(str::to_owned),
+        None => message.header(NAME)?.as_str().map(str::to_owned),
+    }
 }
 
 #[cfg(test)]

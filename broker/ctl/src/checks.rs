@@ -7,11 +7,13 @@ use super::line::{ByteUnit, Diagnostic};
 use super::report;
 
 /// Aliases that scripts use for protocol names.
-const ALIASES: [(&str, &str); 12] = [
+const ALIASES: [(&str, &str); 14] = [
     ("amqp091", "amqp"),
     ("amqp0.9.1", "amqp"),
     ("amqp0-9-1", "amqp"),
+    ("amqp10", "amqp"),
     ("amqp1.0", "amqp"),
+    ("amqp1-0", "amqp"),
     ("amqps", "amqp/ssl"),
     ("amqp_tls", "amqp/ssl"),
     ("amqp_ssl", "amqp/ssl"),

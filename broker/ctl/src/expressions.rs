@@ -3,7 +3,7 @@
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
 use serde_json::{Value, json};
-use warren_admin_api::{NodeCall, Request};
+use warren_admin_api::{DEPRECATED, NodeCall, Request};
 use warren_config::erlang;
 use warren_core::RABBITMQ_VERSION;
 
@@ -84,6 +84,24 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     }
     let of_cluster = |expression| Some((Request::ClusterStatus, expression));
     let of_node = |expression| Some((Request::Status, expression));
+    if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
+        let feature = feature.strip_suffix(')')?;
+        let is_permitted = DEPRECATED
+            .iter()
+            .any(|known| (known.0, known.2) == (feature, "permitted"));
+        return of_node(Expression::Fixed(if is_permitted { "true" } else { "false" }));
+    }
+    // Tests of clients raise alarms in this way.
+    for (resource, is_disk) in [("disk", true), ("memory", false)] {
+        let alarm = format!("{{resource_limit,{resource},node()}}");
+        let on = code == format!("rabbit_alarm:set_alarm({{{alarm},[]}})");
+        if on || code == format!("rabbit_alarm:clear_alarm({alarm})") {
+            return Some((
+                Request::Node(NodeCall::ForceAlarm { is_disk, on }),
+                Expression::Fixed("ok"),
+            ));
+        }
+    }
     match code {
         "node()" | "erlang:node()" => of_node(Expression::Node),
         // No-ops: these maintain RabbitMQ's caches, statistics and processes, which Warren does not have.
@@ -252,6 +270,12 @@ mod tests {
             ("rabbit_mnesia:dir().", &status, "\"/data\""),
             ("length(rabbit_amqqueue:list()).", &status, "3"),
             ("length(rabbit_nodes:list_running()).", &cluster, "1"),
+            ("rabbit_deprecated_features:is_permitted(global_qos).", &status, "true"),
+            (
+                "rabbit_deprecated_features:is_permitted(amqp_address_v1).",
+                &status,
+                "false",
+            ),
             ("nodes().", &cluster, "[mq1]"),
             (
                 "rabbit_mnesia:status().",

@@ -495,6 +495,8 @@ fn inspection_commands() {
             InspectCall::Queue { vhost, queue },
         ),
         (&["list_events"], InspectCall::Events),
+        (&["list_sessions"], InspectCall::Sessions),
+        (&["list_links", "address", "credit"], InspectCall::Links),
         (
             &["predict_node_loss", "a"],
             InspectCall::NodeLoss { node: "a".to_owned() },

@@ -7,13 +7,13 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use codec::content::{Header, put_content};
-use codec::frame::{self, Kind};
-use codec::method::{Method, put_method};
-use codec::model::properties::{Properties, peek_properties, with_headers};
-use codec::model::table::Table;
-use codec::reply_code::Fault;
 use libfuzzer_sys::fuzz_target;
+use warren_codec::amqp091::content::{Header, put_content};
+use warren_codec::amqp091::frame::{self, Kind};
+use warren_codec::amqp091::method::{Method, put_method};
+use warren_codec::amqp091::reply_code::Fault;
+use warren_core::model::properties::{Properties, peek_properties, with_headers};
+use warren_core::model::table::Table;
 
 const FRAME_MAX: u32 = 131_072;
 

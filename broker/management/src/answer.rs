@@ -112,14 +112,18 @@ impl Answer {
     /// and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
-            Reason::AccessRefused | Reason::NotAllowed => Self::not_authorised("Access refused."),
+            Reason::AccessRefused | Reason::Forbidden | Reason::NotAllowed => Self::not_authorised("Access refused."),
             Reason::InternalError | Reason::Exhausted | Reason::Forced => Self::unavailable(refusal.text),
             _ if in_full => {
                 let fault = Fault::from(refusal);
                 Self::bad_request(format!("{} {fault}", fault.code.code()))
             }
             Reason::NotFound => Self::missing(refusal.text),
-            Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported => Self::bad_request(refusal.text),
+            Reason::Locked
+            | Reason::PreconditionFailed
+            | Reason::Conflict
+            | Reason::LimitReached
+            | Reason::NotSupported => Self::bad_request(refusal.text),
         }
     }
 }

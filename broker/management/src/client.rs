@@ -99,17 +99,21 @@ impl Client {
 
     /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it was routed. The
     /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
+    /// Without `properties`, `body` is an encoded AMQP 1.0 message.
     pub(super) async fn publish(
         &mut self,
         exchange: &str,
         routing_key: &str,
-        properties: &Properties,
+        properties: Option<&Properties>,
         body: &Bytes,
     ) -> Result<bool, Refusal> {
         let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
         self.update(|state| state.session.check_body_size(body.len() as u64))?;
         self.wait_for_room(body.len()).await?;
-        self.update(|state| state.publish(&exchange, &routing_key, &properties.to_bytes(), body))
+        self.update(|state| match properties {
+            Some(properties) => state.publish(&exchange, &routing_key, &properties.to_bytes(), body),
+            None => state.publish_sections(&exchange, &routing_key, body),
+        })
     }
 
     /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
@@ -141,11 +145,13 @@ impl Client {
     /// limit: the queue sends more as [`Client::delivery`] is called.
     pub(super) async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
         let consume = Consume {
+            has_link_credit: false,
             no_ack: false,
             exclusive: false,
             prefetch: 0,
             is_mover: true,
             arguments: Table::new(),
+            expressions: Bytes::new(),
         };
         let mut id = None;
         let attach = self.ask(|session, channel| {

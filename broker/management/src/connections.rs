@@ -82,6 +82,7 @@ fn connection(row: &ConnectionRow, figures: &Figures) -> Value {
         "flow_reason": or_null(&row.flow_reason),
         "type": "network",
         "protocol": row.protocol_title,
+        "container_id": or_null(&row.container_id),
         "auth_mechanism": row.auth_mechanism,
         "host": row.host,
         "port": row.port,
@@ -191,10 +192,10 @@ pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-/// AMQP 1.0 sessions. Always empty, because Warren does not support that protocol.
+/// A connection's AMQP 1.0 sessions, with their links.
 pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Answered {
-    named(&api, &call).await?;
-    Ok(Answer::text("[]"))
+    let rows = api.admin.sessions(named(&api, &call).await?.pid).await;
+    list::answer(&call, rows, |row| row.connection.as_str(), |row| json!(row)).await
 }
 
 fn details(client: Option<&&ConnectionRow>) -> Value {

@@ -143,7 +143,7 @@ pub(super) async fn port(api: Rc<Api>, call: Call) -> Answered {
 /// Maps RabbitMQ's protocol aliases to the names used in listings.
 fn protocol(name: &str) -> &str {
     match name {
-        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0.8" | "amqp0.9" => "amqp",
+        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0.8" | "amqp0.9" | "amqp10" | "amqp1.0" | "amqp1-0" => "amqp",
         "amqps" | "amqp/tls" => "amqp/ssl",
         other => other,
     }

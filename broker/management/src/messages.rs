@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_admin::definitions::arguments::{from_json, properties_to_json};
+use warren_admin::sections;
 use warren_core::model::{Properties, ShortStr};
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::budget::{HeldMemory, NodeMemory};
@@ -35,7 +36,9 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     catalog
         .exchange(vhost, exchange)
         .ok_or_else(|| Answer::missing("exchange_not_found"))?;
-    fields.need(&["routing_key", "properties", "payload", "payload_encoding"])?;
+    let is_amqp10 = fields.get("amqp10").is_some();
+    let described_by = if is_amqp10 { "amqp10" } else { "properties" };
+    fields.need(&["routing_key", described_by, "payload", "payload_encoding"])?;
     let Some(Value::String(payload)) = fields.get("payload") else {
         return Err(Answer::bad_request("payload_not_string"));
     };
@@ -49,11 +52,19 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
         }
         other => return Err(Answer::bad_request(format!("unsupported_encoding {other}"))),
     };
-    let properties = properties(&Fields(fields.object("properties")?))?;
+    let given = fields.object("properties")?;
+    let (properties, body) = if !is_amqp10 {
+        (Some(properties(&Fields(given))?), body)
+    } else if given.is_empty() {
+        let message = sections::from_json(fields.object("amqp10")?, &body);
+        (None, message.map_err(Answer::bad_request)?)
+    } else {
+        return Err(Answer::bad_request("a message has either properties or amqp10"));
+    };
     let routing_key = fields.text("routing_key")?;
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let routed = client
-        .publish(exchange, routing_key, &properties, &body)
+        .publish(exchange, routing_key, properties.as_ref(), &body)
         .await
         .map_err(in_full)?;
     if let Confirm::Nack { .. } = client.confirm().await.map_err(in_full)? {
@@ -227,7 +238,7 @@ impl Fetched {
             Some(text) => (text.to_owned(), "string"),
             None => (BASE64.encode(&shown), "base64"),
         };
-        let fields = json!({
+        let mut fields = json!({
             "payload_bytes": got.body.len(),
             "redelivered": got.redelivered,
             "exchange": got.exchange,
@@ -235,6 +246,9 @@ impl Fetched {
             "message_count": got.message_count,
             "properties": properties_to_json(&got.properties),
         });
+        if let Some(sections) = sections::to_json(&got.stored, truncate) {
+            fields["amqp10"] = sections;
+        }
         let mut head = fields.to_string();
         // Remove the closing brace.
         head.pop();

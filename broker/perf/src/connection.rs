@@ -13,7 +13,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
     sync::oneshot,
-    time::timeout,
+    time::{Instant, Interval, interval_at, timeout},
 };
 use warren_codec::amqp091::frame::{FRAME_OVERHEAD, Kind, PROTOCOL_HEADER};
 use warren_codec::amqp091::{Method, ShortStr, Table, Value, put_method};
@@ -43,7 +43,9 @@ pub(super) struct Connection {
     pub(super) server: String,
     pub(super) frame_max: u32,
     address: String,
-    call_timeout: Duration,
+    pub(super) call_timeout: Duration,
+    /// See [`Connection::repeat`].
+    repeated: Option<(&'static [u8], Interval)>,
 }
 
 /// The read buffer: bytes received and not yet parsed.
@@ -51,7 +53,7 @@ pub(super) struct Input {
     buffer: Box<[u8]>,
     start: usize,
     end: usize,
-    frame_max: u32,
+    pub(super) frame_max: u32,
 }
 
 impl Input {
@@ -72,6 +74,17 @@ impl Input {
             self.start += frame.len();
         }
         Ok(frame)
+    }
+
+    pub(super) fn unparsed(&self) -> &[u8] {
+        &self.buffer[self.start..self.end]
+    }
+
+    /// The next `len` bytes, if all of them have been read.
+    pub(super) fn take(&mut self, len: usize) -> Option<&[u8]> {
+        let bytes = self.buffer[self.start..self.end].get(..len)?;
+        self.start += len;
+        Some(bytes)
     }
 
     /// Reads once from the socket. The buffer always has room for a whole frame, because the unparsed remainder is less
@@ -170,6 +183,16 @@ impl Connection {
 
     /// Like [`Connection::open`], with a heartbeat timeout in seconds. The caller sends and awaits the heartbeats.
     pub(super) async fn open_with_heartbeat(uri: &Uri, call_timeout: Duration, heartbeat: u16) -> Result<Self, Error> {
+        let mut connection = Self::connect(uri, call_timeout).await?;
+        connection.handshake(uri, heartbeat).await?;
+        match connection.call(&Method::ChannelOpen {}).await? {
+            Method::ChannelOpenOk {} => Ok(connection),
+            other => Err(Error::Unexpected(other.name())),
+        }
+    }
+
+    /// Opens the socket, and sends nothing.
+    pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Self, Error> {
         let address = uri.address();
         let connect = |source| Error::Connect {
             address: address.clone(),
@@ -180,7 +203,7 @@ impl Connection {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(connect)?;
         stream.set_nodelay(true)?;
-        let mut connection = Self {
+        Ok(Self {
             stream,
             input: Input::new(FRAME_MAX),
             output: Output::default(),
@@ -188,11 +211,20 @@ impl Connection {
             frame_max: FRAME_MAX,
             address,
             call_timeout,
-        };
-        connection.handshake(uri, heartbeat).await?;
-        match connection.call(&Method::ChannelOpen {}).await? {
-            Method::ChannelOpenOk {} => Ok(connection),
-            other => Err(Error::Unexpected(other.name())),
+            repeated: None,
+        })
+    }
+
+    /// Sends a frame at regular intervals from now on.
+    pub(super) fn repeat(&mut self, frame: &'static [u8], period: Duration) {
+        self.repeated = Some((frame, interval_at(Instant::now() + period, period)));
+    }
+
+    /// The error for a call that is not answered in time.
+    pub(super) fn silent(&self) -> Error {
+        Error::Silent {
+            address: self.address.clone(),
+            seconds: self.call_timeout.as_secs(),
         }
     }
 
@@ -250,11 +282,7 @@ impl Connection {
 
     /// Writes pending output and returns the next method that is not a delivery or a confirm.
     pub(super) async fn answer(&mut self) -> Result<Method, Error> {
-        let silent = Error::Silent {
-            address: self.address.clone(),
-            seconds: self.call_timeout.as_secs(),
-        };
-        let call_timeout = self.call_timeout;
+        let (silent, call_timeout) = (self.silent(), self.call_timeout);
         let answer = async {
             loop {
                 let Self { input, output, .. } = self;
@@ -275,6 +303,11 @@ impl Connection {
     /// Writes pending output and reads available input. Returns when either makes progress or `stop` fires.
     pub(super) async fn turn(&mut self, mut stop: Option<&mut Stop>) -> Result<(), Error> {
         poll_fn(|cx| {
+            if let Some((frame, ticks)) = &mut self.repeated
+                && ticks.poll_tick(cx).is_ready()
+            {
+                self.output.bytes.extend_from_slice(frame);
+            }
             let mut moved = false;
             if !self.output.is_empty()
                 && let Poll::Ready(result) = self.output.poll_write(&mut self.stream, cx)
@@ -311,7 +344,7 @@ impl Connection {
     /// The error for an unexpected EOF. A server that does not support this protocol version sends its own header
     /// first.
     fn end(&self) -> Error {
-        let left = &self.input.buffer[self.input.start..self.input.end];
+        let left = self.input.unparsed();
         if left.starts_with(b"AMQP") && left.len() == PROTOCOL_HEADER.len() {
             Error::Protocol(left.to_vec())
         } else {

@@ -1,4 +1,4 @@
-//! A load generator for any AMQP 0-9-1 broker: `warren-perf`.
+//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0.
 //!
 //! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
 //! and only its timestamp and sequence number are updated, and frames are parsed in place. Rare operations that must be
@@ -19,6 +19,7 @@ use std::io;
 use tokio::runtime::{Builder, Runtime};
 use warren_codec::amqp091::{frame, method};
 
+mod amqp10;
 pub mod check;
 mod connection;
 mod consumer;
@@ -59,6 +60,12 @@ pub enum Error {
     Frame(#[from] frame::Error),
     #[error("the server sent a method that cannot be read: {0}")]
     Method(#[from] method::Error),
+    #[error("the server sent a performative that cannot be read: {0}")]
+    Performative(#[from] warren_core::amqp10::value::Error),
+    #[error("the server refused the login")]
+    LoginRefused,
+    #[error("the server ended the {what}: {reason}")]
+    Ended { what: &'static str, reason: String },
     #[error("the server sent {0} out of turn")]
     Unexpected(&'static str),
     #[error("the server closed the connection: {code} {text}")]

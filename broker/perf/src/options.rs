@@ -10,13 +10,16 @@ use super::{Error, uri::Uri};
 /// publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
-/// Generates load on an AMQP 0-9-1 broker and reports throughput and latency.
+/// Generates load on an AMQP broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
     /// A broker; given several times, connections are spread over them in turn
     #[arg(long, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672")]
     pub uri: Vec<Uri>,
+    /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1
+    #[arg(long, default_value = "amqp091")]
+    pub protocol: Protocol,
 
     /// Connections that publish
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -59,7 +62,7 @@ pub struct Options {
     #[arg(long, value_name = "MSG/S")]
     pub rate: Option<f64>,
 
-    /// Unacknowledged messages per consumer (0: no limit)
+    /// Unacknowledged messages per consumer, or its link credit (0: no limit)
     #[arg(long, value_name = "N", default_value_t = 500)]
     pub prefetch: u16,
     /// Send one acknowledgement for every N messages (at most the prefetch)
@@ -121,6 +124,13 @@ pub struct Options {
     pub quiet: bool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    Amqp091,
+    Amqp10,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum QueueType {
     Classic,
@@ -171,6 +181,18 @@ impl Options {
         }
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
+        }
+        if self.protocol == Protocol::Amqp10 {
+            if self.get {
+                return usage("AMQP 1.0 has no basic.get: use --prefetch 1 instead of --get");
+            }
+            if self.check {
+                return usage("--check speaks only AMQP 0-9-1");
+            }
+            // A publisher waits until the session's window has room for all frames of a message.
+            if self.size > 16 << 20 {
+                return usage("--size is at most 16 MiB with AMQP 1.0");
+            }
         }
         if self.check {
             if self.confirm == 0 || !self.is_stamped() {

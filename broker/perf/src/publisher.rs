@@ -11,6 +11,7 @@ use warren_codec::amqp091::frame::Kind;
 
 use super::{
     Error,
+    amqp10::{self, sender::Sender},
     connection::{Connection, Stop, rare},
     meter::{Meter, now_ns},
     pace::Pace,
@@ -25,6 +26,8 @@ pub(super) struct Publisher {
     pub(super) connection: Connection,
     /// One pre-encoded publish per queue or routing key, used in turn; not empty.
     pub(super) templates: Vec<Template>,
+    /// The link, if the connection speaks AMQP 1.0.
+    pub(super) sender: Option<Sender>,
     /// Messages still to be sent; `None`: until stopped.
     pub(super) left: Option<u64>,
     /// The unconfirmed messages; `None` if confirms are off.
@@ -42,6 +45,8 @@ impl Publisher {
         let mut number = 0;
         let mut flowing = true;
         let mut pace = self.rate.map(|rate| Pace::new(rate, now_ns()));
+        // Credit may have arrived together with the last answer of the handshake.
+        self.read(&mut flowing)?;
         loop {
             let now = now_ns();
             let mut room = if self.stop.is_requested() {
@@ -52,6 +57,9 @@ impl Publisher {
             let is_over = room == 0;
             if let Some(window) = &self.window {
                 room = room.min(window.room() as u64);
+            }
+            if let Some(sender) = &self.sender {
+                room = room.min(sender.room());
             }
             if !flowing {
                 room = 0;
@@ -73,7 +81,11 @@ impl Publisher {
                     let template = &self.templates[next];
                     next = (next + 1) % self.templates.len();
                     out.reserve(template.len());
+                    let start = out.len();
                     template.put(out, now, number);
+                    if let Some(sender) = &mut self.sender {
+                        sender.number(&mut out[start..]);
+                    }
                     number += 1;
                     batch += 1;
                 }
@@ -93,7 +105,10 @@ impl Publisher {
             }
             let unconfirmed = self.window.as_ref().map_or(0, Window::unconfirmed);
             if is_over && unconfirmed == 0 && self.connection.output.is_empty() {
-                return self.connection.close().await;
+                return match self.sender {
+                    Some(_) => amqp10::close(self.connection).await,
+                    None => self.connection.close().await,
+                };
             }
 
             let turn = self.connection.turn(Some(&mut self.stop));
@@ -111,6 +126,17 @@ impl Publisher {
     }
 
     fn read(&mut self, flowing: &mut bool) -> Result<(), Error> {
+        match &mut self.sender {
+            Some(sender) => sender.read(&mut self.connection.input, self.window.as_mut(), &self.meter)?,
+            None => self.read_methods(flowing)?,
+        }
+        if let Some(window) = &self.window {
+            self.meter.unconfirmed.store(window.unconfirmed(), Relaxed);
+        }
+        Ok(())
+    }
+
+    fn read_methods(&mut self, flowing: &mut bool) -> Result<(), Error> {
         let Connection { input, output, .. } = &mut self.connection;
         let mut now = 0;
         let (mut confirmed, mut nacked) = (0, 0);
@@ -143,9 +169,6 @@ impl Publisher {
         }
         self.meter.confirmed.add(confirmed, now);
         self.meter.nacked.add(nacked, now);
-        if let Some(window) = &self.window {
-            self.meter.unconfirmed.store(window.unconfirmed(), Relaxed);
-        }
         Ok(())
     }
 }

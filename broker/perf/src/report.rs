@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{
     latency::Summary,
     meter::{Total, Totals},
-    options::Options,
+    options::{Options, Protocol},
 };
 
 /// The result of a run. Latencies are in microseconds.
@@ -43,6 +43,7 @@ pub struct Report {
 /// The parameters of the run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Setup {
+    pub protocol: Protocol,
     pub publishers: u32,
     pub consumers: u32,
     pub queues: u32,
@@ -61,6 +62,7 @@ pub struct Setup {
 impl Setup {
     pub(super) fn of(options: &Options) -> Self {
         Self {
+            protocol: options.protocol,
             publishers: options.publishers,
             consumers: options.consumers,
             queues: options.queues,

@@ -12,11 +12,12 @@ use warren_codec::amqp091::{Method, ShortStr, Table, Value};
 
 use super::{
     Error,
+    amqp10::{receiver::Receiver, sender::Sender},
     connection::{Connection, Stop},
     consumer::Consumer,
     latency::Latencies,
     meter::{Meter, Totals, now_ns},
-    options::Options,
+    options::{Options, Protocol},
     process::Cpu,
     publisher::Publisher,
     report::{Report, Setup, Span, grouped, ms},
@@ -163,30 +164,17 @@ impl Benchmark<'_> {
         let options = self.options;
         let mut publishers = Vec::new();
         for index in 0..options.publishers {
-            let mut connection = Connection::open(self.uri(index), options.stall()).await?;
-            if options.confirm > 0 {
-                let no_wait = false;
-                expect(
-                    connection.call(&Method::ConfirmSelect { no_wait }).await?,
-                    "confirm.select-ok",
-                )?;
-            }
-            let exchange = name(&options.exchange_name())?;
-            let mut templates = Vec::new();
-            for key in routing_keys(options, index) {
-                templates.push(Template::new(
-                    exchange.clone(),
-                    name(&key)?,
-                    options.persistent,
-                    options.size,
-                    connection.frame_max,
-                ));
-            }
+            let (uri, keys) = (self.uri(index), routing_keys(options, index));
+            let (connection, templates, sender) = match options.protocol {
+                Protocol::Amqp091 => open_publisher(uri, options, &keys).await?,
+                Protocol::Amqp10 => Sender::open(uri, options, &keys).await?,
+            };
             let (stop_tx, stop_rx) = oneshot::channel();
             self.stop_publishers.push(stop_tx);
             publishers.push(Publisher {
                 connection,
                 templates,
+                sender,
                 left: options.messages.map(|messages| options.share_of(messages, index)),
                 window: (options.confirm > 0).then(|| Window::new(options.confirm)),
                 rate: options.rate.map(|rate| rate / f64::from(options.publishers)),
@@ -202,12 +190,20 @@ impl Benchmark<'_> {
         let options = self.options;
         let mut ready = Vec::new();
         for index in 0..options.consumers {
+            let (stop_tx, stop_rx) = oneshot::channel();
+            self.stop_consumers.push(stop_tx);
             let uri = self.uri(options.publishers + index);
+            let queues = options.queues_of(index, options.consumers);
+            if options.protocol == Protocol::Amqp10 {
+                let (connection, receiver) = Receiver::open(uri, options, &queues).await?;
+                let meter = self.meter();
+                self.tasks.spawn(receiver.run(connection, meter, Stop::new(stop_rx)));
+                continue;
+            }
             let mut connection = Connection::open(uri, options.stall()).await?;
             if options.prefetch > 0 {
                 expect(connection.call(&qos(options)).await?, "basic.qos-ok")?;
             }
-            let queues = options.queues_of(index, options.consumers);
             let (queue, no_ack) = (name(&options.queue_name(0))?, false);
             let get = options.get.then_some(Method::BasicGet { queue, no_ack });
             for &queue in queues.iter().filter(|_| !options.get) {
@@ -215,9 +211,7 @@ impl Benchmark<'_> {
                 // them.
                 connection.output.put(CHANNEL, &consume(options, queue)?);
             }
-            let (stop_tx, stop_rx) = oneshot::channel();
             let (ready_tx, ready_rx) = oneshot::channel();
-            self.stop_consumers.push(stop_tx);
             ready.extend((!options.get).then_some(ready_rx));
             let consumer = Consumer {
                 connection,
@@ -442,6 +436,34 @@ impl Progress {
         self.at = now;
         self.totals = *totals;
     }
+}
+
+/// Connects a publisher over AMQP 0-9-1, and encodes a message for each routing key.
+async fn open_publisher(
+    uri: &Uri,
+    options: &Options,
+    keys: &[String],
+) -> Result<(Connection, Vec<Template>, Option<Sender>), Error> {
+    let mut connection = Connection::open(uri, options.stall()).await?;
+    if options.confirm > 0 {
+        let no_wait = false;
+        expect(
+            connection.call(&Method::ConfirmSelect { no_wait }).await?,
+            "confirm.select-ok",
+        )?;
+    }
+    let exchange = name(&options.exchange_name())?;
+    let mut templates = Vec::new();
+    for key in keys {
+        templates.push(Template::new(
+            exchange.clone(),
+            name(key)?,
+            options.persistent,
+            options.size,
+            connection.frame_max,
+        ));
+    }
+    Ok((connection, templates, None))
 }
 
 /// The routing keys that publisher `index` uses in turn.

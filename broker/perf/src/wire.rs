@@ -156,8 +156,13 @@ impl Template {
         .to_bytes();
         let body_at = bytes.len() + FRAME_OVERHEAD + 12 + properties.len() + HEAD_LEN;
         put_content(&mut bytes, CHANNEL, &properties, &filler(size).into(), frame_max);
+        Self::of(&bytes, body_at, size)
+    }
+
+    /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
+    pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
         Self {
-            bytes: bytes.to_vec().into_boxed_slice(),
+            bytes: frames.into(),
             stamp_at: (size >= STAMP_LEN).then_some(body_at),
         }
     }

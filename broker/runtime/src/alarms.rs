@@ -182,6 +182,8 @@ struct State {
     write_rate: WriteRate,
     /// Space that must be free in addition to `disk_free`, because of the write rate.
     disk_margin: u64,
+    /// The alarms that an operator has raised.
+    forced: ActiveAlarms,
     by_node: AlarmsByNode,
     usage: Usage,
     /// The cluster's alarms as last reported to the connections.
@@ -208,6 +210,7 @@ impl Alarms {
             disk_free,
             write_rate: WriteRate::default(),
             disk_margin: 0,
+            forced: ActiveAlarms::default(),
             by_node: AlarmsByNode::default(),
             usage: Usage::default(),
             cluster: ActiveAlarms::default(),
@@ -234,6 +237,16 @@ impl Alarms {
     /// Changes the free disk limit, in bytes, until the node's next start.
     pub fn set_disk_free(&self, bytes: u64) {
         self.state().disk_free = bytes;
+        self.changed.notify_one();
+    }
+
+    /// Raises the disk or the memory alarm whatever the node measures, or stops doing so.
+    pub fn force(&self, is_disk: bool, on: bool) {
+        if is_disk {
+            self.state().forced.disk = on;
+        } else {
+            self.state().forced.memory = on;
+        }
         self.changed.notify_one();
     }
 
@@ -300,10 +313,10 @@ impl Alarms {
         };
         let disk_needed = state.disk_needed();
         let exceeds = |(used, max)| used > max;
-        let active = ActiveAlarms {
+        let active = state.forced.or(ActiveAlarms {
             memory: usage.memory.zip(usage.memory_max).is_some_and(exceeds),
             disk: usage.disk_free.is_some_and(|free| free < disk_needed),
-        };
+        });
         state.usage = usage;
         state.by_node.report(self.node, active, now_ms);
         active

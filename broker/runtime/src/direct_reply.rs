@@ -19,8 +19,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rustc_hash::FxHashMap;
+use warren_core::amqp10::message::{Attempt, put_head};
+use warren_core::message::Message;
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::SessionId;
@@ -91,12 +93,18 @@ pub struct Reply {
     pub token: Token,
     /// The virtual host in which the reply was published. It must be the requester's.
     pub vhost: VhostName,
-    /// The message's properties, encoded as in a content header.
-    pub properties: Bytes,
-    /// The message's body.
-    pub body: Bytes,
+    /// The message, as a publish payload.
+    pub payload: Bytes,
     /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another node.
     pub in_transit: Option<CountGuard>,
+}
+
+impl Reply {
+    /// The message as AMQP 1.0 sections: appends its start to `head`, and returns the rest without copying it.
+    pub fn amqp10(&self, head: &mut BytesMut) -> Bytes {
+        let rest_len = Message::read(&self.payload).map_or(0, |message| put_head(head, &message, Attempt::default()));
+        self.payload.slice(self.payload.len() - rest_len..)
+    }
 }
 
 /// A reply that the requester's connection accepts.
@@ -117,7 +125,7 @@ pub struct CountGuard {
 }
 
 impl CountGuard {
-    /// Adds a reply with `len` bytes of properties and body to `count`.
+    /// Adds a reply of `len` bytes to `count`.
     pub(crate) fn new(count: &Arc<AtomicUsize>, len: usize) -> Self {
         let bytes = OVERHEAD + len;
         count.fetch_add(bytes, Ordering::Relaxed);
@@ -127,7 +135,7 @@ impl CountGuard {
         }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 }
@@ -171,7 +179,7 @@ impl Registry {
             .get(&reply.token)
             .filter(|consumer| consumer.vhost == reply.vhost)?;
         let before = consumer.unread.load(Ordering::Relaxed);
-        let guard = CountGuard::new(&consumer.unread, reply.properties.len() + reply.body.len());
+        let guard = CountGuard::new(&consumer.unread, reply.payload.len());
         // With nothing unread, a reply of any size is accepted.
         if before > 0 && before.saturating_add(guard.bytes) > UNREAD_MAX {
             tracing::debug!(session = ?reply.token.session, "a reply was dropped: the client does not read");

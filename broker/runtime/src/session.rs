@@ -26,6 +26,7 @@ use rustc_hash::FxHashMap;
 use warren_core::auth::LoginAttempt;
 use warren_core::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
 use warren_core::name::{UserName, VhostName};
+pub use warren_core::queue::client::NackCause;
 use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
 pub use warren_core::refusal::{Reason, Refusal};
@@ -38,7 +39,7 @@ use self::deferred::DeferredPublishes;
 pub use self::events::{Completion, Event, Got};
 use self::history::HistoryRounds;
 use self::ledger::Receipt;
-pub use self::ledger::{Ledger, PublishOutcome, Tags};
+pub use self::ledger::{Ledger, Modification, PublishOutcome, Tags};
 pub use self::life::Phase;
 pub use self::limits::Limits;
 pub use self::memory::Buffered;
@@ -158,6 +159,8 @@ pub struct Consumer {
     reported: u64,
     /// The size of the largest message sent to the client.
     largest: u64,
+    /// Number of deliveries that have timed out and that the client has not settled. They pause the consumer.
+    pub timed_out: usize,
     /// The consumer's estimated memory, in bytes.
     bytes: usize,
 }
@@ -181,6 +184,7 @@ impl Consumer {
             sent: 0,
             reported: 0,
             largest: 0,
+            timed_out: 0,
             bytes,
         }
     }
@@ -380,6 +384,10 @@ impl Session {
 
     pub fn id(&self) -> SessionId {
         self.id
+    }
+
+    pub fn vhost(&self) -> &str {
+        &self.vhost
     }
 
     pub fn origin(&self) -> Origin {

@@ -29,7 +29,7 @@ use crate::process::test_switch;
 use crate::startup;
 
 /// The protocols of the AMQP ports.
-const AMQP: &[Offer] = &[warren_amqp091::OFFER];
+const AMQP: &[Offer] = &[warren_amqp091::OFFER, warren_amqp10::OFFER];
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
@@ -156,6 +156,7 @@ impl Member {
             group_size: config.cluster.group_size,
             leader_locator: config.cluster.queue_leader_locator,
             members: shared.founders.clone(),
+            default_vhost: config.users.default_vhost.clone(),
             loopback_users: config.users.loopback_users.clone(),
             mechanisms: config.amqp.auth_mechanisms.clone(),
             anonymous: config.users.anonymous(),

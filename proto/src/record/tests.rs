@@ -87,7 +87,7 @@ fn a_publish_payload_has_a_fixed_encoding() {
 fn an_unknown_protocol_or_flag_is_an_error() {
     let decode = |protocol, flags| Stored::decode(&[protocol, flags, 0, 0, 0, 0, 0, 0]).err();
     assert_eq!(decode(0, 0), None);
-    assert_eq!(decode(1, 0), Some(Error::Invalid("protocol")));
+    assert_eq!(decode(2, 0), Some(Error::Invalid("protocol")));
     assert_eq!(decode(0, 128), Some(Error::Invalid("publish flag")));
 }
 

@@ -28,11 +28,13 @@ impl Channel {
         let queue = self.queue_name(&consume.queue)?;
         let tag = consumer_tag(client, &consume.consumer_tag);
         let wanted = consume::Consume {
+            has_link_credit: false,
             no_ack: consume.no_ack,
             exclusive: consume.exclusive,
             prefetch: self.prefetch,
             is_mover: false,
             arguments: consume.arguments,
+            expressions: bytes::Bytes::new(),
         };
         let consumer = client.session.check_consumer(self.id, &queue, wanted)?;
         let id = consumer.id;
@@ -120,8 +122,8 @@ impl Channel {
                     delivery.redelivered,
                     content.exchange,
                     content.routing_key,
-                    content.properties(),
-                    content.body.clone(),
+                    &content.properties(),
+                    content.body(),
                     client.frame_max,
                 );
             });
@@ -144,8 +146,8 @@ impl Channel {
             content.exchange,
             content.routing_key,
             u32::try_from(got.ready).unwrap_or(u32::MAX),
-            content.properties(),
-            content.body.clone(),
+            &content.properties(),
+            content.body(),
             client.frame_max,
         );
     }

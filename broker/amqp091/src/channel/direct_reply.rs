@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, output};
+use warren_core::message::Message;
 use warren_core::model::with_reply_to;
 
 use super::Channel;
@@ -70,6 +71,9 @@ impl Channel {
         if replies.registration.token != reply.token {
             return;
         }
+        let Ok(message) = Message::read(&reply.payload) else {
+            return;
+        };
         output::put_deliver(
             client.session.output_mut(),
             self.id.number,
@@ -78,8 +82,8 @@ impl Channel {
             false,
             b"",
             replies.name.as_bytes(),
-            &reply.properties,
-            reply.body,
+            &message.encoded_properties(None),
+            message.body(&reply.payload),
             client.frame_max,
         );
         client.session.track_reply(guard);

@@ -6,7 +6,7 @@ use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_runtime::session::{Phase, Refusal};
 
 use super::{Connection, handshake};
-use crate::OFFER;
+use crate::OLD_HEADER;
 use crate::channel::client::Capabilities;
 
 /// Class and method id of connection.open.
@@ -18,7 +18,7 @@ impl Connection {
     pub(super) fn on_header(&mut self, header: [u8; 8]) {
         self.has_header = true;
         let session = &mut self.client.session;
-        if !OFFER.headers.contains(&&header) {
+        if ![frame::PROTOCOL_HEADER, OLD_HEADER].contains(&header) {
             session.output_mut().put_slice(&frame::PROTOCOL_HEADER);
             return session.close_now();
         }
@@ -77,7 +77,8 @@ impl Connection {
             ) => {
                 let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
                 (self.client.frame_max, self.channel_max) = (tuned.frame_max, tuned.channel_max);
-                session.tune(u64::from(heartbeat) * 1_000);
+                let heartbeat_ms = u64::from(heartbeat) * 1_000;
+                session.tune(heartbeat_ms, heartbeat_ms);
             }
             (Phase::Opening, Method::ConnectionOpen { virtual_host }) => session.open(&virtual_host),
             (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {

@@ -6,14 +6,9 @@ use warren_codec::amqp091::{Fault, Method, ReplyCode, Table, Value};
 use warren_core::auth::Mechanism;
 use warren_runtime::session::{Limits, Session};
 
-/// Client libraries enable features by product and version, so the broker presents itself as the RabbitMQ version that
-/// it is compatible with.
-const COMPATIBLE_VERSION: &str = warren_core::RABBITMQ_VERSION;
-
 /// connection.start.
 pub(super) fn start(session: &mut Session) -> Method {
     let mechanisms: Vec<&str> = session.mechanisms().map(Mechanism::name).collect();
-    let text = |text: &str| Value::LongStr(Bytes::copy_from_slice(text.as_bytes()));
     let mut capabilities = Table::new();
     for name in [
         "publisher_confirms",
@@ -30,17 +25,9 @@ pub(super) fn start(session: &mut Session) -> Method {
     }
     let mut server_properties = Table::new();
     server_properties.insert("capabilities", Value::Table(capabilities));
-    server_properties.insert("cluster_name", text(&session.cluster_name()));
-    server_properties.insert("copyright", text("The Warren authors"));
-    let information = concat!(
-        "Warren ",
-        env!("CARGO_PKG_VERSION"),
-        ", an AMQP 0-9-1 broker; Apache-2.0"
-    );
-    server_properties.insert("information", text(information));
-    server_properties.insert("platform", text(concat!("Warren ", env!("CARGO_PKG_VERSION"))));
-    server_properties.insert("product", text("RabbitMQ"));
-    server_properties.insert("version", text(COMPATIBLE_VERSION));
+    for (key, text) in session.server_properties() {
+        server_properties.insert(key, Value::LongStr(text.into()));
+    }
     Method::ConnectionStart {
         version_major: 0,
         version_minor: 9,

@@ -9,12 +9,11 @@
 
 use std::cmp::Ordering;
 
-use self::like::Like;
 use self::term::Term;
 use super::Work;
+use crate::like::{Dialect, Like};
 use crate::model::{Table, Value as Field};
 
-mod like;
 mod term;
 
 /// Comparing this many bytes of two texts takes as long as one comparison of [`Work`].
@@ -163,7 +162,7 @@ impl Expression {
                 Some(values.iter().any(|listed| listed.borrowed() == value))
             }
             Self::Like(of, pattern) => match of.value(headers, work)? {
-                Value::Text(text) => Some(pattern.matches(text, work)),
+                Value::Text(text) => Some(pattern.matches(text, || work.compare(1))),
                 Value::Number(_) | Value::Bool(_) => Some(false),
             },
             Self::Constant(_) | Self::Header(_) | Self::Negative(_) | Self::Calculate(..) => {
@@ -295,7 +294,7 @@ fn like(operands: &[Term]) -> Result<Like, String> {
         _ => return Err("'like' has no pattern, or its escape is not one character".to_owned()),
     };
     let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
-    Ok(Like::new(text, escape.copied().map(char::from)))
+    Ok(Like::new(text, escape.copied().map(char::from), Dialect::Jms))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use warren_proto::queue::{Annotations, Death};
 
 use super::DELAY;
+use crate::amqp10::convert::add_modified;
 use crate::model::{Table, Value};
 
 const DEATHS: &str = "x-death";
@@ -42,23 +43,35 @@ impl DeliveryAnnotation {
 
 /// Writes the annotations into `headers`. The delay becomes negative, so that no exchange delays the message again.
 pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
+    if !annotations.modified.is_empty() {
+        add_modified(&annotations.modified, headers);
+    }
     if let Some(delayed_ms) = annotations.delayed_ms {
         headers.insert(DELAY, delayed_ms.saturating_neg());
     }
     let deaths = &annotations.deaths;
-    let Some(last) = deaths.first() else { return };
-    let first = deaths.iter().find(|death| death.is_first).unwrap_or(last);
+    let Some(summary) = first_and_last_death(deaths) else {
+        return;
+    };
     headers.remove(DEATHS);
     headers.insert(DEATHS, Value::Array(deaths.iter().map(death_table).collect()));
-    for (names, exchange, death) in [
-        (FIRST_DEATH, &first.exchange, first),
-        (LAST_DEATH, &last.last_exchange, last),
-    ] {
-        for (name, value) in names.into_iter().zip([exchange, &death.queue, &death.reason]) {
-            headers.remove(name);
-            headers.insert(name, text(value));
-        }
+    for (name, value) in summary {
+        headers.remove(name);
+        headers.insert(name, text(value));
     }
+}
+
+/// The names and values of the annotations about the first and the last death; `None` without deaths.
+pub(crate) fn first_and_last_death(deaths: &[Death]) -> Option<impl Iterator<Item = (&'static str, &str)>> {
+    let last = deaths.first()?;
+    let first = deaths.iter().find(|death| death.is_first).unwrap_or(last);
+    let first = FIRST_DEATH
+        .into_iter()
+        .zip([&*first.exchange, &first.queue, &first.reason]);
+    let last = LAST_DEATH
+        .into_iter()
+        .zip([&*last.last_exchange, &last.queue, &last.reason]);
+    Some(first.chain(last))
 }
 
 fn death_table(death: &Death) -> Value {

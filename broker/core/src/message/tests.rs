@@ -41,6 +41,7 @@ fn annotations_change_only_headers_and_expiration() {
         deaths: vec![Death::default()],
         is_expiration_removed: true,
         delayed_ms: Some(7),
+        ..Annotations::default()
     };
     let encoded = delivered(published, &annotations, Some(DeliveryAnnotation::Offset(9)));
     assert!(encoded.ends_with(b"\x02\xff\xfe"));

@@ -9,14 +9,20 @@ use crate::name::{ExchangeName, QueueName, UserName, VhostName};
 /// The category of a refusal. Each protocol maps it to its own error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// The user lacks the permission, or the operation is forbidden for all users.
+    /// The user lacks the permission.
     AccessRefused,
+    /// No user may do this.
+    Forbidden,
     /// The request names an object that does not exist.
     NotFound,
     /// The resource belongs to another session.
     Locked,
     /// The request conflicts with the current state, or is invalid in itself.
     PreconditionFailed,
+    /// A declaration's arguments do not suit the existing object, or its type.
+    Conflict,
+    /// There are as many queues, exchanges or virtual hosts as there may be.
+    LimitReached,
     /// The virtual host does not exist or the user has no access to it, or a connection or channel limit is reached.
     NotAllowed,
     /// The broker, or this type of queue, has no such feature.
@@ -202,7 +208,15 @@ impl Refusal {
             Self::ReservedQueueName(_)
             | Self::ReservedExchangeName(_)
             | Self::DefaultExchange
-            | Self::SystemExchange(_) => Reason::AccessRefused,
+            | Self::SystemExchange(_) => Reason::Forbidden,
+            Self::Inequivalent { .. }
+            | Self::InvalidArgument { .. }
+            | Self::UnsupportedArgument { .. }
+            | Self::InvalidArgumentType { .. } => Reason::Conflict,
+            Self::QueueLimit { .. }
+            | Self::ClusterQueueLimit { .. }
+            | Self::ExchangeLimit { .. }
+            | Self::VhostLimit { .. } => Reason::LimitReached,
             Self::NoVhost(_) => Reason::NotAllowed,
             Self::NodeDown
             | Self::Malformed(_)
@@ -213,12 +227,8 @@ impl Refusal {
             Self::VhostExists(_)
             | Self::VhostProtected
             | Self::UserExists(_)
-            | Self::Inequivalent { .. }
             | Self::ExchangeInUse(_)
             | Self::UnknownExchangeType(_)
-            | Self::InvalidArgument { .. }
-            | Self::UnsupportedArgument { .. }
-            | Self::InvalidArgumentType { .. }
             | Self::InvalidSize(_)
             | Self::InvalidProperty { .. }
             | Self::ServerNamed(_)
@@ -227,10 +237,6 @@ impl Refusal {
             | Self::InvalidPattern(_)
             | Self::InvalidPolicy(_)
             | Self::InvalidLimit(_)
-            | Self::QueueLimit { .. }
-            | Self::ClusterQueueLimit { .. }
-            | Self::ExchangeLimit { .. }
-            | Self::VhostLimit { .. }
             | Self::NameTooLong(_)
             | Self::TooLarge { .. }
             | Self::TooMany { .. }

@@ -114,6 +114,18 @@ pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error>
     Ok(out.freeze())
 }
 
+/// The message id and the correlation id, which need not be UTF-8.
+pub fn raw_ids(properties: &Bytes) -> [Option<&[u8]>; 2] {
+    let mut ids = [None; 2];
+    let walked = walk(properties, |flag, at| {
+        if matches!(flag, flag::MESSAGE_ID | flag::CORRELATION_ID) {
+            ids[usize::from(flag == flag::CORRELATION_ID)] = Some(&properties[at.start + 1..at.end]);
+        }
+        Ok(())
+    });
+    walked.map_or([None; 2], |()| ids)
+}
+
 /// Calls `visit` for each present property, with its flag and its byte range, including any length prefix.
 fn walk(properties: &Bytes, mut visit: impl FnMut(u16, Range<usize>) -> Result<(), Error>) -> Result<(), Error> {
     let mut reader = Reader::new(properties);
@@ -198,6 +210,24 @@ impl Properties {
             Ok(())
         })?;
         Ok(properties)
+    }
+
+    /// Removes the largest headers until the encoded properties have at most `len_max` bytes.
+    pub fn shrink_to(&mut self, len_max: usize) {
+        let mut excess = self.to_bytes().len().saturating_sub(len_max);
+        let Some(Table(headers)) = self.headers.as_mut().filter(|_| excess > 0) else {
+            return;
+        };
+        let mut scratch = BytesMut::new();
+        let mut len = |(name, value): &(ShortStr, table::Value)| {
+            scratch.clear();
+            value.encode(&mut scratch);
+            1 + name.len() + scratch.len()
+        };
+        headers.sort_by_cached_key(&mut len);
+        while let Some(largest) = headers.pop_if(|_| excess > 0) {
+            excess = excess.saturating_sub(len(&largest));
+        }
     }
 
     /// Appends flags and values.

@@ -20,13 +20,14 @@
 //! The client has no clock and no mailbox: the caller passes the time in and sends the batches. Channels are only known
 //! by their [`ChannelId`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId};
 
+use self::link::Link;
 pub use self::stream::Share;
 use self::stream::StreamReader;
 use super::machine::REFUSED_WINDOW;
@@ -84,13 +85,24 @@ pub enum RequestKind {
     Delete,
 }
 
+/// Why a publish is not confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NackCause {
+    /// The queue with this group id has refused it, because of a length limit.
+    Full(u64),
+    /// The queue with this group id has crashed, or has not answered in time.
+    Unavailable(u64),
+    /// All its queues were deleted before they confirmed it.
+    Deleted,
+}
+
 /// What an event from the queue means for a channel or the connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueNotice {
     /// The queue has stored these publishes of the channel; the numbers are confirm numbers.
     Confirmed(ChannelId, NumberRange),
     /// The queue has refused these publishes, or it has not answered in time.
-    Refused(ChannelId, NumberRange),
+    Refused(ChannelId, NumberRange, NackCause),
     /// The queue was deleted, and may not have stored these publishes.
     Lost(ChannelId, NumberRange),
     /// The reply to a request.
@@ -103,8 +115,14 @@ pub enum QueueNotice {
     TimedOut(ChannelId, RequestKind),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
+    /// This link's consumer has held the messages with these numbers for too long.
+    Overdue(u32, Vec<u64>),
     /// This consumer has used up its allowance, and the queue has more messages ready for it.
     MoreWaits(u32),
+    /// The answer to this consumer's [grant](QueueClient::grant), with the number of ready messages.
+    Granted(u32, u64),
+    /// Whether this consumer with link credit is the single active one.
+    Active(u32, bool),
     /// This stream consumer cannot continue, because its next entry is missing from the leader's log.
     ReaderLost(u32),
     /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
@@ -161,6 +179,8 @@ struct Consumer {
     prefetch: u32,
     /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
+    /// Set if the consumer has link credit.
+    link: Option<Box<Link>>,
     /// The session has asked the queue to cancel the consumer and to requeue its messages.
     is_requeuing: bool,
 }
@@ -208,6 +228,10 @@ pub struct QueueClient {
     allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
+    /// The consumers whose latest grant is in no batch yet.
+    unwritten_grants: BTreeSet<u32>,
+    /// The consumers with link credit for which the queue has sent something that is not reported yet.
+    unreported_links: BTreeSet<u32>,
     /// Whether to send a resync request.
     needs_resync: bool,
     /// Whether deliveries were skipped or left out of a resync, and the session has not requested them again yet.
@@ -255,6 +279,8 @@ impl QueueClient {
             allowed: Vec::new(),
             consumers: FxHashMap::default(),
             ended_consumers: VecDeque::new(),
+            unwritten_grants: BTreeSet::new(),
+            unreported_links: BTreeSet::new(),
             needs_resync: false,
             is_behind: false,
             pending_resync: None,
@@ -348,6 +374,13 @@ impl QueueClient {
         true
     }
 
+    /// Settles and changes messages, after all earlier settlements.
+    pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
+        self.write_settlements(now_ms);
+        let size = prost::Message::encoded_len(&modify);
+        self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
+    }
+
     /// Requests a confirm with this confirm number once the queue has applied all settlements so far, as for a publish.
     pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
@@ -370,6 +403,7 @@ impl QueueClient {
                 attached: None,
                 prefetch: attach.prefetch,
                 reader: None,
+                link: attach.upto.map(|_| Box::default()),
                 is_requeuing: false,
             };
             self.consumers.insert(attach.consumer, consumer_state);
@@ -406,6 +440,11 @@ impl QueueClient {
     /// Completes the current batch, so that it can be sent.
     pub fn seal(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
+        self.write_grants(now_ms);
+        self.seal_batch(now_ms);
+    }
+
+    fn seal_batch(&mut self, now_ms: u64) {
         if self.refusals_received && self.current_batch.is_some() {
             self.refusals_received = false;
             let upto = self.applied;
@@ -479,6 +518,7 @@ impl QueueClient {
                     first: range.tag,
                     len: range.len,
                 },
+                NackCause::Unavailable(self.group),
             ));
             self.unconfirmed.pop_front();
         }
@@ -509,7 +549,11 @@ impl QueueClient {
                 first: range.tag,
                 len: range.len,
             };
-            out.push(QueueNotice::Refused(range.channel, numbers));
+            out.push(QueueNotice::Refused(
+                range.channel,
+                numbers,
+                NackCause::Unavailable(self.group),
+            ));
         }
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
         let no_op = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
@@ -539,7 +583,7 @@ impl QueueClient {
                 len: range.len,
             };
             out.push(match has_crashed {
-                true => QueueNotice::Refused(range.channel, numbers),
+                true => QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)),
                 false => QueueNotice::Lost(range.channel, numbers),
             });
         }
@@ -574,9 +618,7 @@ impl QueueClient {
             && (batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX)
             && !batch.is_empty()
         {
-            let settlements = self.settlements.take();
-            self.seal(now_ms);
-            self.settlements = settlements;
+            self.seal_batch(now_ms);
         }
         let batch = self.current_batch.get_or_insert_with(|| {
             // Under load, a batch is about as long as the one before it, and growing it would copy it several times.
@@ -625,6 +667,7 @@ impl QueueClient {
 
 mod claims;
 mod events;
+mod link;
 mod resync;
 mod stream;
 #[cfg(test)]

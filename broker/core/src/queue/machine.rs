@@ -40,8 +40,10 @@ mod details;
 mod disposal;
 mod events;
 mod handover;
+mod links;
 mod live_entries;
 mod messages;
+mod modified;
 mod preview;
 mod ready;
 mod received_dead_letters;
@@ -49,6 +51,7 @@ mod slab;
 mod snapshot;
 mod stats;
 mod stream;
+mod timeouts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -70,6 +73,7 @@ use self::delayed::DelayedMessages;
 pub use self::details::{Cached, Details};
 use self::handover::Handover;
 use self::live_entries::LiveEntries;
+pub use self::modified::Modified;
 pub use self::preview::Preview;
 use self::ready::{Message, Ready};
 use self::received_dead_letters::ReceivedDeadLetters;
@@ -212,6 +216,8 @@ pub enum Effect {
         acquired: u32,
         /// How many earlier deliveries of the message failed.
         failed: u32,
+        /// What consumers have added to the message.
+        modified: Option<Modified>,
         /// Where the message is in the log.
         log_ref: LogRef,
     },
@@ -534,12 +540,18 @@ impl QueueMachine {
                 }
             }
             Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
+            Command::Modify(modify) => self.modify(slot, &modify),
             Command::Credit(credit) => {
                 if let Some(consumer) = self.sessions[slot].consumers.get(&credit.consumer) {
                     self.consumers.credit(*consumer, credit.written);
                 }
             }
             Command::Allow(allow) => self.set_allowance(slot, seq, &allow, out),
+            Command::Grant(grant) => {
+                if let Some(consumer) = self.sessions[slot].consumers.get(&grant.consumer) {
+                    self.consumers.grant(*consumer, &grant);
+                }
+            }
             Command::Claims(claims) => self.claim(slot, &claims.claims),
             Command::Fenced(fenced) => self.fenced(slot, fenced.term, out),
             Command::RepliesReceived(received) => {
@@ -587,12 +599,15 @@ impl QueueMachine {
     }
 
     /// Runs after every command: delivers ready messages to consumers with credit, then removes expired messages and
-    /// those that exceed a limit.
+    /// those that exceed a limit. Last, it answers consumers with link credit.
     #[inline]
     fn after_change(&mut self, out: &mut Vec<Effect>) {
         self.deliver_ready(out);
         self.expire();
         self.enforce_limits();
+        if self.consumers.has_link_reports() {
+            self.report_to_links(out);
+        }
     }
 
     fn record_refused(&mut self, slot: u32, seq: u64) {
@@ -695,6 +710,7 @@ impl QueueMachine {
             is_early: false,
             acquired: unacked.acquired,
             failed: unacked.failed,
+            modified: self.attribute_index.modified(number).cloned(),
             log_ref: unacked.log_ref,
         }
     }

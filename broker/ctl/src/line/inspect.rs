@@ -11,6 +11,10 @@ pub(crate) enum Inspection {
     ListQueueSettings { queue: String },
     /// What happened in the cluster lately: nodes, alarms, leaders, policies
     ListEvents,
+    /// AMQP 1.0 sessions of all nodes [default columns: connection, channel, windows, unsettled deliveries]
+    ListSessions { columns: Vec<String> },
+    /// AMQP 1.0 links of all nodes [default columns: all]
+    ListLinks { columns: Vec<String> },
     /// Predicts how the loss of a node would affect the queues
     PredictNodeLoss {
         #[arg(value_name = "NODE")]

@@ -1,7 +1,9 @@
 //! The plans of commands that RabbitMQ does not have.
 
 use serde_json::Map;
-use warren_admin_api::{EventRow, FindingRow, InspectCall, NodeLossRow, Request, RouteRow, SettingRow};
+use warren_admin_api::{
+    EventRow, FindingRow, InspectCall, LinkRow, NodeLossRow, Request, RouteRow, SessionRow, SettingRow,
+};
 
 use super::{Exit, Plan};
 use crate::line::Inspection;
@@ -18,6 +20,17 @@ pub(super) fn plan(command: Inspection, vhost: String) -> Result<Plan, Exit> {
             Plan::rows::<SettingRow>(request, all(), &["name", "value", "source", "policy"])?
         }
         Inspection::ListEvents => Plan::rows::<EventRow>(Request::Inspect(InspectCall::Events), all(), &[])?,
+        Inspection::ListSessions { columns } => {
+            let usual = [
+                "connection",
+                "channel_number",
+                "incoming_window",
+                "remote_incoming_window",
+                "outgoing_unsettled_deliveries",
+            ];
+            Plan::rows::<SessionRow>(Request::Inspect(InspectCall::Sessions), columns, &usual)?
+        }
+        Inspection::ListLinks { columns } => Plan::rows::<LinkRow>(Request::Inspect(InspectCall::Links), columns, &[])?,
         Inspection::PredictNodeLoss { member: node } => {
             let shown = ["unaffected", "moving", "stopping", "lost", "connections"];
             Plan::rows::<NodeLossRow>(Request::Inspect(InspectCall::NodeLoss { node }), all(), &shown)?

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use warren_core::amqp10::message::Incoming;
 use warren_core::message::{Invalid, MessageAttributes};
-use warren_core::model::{Properties, peek_properties};
+use warren_core::model::{PropertySummary, peek_properties};
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
+use warren_proto::record::{self, Delivery, Outcome as Settlement, Publish};
 use warren_runtime::session::content::Content;
 use warren_runtime::session::describe::Details;
 use warren_runtime::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
@@ -232,16 +233,42 @@ impl State {
         }
         let attributes = MessageAttributes::read(properties, &summary)?;
         let message = Message {
+            protocol: record::Protocol::Amqp091,
             exchange,
             routing_key,
             properties,
             attributes: &attributes,
             body: std::slice::from_ref(body),
         };
-        let targets = self.session.route(&message, &summary)?;
-        self.unflushed_bytes += properties.len() + body.len();
+        self.send(&message, &summary)
+    }
+
+    /// Like [`State::publish`], for an encoded AMQP 1.0 message.
+    pub(super) fn publish_sections(
+        &mut self,
+        exchange: &str,
+        routing_key: &str,
+        sections: &Bytes,
+    ) -> Result<bool, Refusal> {
+        self.is_announced = false;
+        let incoming =
+            Incoming::read(sections).map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
+        let message = Message {
+            protocol: record::Protocol::Amqp10,
+            exchange,
+            routing_key,
+            properties: &incoming.properties,
+            attributes: &incoming.attributes,
+            body: &[incoming.body],
+        };
+        self.send(&message, &incoming.summary)
+    }
+
+    fn send(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<bool, Refusal> {
+        let targets = self.session.route(message, summary)?;
+        self.unflushed_bytes += message.properties.len() + message.body.iter().map(Bytes::len).sum::<usize>();
         let (ledger, session) = self.channel()?;
-        Ok(ledger.publish(session, &message, &targets, true, None).is_routed)
+        Ok(ledger.publish(session, message, &targets, true, None).is_routed)
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.
@@ -314,15 +341,15 @@ fn received(
     content: &Content<'_>,
     message_count: u64,
 ) -> Result<Received, Refusal> {
-    let properties = Properties::decode(&Bytes::copy_from_slice(content.properties()));
+    let properties = content.decoded_properties();
     Ok(Received {
         delivery_tag,
         redelivered: delivery.redelivered,
         exchange: String::from_utf8_lossy(content.exchange).into_owned(),
         routing_key: String::from_utf8_lossy(content.routing_key).into_owned(),
         message_count,
-        properties: properties.map_err(|error| unavailable(error.to_string()))?,
-        body: content.body.clone(),
+        properties: properties.ok_or_else(|| unavailable("a message cannot be read"))?,
+        body: content.body(),
         stored: delivery.payload.clone(),
     })
 }

@@ -137,6 +137,7 @@ impl Plan {
             routing_key: &got.routing_key,
             properties: &got.properties,
             body: &got.body,
+            stored: &got.stored,
         };
         if !contents.is_meant(&self.scan, &self.words) {
             return false;
@@ -374,7 +375,7 @@ impl Replay {
                 std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
             }
             Confirm::Ack { tag, .. } => self.unconfirmed.remove(&tag).into_iter().collect(),
-            Confirm::Nack { tag } => {
+            Confirm::Nack { tag, .. } => {
                 self.unconfirmed.remove(&tag);
                 let text = "The target refuses messages: it may be full";
                 return Err(Refusal::new(Reason::PreconditionFailed, text));
@@ -514,6 +515,7 @@ mod tests {
             routing_key: &one.routing_key,
             properties: &one.properties,
             body: &one.body,
+            stored: &one.stored,
         }
         .digest();
         let mut plan = plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");

@@ -26,8 +26,7 @@ fn reply(len: usize) -> Reply {
     Reply {
         token: TOKEN,
         vhost: "/".into(),
-        properties: Bytes::new(),
-        body: Bytes::from(vec![0; len]),
+        payload: Bytes::from(vec![0; len]),
         in_transit: None,
     }
 }

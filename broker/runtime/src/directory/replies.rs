@@ -44,8 +44,7 @@ impl Directory {
         let message = DirectReply {
             vhost: reply.vhost.as_str().to_owned(),
             queue: reply.token.name(),
-            properties: reply.properties,
-            body: reply.body,
+            payload: reply.payload,
         };
         let kind = Some(Kind::DirectReply(message));
         let payload = Bytes::from_owner(Payload {
@@ -80,8 +79,7 @@ impl Directory {
             token,
             vhost: message.vhost.as_str().into(),
             // Copied, so that the reply does not keep the rest of its envelope alive.
-            properties: Bytes::copy_from_slice(&message.properties),
-            body: Bytes::copy_from_slice(&message.body),
+            payload: Bytes::copy_from_slice(&message.payload),
             in_transit: None,
         });
     }

@@ -36,13 +36,14 @@ pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart 
         if payload.len() < end {
             continue;
         }
-        bytes += end - start;
+        let payload = log.machine().annotated(number, payload.slice(start..end));
+        bytes += payload.len();
         part.messages.push(BrowsedMessage {
             number,
             state,
             deliveries,
             time_ms: *time_ms,
-            payload: payload.slice(start..end),
+            payload,
             truncated_bytes: 0,
         });
     }

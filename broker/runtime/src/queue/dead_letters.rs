@@ -210,7 +210,7 @@ impl DeadLetterPublisher {
                 .machine()
                 .dead_letters(id)
                 .next()
-                .map(|(id, dead_letter)| (id, *dead_letter))
+                .map(|(id, dead_letter)| (id, dead_letter.clone()))
         };
         let floor = first(source, 0).map_or(0, |(id, _)| id);
         self.session.as_mut()?.leak_steps(now_ms);
@@ -280,7 +280,7 @@ impl DeadLetterPublisher {
         let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
-            properties: &payload.slice_ref(outgoing.message.published),
+            properties: &outgoing.message.published(),
             draw: pseudo_random(queue.group, id),
             work: Work::default(),
             node: self.directory.node(),
@@ -515,7 +515,7 @@ impl PublisherSession {
                 QueueNotice::Confirmed(_, range) | QueueNotice::Lost(_, range) => {
                     range.numbers().for_each(|id| self.on_confirmed(id, group))
                 }
-                QueueNotice::Refused(_, range) => {
+                QueueNotice::Refused(_, range, _) => {
                     for id in range.numbers() {
                         if self.undelivered.remove(&id).is_some() {
                             self.to_repeat.insert(id);
@@ -528,9 +528,12 @@ impl PublisherSession {
                 QueueNotice::Answer(..)
                 | QueueNotice::Ended(..)
                 | QueueNotice::Crashed(..)
+                | QueueNotice::Overdue(..)
                 | QueueNotice::TimedOut(..)
                 | QueueNotice::ConsumerTimedOut(_)
                 | QueueNotice::ReaderLost(_)
+                | QueueNotice::Granted(..)
+                | QueueNotice::Active(..)
                 | QueueNotice::MoreWaits(_) => {}
             }
         }

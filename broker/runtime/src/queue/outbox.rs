@@ -158,7 +158,7 @@ impl Outbox {
     /// full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
         if let Some(session) = effect.session() {
-            self.stream_deliveries += 1;
+            self.stream_deliveries += u64::from(effect.log_ref().is_some());
             self.add_to_buffer(session, effect, term, payload);
         }
     }

@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_cluster::NodeId;
+use warren_core::amqp10::filter::Expressions;
+use warren_core::amqp10::message::with_sections;
 use warren_core::message;
 use warren_core::queue::machine::{Effect, LogRef, QueueMachine, Stream};
 use warren_proto::queue::reply::Kind as ReplyKind;
@@ -57,6 +59,10 @@ struct Reader {
     next: u64,
     /// The number of the last delivery that the session has room for.
     delivery_max: u64,
+    /// For a consumer with link credit: its latest grant, with `echo` 0 once it is answered.
+    grant: Option<queue::Grant>,
+    /// The number of the request that has brought `grant`.
+    grant_request: u64,
     /// The total size of all deliveries so far, in bytes. Delivery stops at `bytes_max`; the last delivery may exceed
     /// it.
     bytes: u64,
@@ -75,9 +81,11 @@ struct Reader {
 
 #[derive(Debug)]
 struct Filter {
+    /// The filter values that match; empty: all.
     values: BTreeSet<String>,
     /// Whether messages without a filter value match as well.
     unfiltered: bool,
+    expressions: Option<Expressions>,
 }
 
 impl Filter {
@@ -85,12 +93,25 @@ impl Filter {
         let filter = Self {
             values: attach.filter.iter().cloned().collect(),
             unfiltered: attach.match_unfiltered,
+            expressions: Expressions::parse(&attach.expressions),
         };
-        (!filter.values.is_empty()).then(|| Arc::new(filter))
+        (!filter.values.is_empty() || filter.expressions.is_some()).then(|| Arc::new(filter))
     }
 
-    /// Whether the message in this publish payload matches.
-    fn matches(&self, payload: &Bytes) -> bool {
+    /// Whether the message in this publish payload matches. Adds the work of the expressions to `cost`, in bytes.
+    fn matches(&self, payload: &Bytes, now_ms: u64, cost: &mut usize) -> bool {
+        if !self.values.is_empty() && !self.matches_value(payload) {
+            return false;
+        }
+        let Some(expressions) = &self.expressions else {
+            return true;
+        };
+        with_sections(payload, |sections, priority| {
+            expressions.matches(sections, priority, now_ms, cost)
+        }) == Some(true)
+    }
+
+    fn matches_value(&self, payload: &Bytes) -> bool {
         match message::filter_value(payload) {
             Some(value) => self.values.contains(&value),
             // As in RabbitMQ, a missing value counts as an empty one.
@@ -161,13 +182,20 @@ impl Readers {
             self.candidates.insert(key);
             match self.readers.get_mut(&key) {
                 Some(reader) if asked.credit_only => {
-                    reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
+                    if asked.grant.is_none() {
+                        reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
+                    } else if request.number > reader.grant_request {
+                        reader.delivery_max = asked.delivery_max;
+                        (reader.grant, reader.grant_request) = (asked.grant, request.number);
+                    }
                     reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
                 }
                 _ => {
                     let reader = Reader {
                         next: asked.next,
                         delivery_max: asked.delivery_max,
+                        grant: asked.grant,
+                        grant_request: request.number,
                         bytes: asked.bytes,
                         bytes_max: asked.bytes_max,
                         from: offset,
@@ -238,6 +266,9 @@ impl Readers {
                 continue;
             }
             let is_attached = log.machine().attached(key.0, key.1).is_some();
+            if let Some(granted) = self.readers.get_mut(&key).and_then(|reader| reader.finish_grant(next)) {
+                deliver(unsolicited_reply(key.0, ReplyKind::Granted(granted)), Bytes::new());
+            }
             let reader = self.readers.get(&key).filter(|reader| reader.may_read(next));
             if !is_attached || reader.is_none() {
                 self.candidates.remove(&key);
@@ -310,12 +341,14 @@ impl Readers {
                     break;
                 };
                 let payload = decoded.message((offset, len));
-                let cost = payload.len() + MESSAGE_COST;
+                let mut cost = payload.len() + MESSAGE_COST;
+                let filter = reader.filter.as_ref();
+                let is_match = filter.is_none_or(|filter| filter.matches(&payload, self.read_ms, &mut cost));
                 sent += cost;
                 self.read += cost;
                 let seq = reader.position;
                 reader.position += 1;
-                if reader.filter.as_ref().is_some_and(|filter| !filter.matches(&payload)) {
+                if !is_match {
                     continue;
                 }
                 let effect = Effect::Deliver {
@@ -326,6 +359,7 @@ impl Readers {
                     seq,
                     redelivered: false,
                     is_early: false,
+                    modified: None,
                     acquired: 0,
                     failed: 0,
                     log_ref: LogRef {
@@ -390,6 +424,25 @@ fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
 }
 
 impl Reader {
+    /// Returns the answer to the latest grant if it is due. A drain then drops the unused credit. `next` is the stream's
+    /// next offset.
+    fn finish_grant(&mut self, next: u64) -> Option<queue::Granted> {
+        let grant = self.grant.as_mut().filter(|grant| grant.echo > 0)?;
+        let (last, ready) = (self.next.saturating_sub(1), next.saturating_sub(self.position));
+        if grant.drain {
+            if last < grant.upto && ready > 0 {
+                return None;
+            }
+            self.delivery_max = last;
+        }
+        Some(queue::Granted {
+            consumer: grant.consumer,
+            echo: std::mem::take(&mut grant.echo),
+            last,
+            ready,
+        })
+    }
+
     fn has_credit(&self) -> bool {
         self.next <= self.delivery_max && self.bytes < self.bytes_max
     }

@@ -6,8 +6,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use warren_core::amqp10::sections::Body;
 use warren_core::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::{Stored, publishes};
+use warren_proto::record::{Protocol, Stored, publishes};
 
 const LEASE_MS: u64 = 30_000;
 const SAMPLES_PER_SECOND: usize = 20;
@@ -72,7 +73,11 @@ impl Sampler {
     fn push(&mut self, payload: &[u8], now_ms: u64) {
         let Ok(stored) = Stored::decode(payload) else { return };
         // The body is the last part of the payload.
-        let truncated_bytes = stored.body.len().saturating_sub(BODY_BYTES_MAX);
+        let head = &payload[..payload.len() - stored.body.len()];
+        let (body, truncated_bytes) = match stored.body.split_at(stored.body.len().min(BODY_BYTES_MAX)) {
+            (_, [_, ..]) if stored.protocol == Protocol::Amqp10 => Body(stored.body).truncate(BODY_BYTES_MAX),
+            (kept, rest) => (kept.into(), rest.len()),
+        };
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
@@ -81,7 +86,7 @@ impl Sampler {
             state: MessageState::Ready,
             deliveries: 0,
             time_ms: now_ms,
-            payload: Bytes::copy_from_slice(&payload[..payload.len() - truncated_bytes]),
+            payload: Bytes::from([head, &body].concat()),
             truncated_bytes,
         });
         self.next += 1;

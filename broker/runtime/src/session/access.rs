@@ -13,7 +13,7 @@ const GRANTED_MAX: usize = 12;
 impl Session {
     /// Refuses unless the user has this permission for the queue or exchange. `kind` is "queue" or "exchange", for the
     /// error text.
-    pub(crate) fn allow(&mut self, access: Access, kind: &'static str, name: &str) -> Result<(), Refusal> {
+    pub fn allow(&mut self, access: Access, kind: &'static str, name: &str) -> Result<(), Refusal> {
         let name = if kind == "exchange" && name.is_empty() {
             "amq.default"
         } else {
@@ -61,7 +61,7 @@ impl Session {
 
     /// Refuses a message whose `user_id` property names another user, unless the session's user has the tag
     /// `impersonator`.
-    pub(crate) fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
+    pub fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
         if self.user == *user_id {
             return Ok(());
         }

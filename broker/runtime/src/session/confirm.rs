@@ -8,6 +8,8 @@
 
 use std::collections::VecDeque;
 
+use super::NackCause;
+
 /// A confirm to send to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Confirm {
@@ -22,6 +24,7 @@ pub enum Confirm {
     Nack {
         /// The publish's sequence number.
         tag: u64,
+        cause: NackCause,
     },
 }
 
@@ -46,7 +49,7 @@ pub(super) struct Confirms {
     lowest: u64,
     slots: VecDeque<Slot>,
     /// Publish sequence numbers refused since the last [`Confirms::drain`], in no particular order.
-    refused: Vec<u64>,
+    refused: Vec<(u64, NackCause)>,
     /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
     acked: Vec<u64>,
 }
@@ -104,7 +107,7 @@ impl Confirms {
                 }
                 (0, false) => {
                     *slot = Slot::Done;
-                    self.refused.push(tag);
+                    self.refused.push((tag, NackCause::Deleted));
                 }
                 _ => {}
             }
@@ -112,12 +115,12 @@ impl Confirms {
     }
 
     /// Records that one queue has refused the publish. The answers of the others no longer matter.
-    pub(super) fn refused(&mut self, tag: u64) {
+    pub(super) fn refused(&mut self, tag: u64, cause: NackCause) {
         if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
             && matches!(slot, Slot::Waiting { .. })
         {
             *slot = Slot::Done;
-            self.refused.push(tag);
+            self.refused.push((tag, cause));
         }
     }
 
@@ -139,8 +142,8 @@ impl Confirms {
     /// Adds the confirms for everything answered since the last call to `out`. Nacks come first, so that an ack with
     /// `multiple` can cover their numbers.
     pub(super) fn drain(&mut self, out: &mut Vec<Confirm>) {
-        self.refused.sort_unstable();
-        out.extend(self.refused.drain(..).map(|tag| Confirm::Nack { tag }));
+        self.refused.sort_unstable_by_key(|(tag, _)| *tag);
+        out.extend(self.refused.drain(..).map(|(tag, cause)| Confirm::Nack { tag, cause }));
         let mut covered = None;
         let mut count = 0;
         while let Some(slot) = self.slots.front()

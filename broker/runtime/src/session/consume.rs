@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
+use warren_core::amqp10::filter;
 use warren_core::metadata::{Access, Kind, Queue};
 use warren_core::model::Table;
 use warren_core::queue::client::{ChannelId, RequestKind};
@@ -21,9 +23,13 @@ pub struct Consume {
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
+    /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch` must be 0.
+    pub has_link_credit: bool,
     /// See [`queue::Attach::is_mover`].
     pub is_mover: bool,
     pub arguments: Table,
+    /// See [`queue::Attach::expressions`].
+    pub expressions: Bytes,
 }
 
 /// A consumer that passed the checks, for [`Session::attach`].
@@ -109,12 +115,16 @@ impl Session {
             from: stream.from,
             filter: stream.filter,
             match_unfiltered: stream.match_unfiltered,
+            expressions: consume.expressions,
             allowance,
+            upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
             ..queue::Attach::default()
         };
-        // The tag and arguments count twice per replica: in its state machine and in its log.
-        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * (tag.len() + attach.arguments.len());
+        // The tag, arguments and filters count twice per replica: in its state machine and in its log.
+        let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
+        let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
+        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
         let own = (consume.no_ack, consume.prefetch, timeout_ms);
         self.consumers
             .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
@@ -136,7 +146,9 @@ impl Session {
         if !matches!(operation, Some(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }) if *consumer == id)
             && let Some(consumer) = self.consumers.remove(&id)
         {
-            self.ask_to_cancel(consumer.channel, consumer.group, id, false);
+            // A link is detached, and its client can then settle nothing.
+            let is_link = self.queues.known(consumer.group).is_some_and(|queue| queue.is_link(id));
+            self.ask_to_cancel(consumer.channel, consumer.group, id, is_link);
             self.events.push_back(Event::ConsumerEnded(id, consumer, None));
         }
     }
@@ -146,6 +158,19 @@ impl Session {
         if let Some(&Consumer { channel, group, .. }) = self.consumer(consumer) {
             let allow = Command::Allow(queue::Allow { consumer, allowance });
             self.ask(group, channel, RequestKind::Allow(consumer), &allow);
+        }
+    }
+
+    /// Replaces a consumer's link credit: it may get its deliveries up to number `upto`, counted from 1. If that lowers
+    /// the credit, deliveries that are on their way still arrive.
+    ///
+    /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer ends or gets another grant
+    /// first. A drain is answered once the credit is used or nothing is ready, and leaves no credit.
+    pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool) {
+        if let Some(&Consumer { group, .. }) = self.consumer(consumer)
+            && let Some(queue) = self.queues.known(group)
+        {
+            queue.grant(consumer, upto, drain, echo, self.now_ms);
         }
     }
 

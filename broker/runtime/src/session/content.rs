@@ -2,10 +2,12 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use warren_core::amqp10::message::{Attempt, put_head};
 use warren_core::message::Message;
 use warren_core::message::annotations::DeliveryAnnotation;
 use warren_core::metadata::Kind;
+use warren_core::model::Properties;
 use warren_proto::record::Delivery;
 
 /// A stored message with its annotations, and with those that its queue's type adds: delivery counts for quorum queues,
@@ -13,8 +15,9 @@ use warren_proto::record::Delivery;
 pub struct Content<'a> {
     pub exchange: &'a [u8],
     pub routing_key: &'a [u8],
-    pub body: Bytes,
-    properties: Cow<'a, [u8]>,
+    payload: &'a Bytes,
+    message: Message<'a>,
+    attempt: Attempt,
 }
 
 impl<'a> Content<'a> {
@@ -28,22 +31,51 @@ impl<'a> Content<'a> {
                 return None;
             }
         };
-        let Delivery { acquired, failed, .. } = *delivery;
-        let added = match kind {
+        let acquired = delivery.acquired;
+        let failed = delivery.failed.saturating_add(message.annotations.failed);
+        let annotation = match kind {
             Kind::Quorum if acquired > 0 => Some(DeliveryAnnotation::Counts { acquired, failed }),
+            // As in RabbitMQ, a dead letter's first delivery shows its earlier failures in both counts.
+            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts {
+                acquired: failed,
+                failed,
+            }),
             Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
             Kind::Quorum | Kind::Classic => None,
         };
         Some(Self {
             exchange: message.stored.exchange,
             routing_key: message.stored.routing_key,
-            body: delivery.payload.slice_ref(message.body),
-            properties: message.encoded_properties(added),
+            payload: &delivery.payload,
+            message,
+            attempt: Attempt {
+                is_redelivered: delivery.redelivered,
+                failed,
+                annotation,
+            },
         })
     }
 
     /// The encoded properties, see [`warren_core::model::properties`].
-    pub fn properties(&self) -> &[u8] {
-        &self.properties
+    #[inline]
+    pub fn properties(&self) -> Cow<'a, [u8]> {
+        self.message.encoded_properties(self.attempt.annotation)
+    }
+
+    /// The properties, whatever their size. `None` if they are malformed.
+    pub fn decoded_properties(&self) -> Option<Properties> {
+        self.message.delivered_properties(self.attempt.annotation)
+    }
+
+    /// The body that goes with the properties.
+    #[inline]
+    pub fn body(&self) -> Bytes {
+        self.message.body(self.payload)
+    }
+
+    /// The message as AMQP 1.0 sections: appends its start to `head`, and returns the rest without copying it.
+    pub fn amqp10(&self, head: &mut BytesMut) -> Bytes {
+        let rest_len = put_head(head, &self.message, self.attempt);
+        self.payload.slice(self.payload.len() - rest_len..)
     }
 }

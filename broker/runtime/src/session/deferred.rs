@@ -129,7 +129,7 @@ impl Session {
     }
 
     /// Whether any message was not yet sent to all its queues.
-    pub(crate) fn has_deferred_publishes(&self) -> bool {
+    pub fn has_deferred_publishes(&self) -> bool {
         !self.deferred_publishes.is_empty()
     }
 }

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use warren_core::model::Table;
-use warren_core::name::{UserName, VhostName};
+use warren_core::name::{QueueName, UserName, VhostName};
 use warren_proto::record::SessionId;
 
 use super::hold::Hold;
@@ -15,6 +16,8 @@ use crate::statistics::{ChannelReport, SessionQuota, SessionReport};
 pub struct Details {
     pub frame_max: u32,
     pub channel_max: u16,
+    /// What an AMQP 1.0 client calls itself.
+    pub container_id: String,
     pub channels: Vec<ChannelInfo>,
 }
 
@@ -48,6 +51,8 @@ pub struct ConnectionInfo {
     /// Number of open channels.
     pub channels: u32,
     pub protocol: &'static Name,
+    /// Empty unless the client speaks AMQP 1.0.
+    pub container_id: String,
     /// The SASL mechanism that was used.
     pub auth_mechanism: &'static str,
     /// The result of the TLS handshake; `None` without TLS.
@@ -103,6 +108,43 @@ pub struct ChannelInfo {
     pub global_prefetch_count: u16,
     /// Number of received frames that are held until an earlier method is answered.
     pub held_frames: u64,
+    /// Set if the channel is an AMQP 1.0 session.
+    pub amqp10: Option<Box<SessionInfo>>,
+}
+
+/// An AMQP 1.0 session. The numbers have the standard's names (section 2.5.6), as seen from the broker.
+#[derive(Clone, Debug, Default)]
+pub struct SessionInfo {
+    pub handle_max: u32,
+    pub next_incoming_id: u32,
+    pub incoming_window: u32,
+    pub next_outgoing_id: u32,
+    pub remote_incoming_window: u32,
+    pub remote_outgoing_window: u32,
+    /// The links on which the client sends.
+    pub incoming_links: Vec<LinkInfo>,
+    pub outgoing_links: Vec<LinkInfo>,
+}
+
+/// An AMQP 1.0 link.
+#[derive(Clone, Debug, Default)]
+pub struct LinkInfo {
+    pub handle: u32,
+    pub name: String,
+    /// The address at the broker's end; `None` for the anonymous terminus.
+    pub address: Option<String>,
+    /// Whether the sender settles all deliveries or none; `None`: mixed.
+    pub is_settled: Option<bool>,
+    pub max_message_size: Option<u64>,
+    pub delivery_count: u32,
+    pub credit: u32,
+    /// Of an incoming link: the messages that have no outcome yet.
+    pub unconfirmed: u32,
+    /// Of an outgoing link: its queue, the encoded map of its filters (or nothing), and whether it is paused because it
+    /// has exceeded its consumer timeout.
+    pub queue: Option<QueueName>,
+    pub filter: Bytes,
+    pub has_timed_out: bool,
 }
 
 /// The result of the TLS handshake.
@@ -137,6 +179,7 @@ impl Session {
             },
             channels: details.channels.len() as u32,
             protocol,
+            container_id: details.container_id,
             auth_mechanism: self.login.mechanism,
             tls: self.login.tls.clone(),
             timeout_s: (self.io.heartbeat_ms / 1_000) as u16,

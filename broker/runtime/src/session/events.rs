@@ -37,13 +37,23 @@ pub enum Event {
     /// The consumer with this id has ended, because of its queue or its user's permissions, or with this error because it
     /// has not settled a message in time. The client can still settle what it has.
     ConsumerEnded(u32, Consumer, Option<Refusal>),
+    /// This link's consumer has held these messages for too long: for [`Ledger::time_out`](super::Ledger::time_out).
+    TimedOut(ChannelId, u32, Vec<u64>),
     /// This consumer has used up its allowance, and its queue has more for it.
     Backlog(ChannelId, u32),
     /// This consumer's queue has applied an allowance, was deleted, or did not answer in time.
     Allowed(ChannelId, u32),
+    /// The answer to this consumer's [grant](Session::grant), with about how many messages are ready.
+    Granted(ChannelId, u32, u64),
+    /// Whether this consumer with link credit is a quorum queue's single active consumer. A state may be repeated.
+    Active(ChannelId, u32, bool),
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
     HeartbeatDue,
+    /// The client has missed its heartbeats. The protocol must end the connection.
+    Silent,
+    /// The queue with this group id, which the session has used, was deleted.
+    QueueGone(u64),
     /// The protocol must [close](Session::close) the connection with this error.
     Close(Refusal),
     /// The session is ending. The protocol [drops](Session::drop_channel) its channels.
@@ -234,6 +244,7 @@ impl Session {
 
     fn on_queue_gone(&mut self, group: u64) {
         self.notify(|session, out| session.queues.remove(group, out));
+        self.events.push_back(Event::QueueGone(group));
         let of_queue = self.consumers.iter().filter(|(_, consumer)| consumer.group == group);
         let mut ids: Vec<u32> = of_queue.map(|(id, _)| *id).collect();
         ids.sort_unstable();
@@ -261,10 +272,15 @@ impl Session {
             QueueNotice::Confirmed(channel, range) => {
                 return Some(Event::Published(channel, range, PublishOutcome::Stored));
             }
-            QueueNotice::Refused(channel, range) => {
-                return Some(Event::Published(channel, range, PublishOutcome::Refused));
+            QueueNotice::Refused(channel, range, cause) => {
+                return Some(Event::Published(channel, range, PublishOutcome::Refused(cause)));
             }
             QueueNotice::Lost(channel, range) => return Some(Event::Published(channel, range, PublishOutcome::Lost)),
+            QueueNotice::Granted(id, ready) => return Some(Event::Granted(self.consumer(id)?.channel, id, ready)),
+            QueueNotice::Active(id, is_active) => {
+                return Some(Event::Active(self.consumer(id)?.channel, id, is_active));
+            }
+            QueueNotice::Overdue(id, seqs) => return Some(Event::TimedOut(self.consumer(id)?.channel, id, seqs)),
             QueueNotice::MoreWaits(id) => return Some(Event::Backlog(self.consumer(id)?.channel, id)),
             QueueNotice::ConsumerTimedOut(id) => {
                 let consumer = self.consumers.remove(&id)?;

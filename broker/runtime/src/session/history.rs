@@ -15,7 +15,6 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::message::{Message, expiration_ms};
 use warren_core::metadata::{Bind, Destination, Queue};
@@ -236,7 +235,7 @@ impl Session {
         let arrival = RoutingInput {
             routing_keys: &[&routing_key],
             headers: properties.headers.as_ref(),
-            properties: &Bytes::copy_from_slice(message.published),
+            properties: &message.published(),
             draw: self.random_number(),
             node: self.id.node,
             work: Work::default(),

@@ -32,8 +32,9 @@ pub(super) struct Io {
     alarms: ActiveAlarms,
     /// The client has published during an alarm.
     is_blocked: bool,
-    /// 0: no heartbeats.
+    /// See [`Session::tune`].
     pub(super) heartbeat_ms: u64,
+    pub(super) client_heartbeat_ms: u64,
     received_ms: u64,
     /// When bytes were last written or a heartbeat was put into the output.
     pub(super) sent_ms: u64,
@@ -192,6 +193,17 @@ impl Session {
         }
     }
 
+    /// Acknowledges a no-ack consumer's deliveries that are still in the output, so that its end does not requeue them.
+    pub(super) fn ack_unwritten(&mut self, consumer: u32) {
+        for (_, receipt) in &mut self.io.deliveries {
+            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == consumer)
+                && let Some(queue) = self.queues.known(receipt.group)
+            {
+                queue.settle(warren_proto::record::Outcome::Ack, message, consumer, self.now_ms);
+            }
+        }
+    }
+
     /// Counts the direct reply at the end of the output as unread until it is written.
     pub fn track_reply(&mut self, guard: CountGuard) {
         self.io.replies.push_back((self.output_end(), guard));
@@ -204,7 +216,7 @@ impl Session {
         io.traffic.send_oct += written as u64;
         io.traffic.send_cnt += 1;
         io.output.advance(written);
-        self.memory.unread.set(io.output.len());
+        self.memory.unread.set(io.output.len() + self.memory.untaken);
         let sent = io.traffic.send_oct;
         while io.replies.front().is_some_and(|(end, _)| *end <= sent) {
             io.replies.pop_front();

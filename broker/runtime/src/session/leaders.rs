@@ -110,6 +110,14 @@ impl BatchSender for Leaders {
         directory.send(group, leader, batch)
     }
 
+    fn leader_node(&self, group: u64) -> Option<u64> {
+        match self.known.get(&group)? {
+            Leader::Unknown => None,
+            Leader::Local(_) => Some(self.session.node),
+            Leader::Remote(node) => Some(*node),
+        }
+    }
+
     fn resync(&mut self, group: u64, request: Resync) {
         let may_ask = self.may_ask;
         let directory = Arc::clone(&self.directory);

@@ -10,13 +10,18 @@ use warren_core::output::Output;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Delivery, NumberRange, Outcome as Settlement, Publish};
 
+pub use self::links::Modification;
 use super::confirm::{Confirm, Confirms};
 use super::content::Content;
 use super::publish::{Message, Sent, Targets};
 use super::unacked::{Unacked, UnackedMessage};
-use super::{Answer, Consumer, Event, Got, Reason, Refusal, Session};
+use super::{Answer, Consumer, Event, Got, NackCause, Reason, Refusal, Session};
 use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
 
+mod links;
+
+/// Visiting this many unsettled deliveries counts as one step of [`Session::work`].
+const ENTRIES_PER_STEP: usize = 16;
 /// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
 const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
 
@@ -41,7 +46,7 @@ pub struct Ledger {
 pub enum PublishOutcome {
     Stored,
     /// The queue has refused the publishes, or has not answered in time.
-    Refused,
+    Refused(NackCause),
     /// The queue has ended, and may not have received the publishes.
     Lost,
 }
@@ -52,6 +57,8 @@ pub enum Tags {
     One(u64),
     /// The delivery with this tag and all earlier ones.
     Through(u64),
+    /// The deliveries from the first tag to the second, both included, as far as they are unsettled.
+    Range(u64, u64),
     All,
 }
 
@@ -127,6 +134,14 @@ impl Ledger {
         sent
     }
 
+    /// Sends a routed message that gets no sequence number and no confirm, even in confirm mode.
+    pub fn publish_unconfirmed(&mut self, session: &mut Session, message: &Message<'_>, targets: &Targets) -> Sent {
+        let confirms = self.confirms.take();
+        let sent = self.publish(session, message, targets, false, None);
+        self.confirms = confirms;
+        sent
+    }
+
     /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it, and none of its
     /// properties is interpreted. Needs the permission that publishing to the queue by its name needs. The caller must
     /// keep the original until the confirm has arrived.
@@ -158,7 +173,7 @@ impl Ledger {
         for number in range.numbers() {
             match outcome {
                 PublishOutcome::Stored => confirms.confirmed(number),
-                PublishOutcome::Refused => confirms.refused(number),
+                PublishOutcome::Refused(cause) => confirms.refused(number, cause),
                 PublishOutcome::Lost => confirms.lost(number),
             }
         }
@@ -251,6 +266,7 @@ impl Ledger {
                 seq: delivery.seq,
                 consumer: delivery.consumer,
                 kind,
+                is_timed_out: false,
             };
             self.unacked.push(self.last_tag, message);
             self.count_memory(session);
@@ -279,10 +295,11 @@ impl Ledger {
         outcome: Settlement,
         mut each: impl FnMut(u32),
     ) -> Result<(), Refusal> {
-        take(&mut self.unacked, tags, |_, message| {
+        let steps = take(&mut self.unacked, tags, |_, message| {
             settle(&mut self.tally, session, outcome, message);
             each(message.consumer);
         })?;
+        session.add_work(steps);
         self.count_memory(session);
         Ok(())
     }
@@ -294,10 +311,11 @@ impl Ledger {
         tags: Tags,
         mut each: impl FnMut(u64, UnackedMessage),
     ) -> Result<(), Refusal> {
-        take(&mut self.unacked, tags, |tag, message| {
+        let steps = take(&mut self.unacked, tags, |tag, message| {
             self.taken += 1;
             each(tag, message);
         })?;
+        session.add_work(steps);
         self.count_memory(session);
         Ok(())
     }
@@ -328,7 +346,9 @@ impl Ledger {
                 session.set_allowance(*consumer, Some(0));
             }
             self.unacked.take_all(|_, message| {
-                session.settle(outcome, message.group, message.seq, message.consumer);
+                if !message.is_timed_out {
+                    session.settle(outcome, message.group, message.seq, message.consumer);
+                }
             });
         }
         self.unacked = Unacked::default();
@@ -389,7 +409,8 @@ impl Session {
     }
 }
 
-fn take(unacked: &mut Unacked, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> Result<(), Refusal> {
+/// Removes deliveries, and returns the steps of work that the search for them has taken.
+fn take(unacked: &mut Unacked, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> Result<usize, Refusal> {
     let unknown = |tag: u64| Refusal::new(Reason::PreconditionFailed, format!("unknown delivery tag {tag}"));
     match tags {
         Tags::One(tag) => each(tag, unacked.take(tag).ok_or_else(|| unknown(tag))?),
@@ -399,13 +420,24 @@ fn take(unacked: &mut Unacked, tags: Tags, mut each: impl FnMut(u64, UnackedMess
                 return Err(unknown(tag));
             }
         }
+        Tags::Range(first, last) => {
+            let visited = unacked.take_if(first, last, |tag, message| {
+                each(tag, *message);
+                true
+            });
+            return Ok(visited / ENTRIES_PER_STEP);
+        }
         Tags::All => unacked.take_all(each),
     }
-    Ok(())
+    Ok(0)
 }
 
 #[inline]
 fn settle(tally: &mut ChannelTally, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
+    if message.is_timed_out {
+        session.settle_timed_out(message.consumer);
+        return false;
+    }
     if outcome == Settlement::Ack {
         tally.ack(&mut session.tally, message.group, message.kind);
     }

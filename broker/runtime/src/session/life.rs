@@ -211,19 +211,22 @@ impl Session {
             session.time_out_history_rounds(out);
         });
         self.time_out_requesters();
-        let heartbeat_ms = self.io.heartbeat_ms;
+        let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);
         if self.deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms) {
             if self.ending == Ending::No {
                 tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
             }
             self.hang_up();
-        } else if self.phase == Phase::Running && heartbeat_ms > 0 {
+        } else if self.phase == Phase::Running {
             // A blocked client that has hung up with data still unsent is only noticed when it is written to.
             let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
-            if now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {
+            if heartbeat_ms > 0 && now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {
                 tracing::warn!(%peer, "missed heartbeats from the client");
-                self.hang_up();
-            } else if now_ms >= self.io.sent_ms + pause_ms.min(heartbeat_ms / 2) && self.io.output.is_empty() {
+                self.events.push_back(Event::Silent);
+            } else if client_ms > 0
+                && now_ms >= self.io.sent_ms + pause_ms.min(client_ms / 2)
+                && self.io.output.is_empty()
+            {
                 // Before the timeouts above, one of which may close the connection.
                 self.events.push_front(Event::HeartbeatDue);
                 self.io.sent_ms = now_ms;
@@ -233,7 +236,12 @@ impl Session {
 
     pub(super) fn next_tick_ms(&self) -> Option<u64> {
         let after = |applies: bool, delay_ms: u64| applies.then_some(self.now_ms + delay_ms);
-        let heartbeat_ms = self.io.heartbeat_ms;
+        let heartbeat = |interval_ms: u64| {
+            after(
+                self.phase == Phase::Running && interval_ms > 0,
+                (interval_ms / 4).max(250),
+            )
+        };
         let ending = match self.ending {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
@@ -244,14 +252,12 @@ impl Session {
             self.requester_deadline_ms,
             after(self.queues.has_unsent(), RETRY_MS),
             after(self.queues.needs_tick(), TICK_MS),
-            after(
-                self.phase == Phase::Running && heartbeat_ms > 0,
-                (heartbeat_ms / 4).max(250),
-            ),
+            heartbeat(self.io.heartbeat_ms),
+            heartbeat(self.io.client_heartbeat_ms),
             after(self.is_blocked(), HANG_UP_POLL_MS),
             // Other connections change the node's use of memory without telling this one.
             after(
-                !self.io.output.is_empty() || self.memory.buffers.exceeded_limit().is_some(),
+                self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(),
                 TICK_MS,
             ),
             self.tally.pace.next_check_ms(),

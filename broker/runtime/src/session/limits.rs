@@ -127,6 +127,8 @@ pub struct Limits {
     pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined yet.
     pub members: Vec<NodeId>,
+    /// The virtual host of a client that names none.
+    pub default_vhost: String,
     /// Users who may only connect through the loopback interface.
     pub loopback_users: Vec<String>,
     /// The SASL mechanisms that clients may use.
@@ -177,6 +179,7 @@ impl Default for Limits {
             group_size: 3,
             leader_locator: LeaderLocator::ClientLocal,
             members: Vec::new(),
+            default_vhost: "/".to_owned(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,
             passwords: Arc::default(),

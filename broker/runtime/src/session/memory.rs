@@ -14,6 +14,8 @@ pub struct Buffered {
     pub transactions: usize,
     /// In frames of channels that wait for an answer.
     pub held: usize,
+    /// In what the client has opened within its channels, such as links.
+    pub declared: usize,
 }
 
 /// A session's parts of the node's budgets.
@@ -28,9 +30,13 @@ pub(super) struct Memory {
     /// When nothing was unread last.
     unread_since_ms: u64,
     /// See [`Session::set_untaken`].
-    untaken: usize,
+    pub(super) untaken: usize,
+    /// When `untaken` has last fallen, or risen from 0.
+    taken_ms: u64,
     /// [`Buffered::held`] after the last turn.
     pub(super) held: usize,
+    /// [`Buffered::declared`] after the last turn.
+    of_protocol: usize,
     /// The memory of channels, consumers and unsettled deliveries after the last turn.
     opened: usize,
     /// The size of the largest large message that was announced in this turn.
@@ -46,7 +52,9 @@ impl Memory {
             unread: HeldMemory::new(limits.unread.clone()),
             unread_since_ms: 0,
             untaken: 0,
+            taken_ms: 0,
             held: 0,
+            of_protocol: 0,
             opened: 0,
             large_message: None,
         }
@@ -62,10 +70,21 @@ impl Session {
         }
     }
 
-    /// For a protocol without a socket: it keeps deliveries of this size until its reader takes them.
+    pub fn untaken(&self) -> usize {
+        self.memory.untaken
+    }
+
+    /// The protocol keeps deliveries of this size outside the output, until its client is ready for them.
     pub fn set_untaken(&mut self, bytes: usize) {
+        if bytes < self.memory.untaken || self.memory.untaken == 0 {
+            self.memory.taken_ms = self.now_ms;
+        }
         self.memory.untaken = bytes;
-        self.count_unread();
+    }
+
+    /// Whether so much waits for the client to be ready that the protocol must not add to it.
+    pub fn is_untaken_full(&self) -> bool {
+        self.memory.untaken >= self.backlog().max
     }
 
     /// Closes the connection if it holds too much, and slowing it down would not help.
@@ -87,7 +106,7 @@ impl Session {
             memory.back_pressure.on_large_message(size, self.now_ms);
         }
         memory.back_pressure.update(unapplied, buffered.unfinished, self.now_ms);
-        memory.held = buffered.held;
+        (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
         // Only further input from the client frees these.
         let needs_input = buffered.unfinished + buffered.transactions;
         memory.buffers.set(needs_input + buffered.held + unapplied);
@@ -105,7 +124,7 @@ impl Session {
 
     pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
         let memory = &mut self.memory;
-        let opened = self.channels * CHANNEL_BYTES + self.consumers.bytes + self.unsettled_bytes;
+        let opened = self.channels * CHANNEL_BYTES + self.consumers.bytes + self.unsettled_bytes + memory.of_protocol;
         let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
         let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
@@ -133,10 +152,14 @@ impl Session {
         }
         memory.unread.set(bytes + memory.untaken);
         let is_stalled = self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
+        // A client that reads its socket may still never get ready for its deliveries.
+        let takes_nothing = self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS;
+        let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * memory.untaken;
+        let bytes = bytes + memory.untaken;
         // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets can cause that: unlike
         // deliveries, they cannot be skipped and read from the queue's log later.
         let is_urgent = bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
-        if is_urgent || (is_stalled && memory.unread.share().is_some_and(|share| bytes >= share)) {
+        if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
             let (peer, limit) = (self.origin.peer, "limits.client_memory_max");
             tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
             memory.unread.set(0);

@@ -65,6 +65,31 @@ impl Session {
         named.unwrap_or_else(|| self.limits.cluster_name.clone())
     }
 
+    /// What the broker says of itself. Client libraries enable features by product and version, so those are of the
+    /// RabbitMQ that it is compatible with.
+    pub fn server_properties(&mut self) -> [(&'static str, String); 6] {
+        let platform = concat!("Warren ", env!("CARGO_PKG_VERSION"));
+        [
+            ("cluster_name", self.cluster_name()),
+            ("copyright", "The Warren authors".to_owned()),
+            ("information", format!("{platform}, an AMQP broker; Apache-2.0")),
+            ("platform", platform.to_owned()),
+            ("product", "RabbitMQ".to_owned()),
+            ("version", warren_core::RABBITMQ_VERSION.to_owned()),
+        ]
+    }
+
+    /// Keeps what the client says of itself, for listings.
+    pub fn set_client_properties(&mut self, properties: &Table) -> Result<(), Refusal> {
+        if properties.count_values() > TABLE_VALUES_MAX {
+            return not_allowed(format!(
+                "the client properties have more than {TABLE_VALUES_MAX} values"
+            ));
+        }
+        self.login.client_properties = properties.into();
+        Ok(())
+    }
+
     /// Whether the client has proved who it is.
     pub fn has_logged_in(&self) -> bool {
         !self.login.mechanism.is_empty()
@@ -80,12 +105,8 @@ impl Session {
     }
 
     fn identify(&mut self, client_properties: &Table, name: &str, response: &Bytes) -> Result<(), String> {
-        if client_properties.count_values() > TABLE_VALUES_MAX {
-            return Err(format!(
-                "the client properties have more than {TABLE_VALUES_MAX} values"
-            ));
-        }
-        self.login.client_properties = client_properties.into();
+        self.set_client_properties(client_properties)
+            .map_err(|refusal| refusal.text)?;
         let mechanism = self.mechanisms().find(|mechanism| mechanism.name() == name);
         let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
         if let Some(certificate) = self.certificate().filter(|_| mechanism == Mechanism::External) {
@@ -159,10 +180,11 @@ impl Session {
         self.phase = Phase::Opening;
     }
 
-    /// Sets the heartbeat interval that the client has chosen; 0: none. Panics unless the client has just logged in.
-    pub fn tune(&mut self, heartbeat_ms: u64) {
+    /// Sets the intervals in which the broker and the client expect to hear from each other; 0: never.
+    /// Panics unless the client has just logged in.
+    pub fn tune(&mut self, heartbeat_ms: u64, client_heartbeat_ms: u64) {
         assert_eq!(self.phase, Phase::Tuning);
-        self.io.heartbeat_ms = heartbeat_ms;
+        (self.io.heartbeat_ms, self.io.client_heartbeat_ms) = (heartbeat_ms, client_heartbeat_ms);
         self.phase = Phase::Opening;
     }
 

@@ -185,7 +185,7 @@ impl Session {
                     return Err(self.no_queue(&queue.name));
                 }
                 let text = format!("{} in exclusive use", queue.resource());
-                return Err(Refusal::new(Reason::AccessRefused, text));
+                return Err(Refusal::new(Reason::Forbidden, text));
             }
             (Operation::Cancel { consumer }, _) => self.cancelled(consumer),
             (Operation::CopyHistory(history), reply) => {

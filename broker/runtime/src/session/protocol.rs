@@ -62,8 +62,8 @@ pub trait Protocol {
 #[derive(Debug)]
 pub struct Offer {
     pub name: &'static Name,
-    /// The first bytes of its clients.
-    pub headers: &'static [&'static [u8; Offer::HEADER_LEN]],
+    /// What the first bytes of its clients begin with.
+    pub prefixes: &'static [&'static [u8]],
     pub start: fn(Session) -> Box<dyn Protocol>,
 }
 
@@ -74,8 +74,10 @@ impl Offer {
     /// The position of the protocol for a client whose input begins with `first`; `None` while that is too short to
     /// tell. The port's first protocol answers a header that none knows.
     pub fn choose(offers: &[Self], first: &[u8]) -> Option<usize> {
-        let first = first.first_chunk()?;
-        let known = offers.iter().position(|offer| offer.headers.contains(&first));
+        let first = first.get(..Self::HEADER_LEN)?;
+        let known = offers
+            .iter()
+            .position(|offer| offer.prefixes.iter().any(|prefix| first.starts_with(prefix)));
         Some(known.unwrap_or(0))
     }
 }
@@ -162,13 +164,13 @@ mod tests {
 
     #[test]
     fn the_first_bytes_choose_the_protocol() {
-        let offer = |headers| Offer {
+        let offer = |prefixes| Offer {
             name: &Name {
                 label: "",
                 title: "",
                 version: "",
             },
-            headers,
+            prefixes,
             start: |_| unreachable!("none is started"),
         };
         let offers = [offer(&[b"first..."]), offer(&[b"second..", b"2nd....."])];

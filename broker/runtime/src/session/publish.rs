@@ -3,23 +3,27 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_core::amqp10::convert::to_properties;
+use warren_core::amqp10::sections::Sections;
 use warren_core::exchange::{RoutingInput, Work};
-use warren_core::message::MessageAttributes;
+use warren_core::message::{MessageAttributes, body_of};
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_core::model::{PropertySummary, Table};
+use warren_core::model::{Properties, PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Protocol, Publish};
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
+use super::replies::Requester;
 use super::{BatchSender, Event, Reason, Refusal, Session};
 use crate::direct_reply::Token;
 
 /// A message that a client publishes.
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
+    /// Says how the properties and the body are encoded. An AMQP 1.0 body is in one part.
+    pub protocol: Protocol,
     pub exchange: &'a str,
     pub routing_key: &'a str,
-    /// The message's encoded properties, see [`warren_core::model::properties`].
     pub properties: &'a Bytes,
     /// The properties that the broker interprets.
     pub attributes: &'a MessageAttributes,
@@ -32,6 +36,16 @@ impl Message<'_> {
         match &self.attributes.copies {
             Some(copies) => &copies.properties,
             None => self.properties,
+        }
+    }
+
+    fn decoded_properties(&self) -> Properties {
+        match self.protocol {
+            Protocol::Amqp091 => Properties::decode(self.stored_properties()).unwrap_or_default(),
+            Protocol::Amqp10 => to_properties(&Sections::of(
+                self.properties,
+                self.body.first().map_or(&[], |body| body),
+            )),
         }
     }
 }
@@ -83,6 +97,29 @@ impl Session {
         Err(Refusal::new(Reason::PreconditionFailed, text))
     }
 
+    /// Refuses unless the user can publish with this exchange and routing key. For the default exchange, the queue must
+    /// exist, and its group id is returned.
+    pub fn check_target(&mut self, exchange: &str, routing_key: &str) -> Result<Option<u64>, Refusal> {
+        self.allow(Access::Write, "exchange", exchange)?;
+        self.allow_topic(Access::Write, exchange, routing_key)?;
+        let catalog = self.catalog();
+        if exchange.is_empty()
+            && Token::parse(routing_key).is_some_and(|token| self.find_requester(&token) != Requester::Gone)
+        {
+            Ok(None)
+        } else if exchange.is_empty() {
+            Ok(Some(catalog.expect_queue(&self.vhost, routing_key)?.group))
+        } else if catalog.expect_exchange(&self.vhost, exchange)?.internal {
+            let text = format!(
+                "forbidden to publish to internal {}",
+                Resource::exchange(&self.vhost, exchange)
+            );
+            Err(Refusal::new(Reason::Forbidden, text))
+        } else {
+            Ok(None)
+        }
+    }
+
     /// Checks the user's permissions and finds the message's queues.
     pub fn route(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<Targets, Refusal> {
         let exchange = message.exchange;
@@ -91,7 +128,6 @@ impl Session {
             self.allow_user_id(user_id)?;
         }
         self.allow_topic(Access::Write, exchange, message.routing_key)?;
-        let headers = summary.headers.as_ref();
         let Some(copies) = &message.attributes.copies else {
             let requesters = super::replies::requesters(exchange, message.routing_key, &[]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
@@ -100,7 +136,7 @@ impl Session {
                     ..Targets::default()
                 });
             }
-            return self.route_by_key(message, headers);
+            return self.route_by_key(message, summary);
         };
         // Each key of CC and BCC costs a permission check and a lookup.
         self.work += copies.routing_keys.len() as u32;
@@ -108,7 +144,7 @@ impl Session {
             self.allow_topic(Access::Write, exchange, key)?;
         }
         let keys = copies.all_keys(message.routing_key);
-        let targets = self.route_by(message, &keys, headers)?;
+        let targets = self.route_by(message, &keys, Some(summary))?;
         let requesters = super::replies::requesters(exchange, message.routing_key, &copies.routing_keys);
         let len = message.stored_properties().len() + message.body.iter().map(Bytes::len).sum::<usize>();
         self.check_reply_copies(len, requesters.len())?;
@@ -128,7 +164,7 @@ impl Session {
     }
 
     /// Routes a message with one routing key, from the cache if possible.
-    fn route_by_key(&mut self, message: &Message<'_>, headers: Option<&Bytes>) -> Result<Targets, Refusal> {
+    fn route_by_key(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<Targets, Refusal> {
         let (exchange, routing_key) = (message.exchange, message.routing_key);
         if let Some(groups) = self.routes.get(exchange, routing_key) {
             return Ok(Targets {
@@ -141,19 +177,19 @@ impl Session {
         let is_cacheable = !self
             .routes
             .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
-        let headers = if is_cacheable { None } else { headers };
-        let targets = self.route_by(message, &[routing_key], headers)?;
+        let targets = self.route_by(message, &[routing_key], (!is_cacheable).then_some(summary))?;
         if is_cacheable {
             self.routes.insert(exchange, routing_key, Arc::clone(&targets.groups));
         }
         Ok(targets)
     }
 
+    /// Without a `summary`, only the keys matter.
     fn route_by(
         &mut self,
         message: &Message<'_>,
         routing_keys: &[&str],
-        headers: Option<&Bytes>,
+        summary: Option<&PropertySummary>,
     ) -> Result<Targets, Refusal> {
         let catalog = self.catalog();
         let exchange = message.exchange;
@@ -163,14 +199,24 @@ impl Session {
         {
             let resource = Resource::exchange(&self.vhost, exchange);
             let text = format!("cannot publish to internal {resource}");
-            return Err(Refusal::new(Reason::AccessRefused, text));
+            return Err(Refusal::new(Reason::Forbidden, text));
         }
-        // Malformed headers were refused when the properties were read.
-        let headers = headers.and_then(|headers| Table::decode(headers).ok());
+        let converted;
+        let (properties, headers) = if message.protocol == Protocol::Amqp091 || summary.is_none() {
+            // Malformed headers were refused when the properties were read.
+            let headers = summary.and_then(|summary| Table::decode(summary.headers.as_ref()?).ok());
+            (message.properties, headers)
+        } else {
+            let mut properties = message.decoded_properties();
+            let headers = properties.headers.take();
+            self.work += headers.as_ref().map_or(0, Table::count_values) as u32;
+            converted = properties.to_bytes();
+            (&converted, headers)
+        };
         let arrival = RoutingInput {
             routing_keys,
             headers: headers.as_ref(),
-            properties: message.properties,
+            properties,
             draw: self.random_number(),
             work: Work::default(),
             node: self.id.node,
@@ -214,18 +260,9 @@ impl Session {
         if self.is_traced {
             self.trace_message(channel, message, targets);
         }
-        let is_replied = self.send_replies(message.stored_properties(), message.body, &targets.requesters);
-        let mut sent = Sent {
-            is_routed: targets.is_routed || is_replied,
-            is_waiting: false,
-        };
-        let groups = &targets.groups;
-        if groups.is_empty() {
-            return sent;
-        }
         let attributes = message.attributes;
         let mut publish = Publish {
-            protocol: Protocol::Amqp091,
+            protocol: message.protocol,
             persistent: attributes.persistent,
             priority: attributes.priority,
             ttl_ms: attributes.ttl_ms,
@@ -238,6 +275,15 @@ impl Session {
             properties: message.stored_properties(),
             body: message.body,
         };
+        let is_replied = self.send_replies(&publish, &targets.requesters);
+        let mut sent = Sent {
+            is_routed: targets.is_routed || is_replied,
+            is_waiting: false,
+        };
+        let groups = &targets.groups;
+        if groups.is_empty() {
+            return sent;
+        }
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several queues multiply
         // those bytes, so they are checked against the limit on unapplied bytes here.
         let is_large = groups.len() > 1 && {
@@ -317,7 +363,11 @@ impl Session {
                 .map(String::as_str),
         );
         let to = (message.exchange, keys.as_slice());
-        let properties = message.stored_properties();
-        self.trace_publish(channel, to, properties, message.body, &targets.groups);
+        let body: Vec<Bytes> = message
+            .body
+            .iter()
+            .map(|part| body_of(message.protocol, part.clone()))
+            .collect();
+        self.trace_publish(channel, to, message.decoded_properties(), &body, &targets.groups);
     }
 }

@@ -23,6 +23,11 @@ pub trait BatchSender {
     /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
     /// caller repeats it.
     fn resync(&mut self, group: u64, request: Resync);
+
+    /// The node that the queue's batches go to, if that is known.
+    fn leader_node(&self, _group: u64) -> Option<u64> {
+        None
+    }
 }
 
 /// The output that waits for the client's socket.
@@ -75,6 +80,8 @@ struct Entry {
     counted: Counted,
     /// Whether the queue was sent anything.
     was_sent: bool,
+    /// The node that the last batch went to.
+    leader: Option<u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -139,6 +146,7 @@ impl Queues {
             dirty: false,
             counted: Counted::default(),
             was_sent: false,
+            leader: None,
         });
         if !entry.dirty {
             entry.dirty = true;
@@ -179,6 +187,10 @@ impl Queues {
             }
             None => false,
         }
+    }
+
+    pub(super) fn leader(&self, group: u64) -> Option<u64> {
+        self.entries.get(&group)?.leader
     }
 
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
@@ -302,7 +314,7 @@ impl Queues {
                     self.has_unsent |= error == NotSent::Full;
                     break;
                 }
-                entry.was_sent = true;
+                (entry.was_sent, entry.leader) = (true, sender.leader_node(group));
                 if publishes > 0 {
                     self.publish_counts.increment(group);
                 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use warren_core::model::PropertySummary;
 use warren_core::name::QueueName;
 use warren_core::queue::client::ChannelId;
+use warren_proto::record::Publish;
 
 use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
 use super::{Answer, Effect, Operation, Progress, Reason, Refusal, Session};
@@ -54,7 +55,7 @@ impl RepliesInTransit {
 
 /// Whether a requester still consumes replies, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Requester {
+pub(super) enum Requester {
     /// The requester is connected to this node.
     Here,
     /// The requester no longer consumes replies.
@@ -161,7 +162,7 @@ impl Session {
         }
     }
 
-    fn find_requester(&mut self, token: &Token) -> Requester {
+    pub(super) fn find_requester(&mut self, token: &Token) -> Requester {
         let (own, other) = (self.id, token.session);
         if own.node == other.node {
             return if self.replies.contains(token, &self.vhost) {
@@ -194,22 +195,21 @@ impl Session {
 
     /// Sends a message to the requesters, except those that are known to have ended. Returns whether it was sent to
     /// any.
-    pub(super) fn send_replies(&mut self, properties: &Bytes, parts: &[Bytes], requesters: &[Token]) -> bool {
+    pub(super) fn send_replies(&mut self, message: &Publish<'_>, requesters: &[Token]) -> bool {
         let mut is_sent = false;
         for token in requesters {
             if self.find_requester(token) == Requester::Gone {
                 continue;
             }
             is_sent = true;
-            let mut body = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-            parts.iter().for_each(|part| body.extend_from_slice(part));
-            let len = properties.len() + body.len();
+            let len = message.payload_len();
+            let mut payload = BytesMut::with_capacity(len);
+            message.encode(&mut payload);
             self.work += (len / BYTES_PER_STEP) as u32;
             self.effects.push(Effect::Reply(Box::new(Reply {
                 token: *token,
                 vhost: self.vhost.clone(),
-                properties: Bytes::copy_from_slice(properties),
-                body: body.freeze(),
+                payload: payload.freeze(),
                 in_transit: Some(CountGuard::new(&self.replies_in_transit.bytes, len)),
             })));
         }

@@ -25,7 +25,7 @@ pub(super) struct StreamOptions {
 
 impl StreamOptions {
     /// Reads a consumer's arguments. Refuses arguments that the queue's type does not support and an invalid offset.
-    /// Refuses a stream's consumer without a prefetch limit or with automatic acknowledgement.
+    /// Refuses a stream's consumer without a prefetch limit or with automatic acknowledgement, unless it has link credit.
     pub(super) fn of(queue: &Queue, consume: &Consume) -> Result<Self, Refusal> {
         let arguments = &consume.arguments;
         let unknown: &[&str] = match queue.kind {
@@ -50,11 +50,11 @@ impl StreamOptions {
                 Refusal::new(Reason::PreconditionFailed, text)
             })?,
         };
-        if consume.prefetch == 0 {
+        if consume.prefetch == 0 && !consume.has_link_credit {
             let text = format!("consumer prefetch count is not set for stream {}", queue.resource());
             return Err(Refusal::new(Reason::PreconditionFailed, text));
         }
-        if consume.no_ack {
+        if consume.no_ack && !consume.has_link_credit {
             let text = format!("automatic acknowledgement not supported by stream {}", queue.resource());
             return Err(Refusal::new(Reason::NotSupported, text));
         }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use warren_core::exchange::Kind;
 use warren_core::metadata::{
-    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
-    Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
+    Access, Bind, Binding, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation,
+    Placement, Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
     place_hidden_queue, place_replicas,
 };
 use warren_core::model::{Table, Value};
@@ -135,20 +135,7 @@ impl Session {
     ) -> Result<Progress, Refusal> {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        match &destination {
-            Destination::Queue(name) if is_reply_name(name) => {
-                let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
-                return Err(Refusal::new(Reason::AccessRefused, text));
-            }
-            Destination::Queue(name) => self.allow(Access::Write, "queue", name)?,
-            Destination::Exchange(name) => {
-                check_exchange_name(name)?;
-                check_exchange_name(&source)?;
-                self.allow(Access::Write, "exchange", name)?;
-            }
-        }
-        self.allow(Access::Read, "exchange", &source)?;
-        self.allow_topic(Access::Read, &source, routing_key)?;
+        self.allow_binding(&source, &destination, routing_key)?;
         let bind = Bind {
             vhost: self.vhost.clone(),
             source: ExchangeName::from(&*source),
@@ -172,6 +159,80 @@ impl Session {
         self.count_declaration(arguments)?;
         let operation = History::of(self, &bind).map_or(Operation::Change, Operation::Bind);
         Ok(self.change(channel, Change::Bind(bind), operation))
+    }
+
+    fn allow_binding(&mut self, source: &str, destination: &Destination, routing_key: &str) -> Result<(), Refusal> {
+        match destination {
+            Destination::Queue(name) if is_reply_name(name) => {
+                let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
+                return Err(Refusal::new(Reason::Forbidden, text));
+            }
+            Destination::Queue(name) => self.allow(Access::Write, "queue", name)?,
+            Destination::Exchange(name) => {
+                check_exchange_name(name)?;
+                check_exchange_name(source)?;
+                self.allow(Access::Write, "exchange", name)?;
+            }
+        }
+        self.allow(Access::Read, "exchange", source)?;
+        self.allow_topic(Access::Read, source, routing_key)
+    }
+
+    /// The bindings that differ only in their arguments. Needs the permissions to add one.
+    pub fn bindings(
+        &mut self,
+        source: &str,
+        destination: &Destination,
+        key: &str,
+    ) -> Result<Vec<Arc<Binding>>, Refusal> {
+        self.allow_binding(source, destination, key)?;
+        let (catalog, mut steps) = (self.catalog(), 0);
+        let all = catalog.bindings_to(&self.vhost, destination).inspect(|_| steps += 1);
+        let found = all
+            .filter(|binding| *binding.source == *source && *binding.routing_key == *key)
+            .cloned()
+            .collect();
+        self.add_work(steps);
+        Ok(found)
+    }
+
+    /// Looks a queue up, without checking any permission.
+    pub fn find_queue(&mut self, name: &str) -> Option<Arc<Queue>> {
+        self.catalog().queue(&self.vhost, name).cloned()
+    }
+
+    /// The name of the queue with this group id; empty if it was deleted.
+    pub fn queue_name(&mut self, group: u64) -> QueueName {
+        self.catalog()
+            .queue_by_group(group)
+            .map(|queue| queue.name.clone())
+            .unwrap_or_default()
+    }
+
+    /// The names of a queue's nodes: the leader that the session's last request went to, and all. Without a queue,
+    /// this node.
+    pub fn queue_nodes(&mut self, queue: Option<&Queue>) -> (String, Vec<String>) {
+        let (leader, replicas) = match queue.map(|queue| (self.queues.leader(queue.group), &queue.placement)) {
+            Some((known, Placement::Replicated { leader, replicas, .. })) => {
+                (known.unwrap_or(*leader), replicas.clone())
+            }
+            Some((_, Placement::Transient { home })) => (home.node, vec![home.node]),
+            None => (self.id.node, vec![self.id.node]),
+        };
+        let catalog = self.catalog();
+        let name = |node| Some(catalog.node(node)?.name.clone());
+        (
+            name(leader).unwrap_or_default(),
+            replicas.into_iter().filter_map(name).collect(),
+        )
+    }
+
+    /// Asks for a queue's message and consumer counts, even if it is exclusive to another session.
+    pub fn observe_queue(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
+        self.allow_any("queue", &name)?;
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, &name)?;
+        Ok(self.count_queue(channel, queue, name, None, true))
     }
 
     /// Refuses unless the queue exists. The answer has the queue's message and consumer counts if `is_counted`,
@@ -207,6 +268,38 @@ impl Session {
             check_queue_name(&name)?;
             QueueName::from(&*name)
         };
+        self.declare_as(channel, name, new, is_counted)
+    }
+
+    /// Declares an exclusive queue with a generated name, for [`Session::delete_temporary`].
+    pub fn declare_temporary(&mut self, channel: ChannelId) -> Result<Progress, Refusal> {
+        self.tally.queues_declared += 1;
+        let name = QueueName::from(self.random_name("amq.dyn-"));
+        let new = NewQueue {
+            name: "",
+            durable: false,
+            exclusive: true,
+            auto_delete: false,
+            arguments: &Table::new(),
+        };
+        self.declare_as(channel, name, &new, false)
+    }
+
+    /// Deletes a queue from [`Session::declare_temporary`]. A channel that ends need not wait for that.
+    pub fn delete_temporary(&mut self, channel: ChannelId, name: &str) -> Progress {
+        match self.find_queue(name).map(|queue| queue.group) {
+            Some(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
+            None => Progress::Done(Answer::Changed),
+        }
+    }
+
+    fn declare_as(
+        &mut self,
+        channel: ChannelId,
+        name: QueueName,
+        new: &NewQueue<'_>,
+        is_counted: bool,
+    ) -> Result<Progress, Refusal> {
         self.allow(Access::Configure, "queue", &name)?;
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use warren_core::exchange::RoutingInput;
-use warren_core::message::Message;
+use warren_core::message::{CONVERTED_LEN_MAX, Message};
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
@@ -74,7 +74,7 @@ impl Session {
         &mut self,
         channel: ChannelId,
         (exchange, routing_keys): (&str, &[&str]),
-        properties: &Bytes,
+        properties: Properties,
         body: &[Bytes],
         groups: &[u64],
     ) {
@@ -84,7 +84,7 @@ impl Session {
         let traced = Traced {
             exchange,
             routing_keys: routing_keys.iter().map(|key| text(key)).collect(),
-            properties: Properties::decode(properties).unwrap_or_default(),
+            properties,
             body,
         };
         self.trace(
@@ -126,7 +126,7 @@ impl Session {
             exchange: &exchange,
             routing_keys,
             properties,
-            body: &[payload.slice_ref(message.body)],
+            body: &[message.body(payload)],
         };
         let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
         self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
@@ -145,10 +145,12 @@ impl Session {
         headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);
-        let properties = Properties {
+        let mut properties = Properties {
             headers: Some(headers),
             ..Properties::default()
         };
+        // The properties of an AMQP 1.0 message can be much larger than a frame.
+        properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
         let properties = properties.to_bytes();
         let routing_keys = [&*routing_key];
         let arrival = RoutingInput {

@@ -24,6 +24,8 @@ pub struct UnackedMessage {
     pub consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
+    /// The message has gone back to its queue already, so the queue must not hear of its settlement.
+    pub(super) is_timed_out: bool,
 }
 
 /// A channel's unsettled deliveries, ordered by delivery tag.
@@ -90,6 +92,24 @@ impl Unacked {
         }
         self.trim();
         true
+    }
+
+    /// Removes those messages with tags in `first..=last` for which `take` returns true. Returns how many entries it has
+    /// visited, holes included.
+    pub(super) fn take_if(
+        &mut self,
+        first: u64,
+        last: u64,
+        mut take: impl FnMut(u64, &mut UnackedMessage) -> bool,
+    ) -> usize {
+        let start = self.entries.partition_point(|(tag, _)| *tag < first);
+        let mut visited = 0;
+        for (tag, message) in self.entries.range_mut(start..).take_while(|(tag, _)| *tag <= last) {
+            self.holes += usize::from(message.take_if(|message| take(*tag, message)).is_some());
+            visited += 1;
+        }
+        self.trim();
+        visited
     }
 
     /// Removes all messages, oldest first.

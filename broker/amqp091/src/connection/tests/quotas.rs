@@ -130,11 +130,13 @@ fn the_session_limits_the_consumers_of_each_channel() {
     }
     let refusal = |broker: &mut Broker, number: u16| {
         let wanted = Consume {
+            has_link_credit: false,
             no_ack: false,
             exclusive: false,
             prefetch: 0,
             is_mover: false,
             arguments: Table::new(),
+            expressions: bytes::Bytes::new(),
         };
         let core = &mut broker.clients[at].core;
         let channel = core.channels[&number].id();

@@ -114,7 +114,7 @@ proptest! {
     fn like_matches_what_its_regular_expression_matches(pattern in "[abé%_\n]{0,6}", text in "[abé\n]{0,6}") {
         let source = format!("^{}\\z", pattern.replace('_', ".").replace('%', ".*"));
         let regex = Pattern::new(&source).expect("a valid expression");
-        let is_match = Like::new(&pattern, None).matches(text.as_bytes(), &Work::default());
+        let is_match = Like::new(&pattern, None, Dialect::Jms).matches(text.as_bytes(), || true);
         prop_assert_eq!(is_match, regex.matches(&text));
     }
 }

@@ -185,10 +185,10 @@ fn describe(effect: &Effect) -> Option<String> {
         } => {
             let code = match refusal.reason() {
                 Reason::Forced => 320,
-                Reason::AccessRefused => 403,
+                Reason::AccessRefused | Reason::Forbidden => 403,
                 Reason::NotFound => 404,
                 Reason::Locked => 405,
-                Reason::PreconditionFailed => 406,
+                Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => 406,
                 Reason::Exhausted => 506,
                 Reason::NotAllowed => 530,
                 Reason::NotSupported => 540,

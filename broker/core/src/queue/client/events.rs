@@ -1,10 +1,14 @@
 //! Handles the events that a queue sends to a session: confirms, replies and deliveries.
 
+use std::collections::BTreeMap;
+
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery, Events, NumberRange};
 
 use super::stream::StreamReader;
-use super::{Accepted, Attached, PendingRequest, QueueClient, QueueNotice, REPEAT_MS, RequestKind, SENT_BYTES_MAX};
+use super::{
+    Accepted, Attached, NackCause, PendingRequest, QueueClient, QueueNotice, REPEAT_MS, RequestKind, SENT_BYTES_MAX,
+};
 
 /// If the queue sends events but reports no newly applied commands for this long, the session assumes that a batch was
 /// lost and resends the unapplied ones.
@@ -48,6 +52,7 @@ impl QueueClient {
     /// Handles the replies in `events` that must be processed after its deliveries, and removes batches that are no
     /// longer needed.
     pub fn finish(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
+        let mut overdue = BTreeMap::<u32, Vec<u64>>::new();
         for (seq, reply) in &events.replies {
             match &reply.kind {
                 Some(Reply::Cancelled(_)) => self.answer(events, *seq, reply, now_ms, out),
@@ -63,10 +68,13 @@ impl QueueClient {
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(QueueNotice::MoreWaits(more.consumer));
                 }
+                Some(Reply::Granted(granted)) => self.on_granted(granted),
+                Some(Reply::Active(active)) => self.on_active(events, active),
                 Some(Reply::Resynced(resynced)) => self.resync_answered(*seq, resynced.is_partial, now_ms),
                 Some(Reply::ReaderUnknown(unknown)) => {
                     self.needs_resync |= self.consumers.contains_key(&unknown.consumer)
                 }
+                Some(Reply::Overdue(late)) => overdue.entry(late.consumer).or_default().push(late.message),
                 Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
                 Some(Reply::ReaderLost(lost)) if self.consumers.contains_key(&lost.consumer) => {
                     out.push(QueueNotice::ReaderLost(lost.consumer));
@@ -76,6 +84,14 @@ impl QueueClient {
             }
         }
         self.answer_allowed(out);
+        self.report_links(out);
+        if !overdue.is_empty() {
+            out.extend(
+                overdue
+                    .into_iter()
+                    .map(|(consumer, messages)| QueueNotice::Overdue(consumer, messages)),
+            );
+        }
         self.drop_applied();
     }
 
@@ -144,7 +160,10 @@ impl QueueClient {
             }
             let is_next = delivery.delivery_id == consumer_state.next;
             let follows = match &mut consumer_state.reader {
-                Some(reader) => is_next && reader.accept(delivery),
+                Some(reader) => {
+                    let is_allowed = consumer_state.link.as_ref().is_none_or(|link| link.allows(delivery));
+                    is_next && is_allowed && reader.accept(delivery)
+                }
                 None => is_next,
             };
             if !follows || consumer_state.attached.is_none() {
@@ -155,6 +174,7 @@ impl QueueClient {
             self.delivered_ms = now_ms;
             if delivery.is_early {
                 self.claim(delivery, false, now_ms);
+                self.end_drain_early(delivery);
             }
             return Accepted::Deliver;
         }
@@ -241,12 +261,10 @@ impl QueueClient {
             );
             let mut replies = events.replies.iter();
             let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
-            let notice = if has_ended {
-                QueueNotice::Lost
-            } else {
-                QueueNotice::Refused
-            };
-            out.extend(not_accepted.into_iter().map(|range| notice(channel, range)));
+            out.extend(not_accepted.into_iter().map(|range| match has_ended {
+                true => QueueNotice::Lost(channel, range),
+                false => QueueNotice::Refused(channel, range, NackCause::Full(self.group)),
+            }));
         }
     }
 
@@ -297,9 +315,9 @@ impl QueueClient {
                 if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
                     let leader = (events.recovery_epoch, events.term);
                     consumer_state.attached = Some(Attached { leader, seq });
-                    consumer_state.reader = attached
-                        .offset
-                        .map(|offset| StreamReader::new(offset, consumer_state.prefetch));
+                    consumer_state.reader = attached.offset.map(|offset| {
+                        StreamReader::new(offset, consumer_state.prefetch, consumer_state.link.is_some())
+                    });
                 }
             }
             (RequestKind::Attach(consumer), _) => {

@@ -50,6 +50,10 @@ pub(super) struct StreamReader {
     /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
     prefetch: u64,
+    /// Link credit, which takes the place of the prefetch limit and the settlements.
+    link: Option<queue::Grant>,
+    /// Whether the leader was not sent `link` yet.
+    has_new_link_credit: bool,
     /// The number of accepted deliveries, and their total size in bytes.
     accepted: u64,
     bytes: u64,
@@ -67,10 +71,16 @@ pub(super) struct StreamReader {
 }
 
 impl StreamReader {
-    pub(super) fn new(position: u64, prefetch: u32) -> Self {
+    pub(super) fn new(position: u64, prefetch: u32, is_link: bool) -> Self {
         Self {
             position,
-            prefetch: u64::from(prefetch).max(1),
+            prefetch: if is_link {
+                WINDOW_MAX
+            } else {
+                u64::from(prefetch).max(1)
+            },
+            link: is_link.then(queue::Grant::default),
+            has_new_link_credit: false,
             accepted: 0,
             bytes: 0,
             unwritten: VecDeque::new(),
@@ -80,6 +90,11 @@ impl StreamReader {
             granted_bytes: 0,
             is_unconfirmed: false,
         }
+    }
+
+    pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
+        (self.link, self.has_new_link_credit) = (Some(grant), true);
+        self.granted = self.granted.min(grant.upto);
     }
 
     /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is asked twice from the
@@ -121,7 +136,8 @@ impl StreamReader {
     /// The number of the last delivery that the leader may send.
     fn delivery_max(&self, share: Share) -> u64 {
         let written = self.accepted - self.unwritten.len() as u64;
-        let delivery_max = (self.settled + self.prefetch).min(written + share.messages);
+        let wanted = self.link.map_or(self.settled + self.prefetch, |link| link.upto);
+        let delivery_max = wanted.min(written + share.messages);
         delivery_max.max(self.granted)
     }
 
@@ -139,10 +155,13 @@ impl StreamReader {
         let left_bytes = self.granted_bytes > self.bytes;
         let much = more >= self.prefetch.min(share.messages) / 4 || !left;
         let much_bytes = more_bytes >= share.bytes / 4 || !left_bytes;
-        (more > 0 && much && (left_bytes || more_bytes > 0)) || (more_bytes > 0 && much_bytes && left)
+        self.has_new_link_credit
+            || (more > 0 && much && (left_bytes || more_bytes > 0))
+            || (more_bytes > 0 && much_bytes && left)
     }
 
     fn grant(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
+        self.has_new_link_credit = false;
         self.granted = self.delivery_max(share);
         self.granted_bytes = self.bytes_max(share);
         queue::ResyncConsumer {
@@ -153,6 +172,7 @@ impl StreamReader {
             credit_only: true,
             bytes: self.bytes,
             bytes_max: self.granted_bytes,
+            grant: self.link,
         }
     }
 

@@ -153,7 +153,7 @@ fn applied_publishes_are_confirmed() {
         [
             QueueNotice::Confirmed(CHANNEL, range(2, 1)),
             QueueNotice::Confirmed(CHANNEL, range(4, 1)),
-            QueueNotice::Refused(CHANNEL, range(3, 1)),
+            QueueNotice::Refused(CHANNEL, range(3, 1), NackCause::Full(5)),
         ]
     );
 }
@@ -432,7 +432,7 @@ fn a_timeout_is_reported_once() {
     assert_eq!(
         out,
         [
-            QueueNotice::Refused(CHANNEL, range(1, 1)),
+            QueueNotice::Refused(CHANNEL, range(1, 1), NackCause::Unavailable(5)),
             QueueNotice::TimedOut(CHANNEL, RequestKind::Purge)
         ]
     );
@@ -449,7 +449,7 @@ fn pending_requests_are_answered_when_their_queue_ends() {
         QueueNotice::Ended(CHANNEL, RequestKind::Delete),
     ];
     let crashed = [
-        QueueNotice::Refused(CHANNEL, range(1, 1)),
+        QueueNotice::Refused(CHANNEL, range(1, 1), NackCause::Unavailable(5)),
         QueueNotice::Crashed(CHANNEL, RequestKind::Delete),
     ];
     for (has_crashed, expected) in [(false, lost), (true, crashed)] {
@@ -513,7 +513,7 @@ fn refusals_are_reported_once_and_acknowledged() {
     };
     let expected = [
         QueueNotice::Confirmed(CHANNEL, range(1, 1)),
-        QueueNotice::Refused(CHANNEL, range(2, 2)),
+        QueueNotice::Refused(CHANNEL, range(2, 2), NackCause::Full(5)),
     ];
     assert_eq!(receive(&mut client, &events, 11), expected);
     // The queue repeats refusals until the session acknowledges them. A repeated range can cover more publishes than
@@ -524,7 +524,7 @@ fn refusals_are_reported_once_and_acknowledged() {
     };
     let expected = [
         QueueNotice::Confirmed(CHANNEL, range(5, 1)),
-        QueueNotice::Refused(CHANNEL, range(4, 1)),
+        QueueNotice::Refused(CHANNEL, range(4, 1), NackCause::Full(5)),
     ];
     assert_eq!(receive(&mut client, &events, 12), expected);
     // The session does not send a batch only to acknowledge the queue's replies.
@@ -612,4 +612,98 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
     client.finish(&events, 14, &mut out);
     assert_eq!(out, []);
     assert_eq!(client.accept(&events, &delivery(4, 2), 14), Accepted::Return);
+}
+
+/// A client whose consumer 1 has link credit.
+fn client_with_link() -> QueueClient {
+    let mut client = client();
+    let attach = queue::Attach {
+        consumer: 1,
+        upto: Some(0),
+        ..queue::Attach::default()
+    };
+    client.ask(CHANNEL, RequestKind::Attach(1), &Command::Attach(attach), 0);
+    client.seal(0);
+    let replies = vec![(1, reply(Reply::Attached(queue::Attached::default())))];
+    receive(&mut client, &Events { replies, ..applied(1) }, 0);
+    client
+}
+
+/// Seals and sends. Returns the `upto` of each command that is a grant, and `None` for the others.
+fn sent_grants(client: &mut QueueClient) -> Vec<Option<u64>> {
+    client.seal(0);
+    let sent = sent(client);
+    let commands = sent
+        .iter()
+        .flat_map(|bytes| batches(bytes).flatten())
+        .flat_map(|batch| batch.commands());
+    commands
+        .map(|command| match command {
+            Ok(Command::Grant(grant)) => Some(grant.upto),
+            _ => None,
+        })
+        .collect()
+}
+
+#[test]
+fn a_grant_replaces_one_that_has_not_left_the_session() {
+    let mut client = client_with_link();
+    (1..=3).for_each(|upto| client.grant(1, upto, false, false, 0));
+    assert_eq!(sent_grants(&mut client), [Some(3)]);
+    // There is no leader to send to.
+    for upto in 4..=9 {
+        client.grant(1, upto, false, false, 0);
+        client.seal(0);
+    }
+    assert_eq!(sent_grants(&mut client), [Some(4)]);
+    assert_eq!(sent_grants(&mut client), [Some(9)]);
+}
+
+#[test]
+fn a_lower_grant_precedes_the_settlements_after_it() {
+    let mut client = client_with_link();
+    client.grant(1, 9, false, false, 0);
+    assert_eq!(sent_grants(&mut client), [Some(9)]);
+    client.grant(1, 1, false, false, 0);
+    client.settle(Outcome::Release, 1, 1, 0);
+    assert_eq!(sent_grants(&mut client), [Some(1), None]);
+}
+
+#[test]
+fn a_drain_never_times_out_and_its_answer_follows_skipped_deliveries() {
+    let (mut client, mut notices) = (client_with_link(), Vec::new());
+    client.grant(1, 5, true, false, 0);
+    client.seal(0);
+    client.tick(600_000, 30_000, &mut notices);
+    assert_eq!(notices, []);
+    let granted = queue::Granted {
+        consumer: 1,
+        echo: 1,
+        last: 1,
+        ready: 0,
+    };
+    let events = Events {
+        replies: vec![(0, reply(Reply::Granted(granted)))],
+        ..applied(2)
+    };
+    assert!(client.skip(&events, &delivery(1, 1)));
+    assert_eq!(receive(&mut client, &events, 600_000), []);
+    assert_eq!(client.accept(&events, &delivery(1, 1), 600_000), Accepted::Deliver);
+    assert_eq!(receive(&mut client, &applied(2), 600_000), [QueueNotice::Granted(1, 0)]);
+    assert_eq!(receive(&mut client, &events, 600_000), []);
+}
+
+#[test]
+fn an_earlier_leader_does_not_say_who_is_active() {
+    let mut client = client_with_link();
+    let active = |term, is_active| Events {
+        term,
+        replies: vec![(0, reply(Reply::Active(queue::Active { consumer: 1, is_active })))],
+        ..applied(1)
+    };
+    assert_eq!(
+        receive(&mut client, &active(2, true), 0),
+        [QueueNotice::Active(1, true)]
+    );
+    assert_eq!(receive(&mut client, &active(1, false), 0), []);
 }

@@ -1,9 +1,10 @@
 //! Attributes that only some messages have: an expiry time, a size that counts against a length limit, a deduplication
-//! key. A queue whose messages have none of these uses no memory for them.
+//! key, consumers' annotations. A queue whose messages have none of these uses no memory for them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
+use super::Modified;
 use super::block_map::BlockMap;
 use super::details::TREE_ENTRY;
 use super::disposal::dispose;
@@ -30,6 +31,9 @@ pub(super) struct AttributeIndex {
     ready_size: u64,
     /// All deduplication keys.
     keys: BTreeSet<u128>,
+    /// Consumers' annotations by message number.
+    modified: BTreeMap<u64, Modified>,
+    modified_bytes: usize,
 }
 
 impl Drop for AttributeIndex {
@@ -46,6 +50,8 @@ impl AttributeIndex {
             due: BTreeSet::new(),
             ready_size: 0,
             keys: BTreeSet::new(),
+            modified: BTreeMap::new(),
+            modified_bytes: 0,
         }
     }
 
@@ -82,25 +88,53 @@ impl AttributeIndex {
         }
     }
 
-    /// Removes the attributes of a message that is not ready and leaves the queue.
+    /// Removes the attributes of a message that is not ready and leaves the queue. Returns its annotations.
     #[inline]
-    pub(super) fn remove(&mut self, seq: u64) {
+    pub(super) fn remove(&mut self, seq: u64) -> Option<Modified> {
         if !self.all.is_empty()
             && let Some(attributes) = self.all.remove(seq)
             && attributes.key > 0
         {
             self.keys.remove(&attributes.key);
         }
+        if self.modified.is_empty() {
+            return None;
+        }
+        self.modified
+            .remove(&seq)
+            .inspect(|old| self.modified_bytes -= old.memory())
+    }
+
+    #[inline]
+    pub(super) fn modified(&self, seq: u64) -> Option<&Modified> {
+        self.modified.get(&seq)
+    }
+
+    pub(super) fn set_modified(&mut self, seq: u64, modified: Modified) {
+        self.modified_bytes += modified.memory();
+        self.modified_bytes -= self.modified.insert(seq, modified).map_or(0, |old| old.memory());
+    }
+
+    pub(super) fn all_modified(&self) -> &BTreeMap<u64, Modified> {
+        &self.modified
+    }
+
+    /// The memory that consumers' annotations take.
+    pub(super) fn modified_bytes(&self) -> usize {
+        self.modified_bytes
     }
 
     /// Keeps only the attributes of the `unacked` messages. None of these may be ready.
     pub(super) fn keep_only(&mut self, unacked: impl Iterator<Item = u64>) {
-        if self.all.is_empty() {
+        if self.all.is_empty() && self.modified.is_empty() {
             return;
         }
         let before = std::mem::replace(self, Self::new());
         for seq in unacked {
             self.add(seq, before.get(seq));
+            if let Some(modified) = before.modified(seq) {
+                self.set_modified(seq, modified.clone());
+            }
         }
     }
 
@@ -169,7 +203,9 @@ impl AttributeIndex {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        self.all.memory() + (self.due.len() + self.keys.len()) * (size_of::<(u64, u64)>() + TREE_ENTRY)
+        self.all.memory()
+            + self.modified_bytes
+            + (self.due.len() + self.keys.len()) * (size_of::<(u64, u64)>() + TREE_ENTRY)
     }
 
     /// The attributes of a message; defaults if it has none.

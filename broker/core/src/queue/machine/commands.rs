@@ -300,7 +300,9 @@ impl QueueMachine {
         match command {
             Command::Publish { payload, .. } => return Stored::decode(payload).is_ok(),
             Command::Settle { .. }
+            | Command::Modify(_)
             | Command::Credit(_)
+            | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)
             | Command::RepliesReceived(_) => {}
@@ -366,7 +368,8 @@ impl QueueMachine {
 
     /// Repeats what a session may have missed: the unacked deliveries of each named consumer from the given delivery
     /// number on, in order, and the replies to all its unacked basic.gets. Also repeats that more messages are ready
-    /// than a consumer's allowance lets through. Ends with [`ReplyKind::Resynced`] if the request has a number.
+    /// than a consumer's allowance lets through, and the state of consumers with link credit.
+    /// Ends with [`ReplyKind::Resynced`] if the request has a number.
     ///
     /// Each named consumer that does not exist here is reported as timed out. The session ignores this for consumers
     /// that it has cancelled itself or that are still starting. If the session itself is unknown here, this applies to
@@ -374,6 +377,7 @@ impl QueueMachine {
     pub fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
         let session = request.session();
         let is_partial = self.redeliver(session, request, out);
+        self.repeat_overdue(session, out);
         if request.number > 0 {
             let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
             out.push(Effect::Reply {
@@ -403,6 +407,8 @@ impl QueueMachine {
             if let Some(consumer) = consumer {
                 let next = wanted.entry(consumer).or_insert(asked.next);
                 *next = asked.next.min(*next);
+                self.report_active(consumer, out);
+                self.report_granted(consumer, out);
                 let consumer = self.consumers.get(consumer);
                 if consumer.attach.more_waits_sent && !consumer.cancelled {
                     out.push(more_waits_effect(id, asked.consumer));

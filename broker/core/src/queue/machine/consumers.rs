@@ -12,10 +12,10 @@
 //! with the highest priority, and among these the one that was attached first. In a quorum queue, a new consumer with a
 //! higher priority replaces the active one as soon as the active one has settled its deliveries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use warren_proto::queue::Attach;
+use warren_proto::queue::{Attach, Grant};
 
 use super::slab::Slab;
 
@@ -69,12 +69,27 @@ impl Consumer {
         !self.cancelled && !self.attach.is_mover
     }
 
+    /// Whether the consumer is an AMQP 1.0 link.
+    pub(super) fn is_link(&self) -> bool {
+        self.attach.upto.is_some()
+    }
+
+    /// The higher rank becomes the single active consumer. A link that is paused after a timeout ranks below all others.
+    fn rank(&self) -> (bool, i64) {
+        let is_paused = self.is_link() && self.attach.allowance == Some(0);
+        (!is_paused, self.attach.priority)
+    }
+
     /// Whether the consumer may get another message now.
     pub(super) fn has_credit(&self) -> bool {
         if self.cancelled || self.is_standby || self.attach.is_suspended || self.is_allowance_used_up() {
             return false;
         }
-        self.has_prefetch_credit()
+        self.has_link_credit() && self.has_prefetch_credit()
+    }
+
+    fn has_link_credit(&self) -> bool {
+        self.attach.upto.is_none_or(|upto| self.last_id < upto)
     }
 
     /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch limit.
@@ -137,6 +152,10 @@ pub(super) struct Consumers {
     /// Slots of consumers with an allowance whose sessions were not told yet that more messages are ready. Can contain
     /// slots of removed consumers.
     unnotified: Vec<u32>,
+    /// The slots of the running consumers whose latest grant waits for its answer, by their `order`.
+    echoes_due: BTreeMap<u64, u32>,
+    /// Slots of consumers that have started, or whose being the single active one has changed, during this command.
+    active_changes: Vec<u32>,
 }
 
 impl Consumers {
@@ -151,6 +170,8 @@ impl Consumers {
             active_consumers,
             active: None,
             unnotified: Vec::new(),
+            echoes_due: BTreeMap::new(),
+            active_changes: Vec::new(),
         }
     }
 
@@ -171,6 +192,7 @@ impl Consumers {
             self.join_rotation(slot);
         } else {
             self.all[slot].is_standby = true;
+            self.active_changes.push(slot);
             self.choose_active();
         }
         slot
@@ -189,7 +211,7 @@ impl Consumers {
             None => best,
             Some(active) => {
                 let (current, other) = (&self.all[active], &self.all[best]);
-                let is_preempted = preempts && other.attach.priority > current.attach.priority;
+                let is_preempted = preempts && other.rank() > current.rank();
                 // A suspended consumer may hold early deliveries that it has not claimed yet.
                 if is_preempted && (current.unsettled > 0 || current.attach.is_suspended) {
                     self.all[active].is_standby = true;
@@ -199,6 +221,9 @@ impl Consumers {
                 if is_preempted { best } else { active }
             }
         };
+        if self.active != Some(next) {
+            self.active_changes.extend(self.active.into_iter().chain([next]));
+        }
         if let Some(active) = self.active.replace(next)
             && active != next
         {
@@ -219,7 +244,7 @@ impl Consumers {
             return None;
         }
         let candidates = self.all.iter().filter(|(_, consumer)| consumer.is_counted());
-        let rank = |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.attach.priority), consumer.order);
+        let rank = |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.rank()), consumer.order);
         candidates.min_by_key(rank).map(|(slot, _)| slot)
     }
 
@@ -260,9 +285,9 @@ impl Consumers {
             return false;
         }
         self.active = active;
-        let priority = active.map(|active| self.all[active].attach.priority);
+        let rank = active.map(|active| self.all[active].rank());
         let attached = || self.all.iter().filter(|(_, consumer)| consumer.is_counted());
-        let is_preempted = preempts && attached().any(|(_, other)| Some(other.attach.priority) > priority);
+        let is_preempted = preempts && attached().any(|(_, other)| Some(other.rank()) > rank);
         let slots: Vec<u32> = attached().map(|(slot, _)| slot).collect();
         for slot in slots {
             self.all[slot].is_standby = Some(slot) != active || is_preempted;
@@ -279,7 +304,9 @@ impl Consumers {
             self.exclusive |= consumer.attach.exclusive;
         }
         let is_unnotified = !consumer.cancelled && consumer.is_unnotified();
+        let echo_due = (consumer.attach.is_echo_due && !consumer.cancelled).then_some(consumer.order);
         let slot = self.all.insert(consumer);
+        self.echoes_due.extend(echo_due.map(|order| (order, slot)));
         if is_unnotified {
             self.unnotified.push(slot);
         }
@@ -294,10 +321,78 @@ impl Consumers {
         if !self.unnotified.contains(&slot) {
             self.unnotified.push(slot);
         }
+        self.credit_changed(slot);
+        if self.all[slot].is_link() {
+            self.choose_active();
+        }
+    }
+
+    fn credit_changed(&mut self, slot: u32) {
+        let consumer = &self.all[slot];
         if consumer.in_rotation && !consumer.has_credit() {
             self.leave_rotation_without_credit();
         }
         self.join_rotation(slot);
+    }
+
+    /// Replaces a consumer's link credit. An earlier grant is no longer answered.
+    pub(super) fn grant(&mut self, slot: u32, grant: &Grant) {
+        let consumer = &mut self.all[slot];
+        let attach = &mut consumer.attach;
+        if consumer.cancelled || attach.upto.is_none() {
+            return;
+        }
+        (attach.upto, attach.echo, attach.drain) = (Some(grant.upto), grant.echo, grant.drain);
+        attach.is_echo_due = grant.echo > 0;
+        if attach.is_echo_due {
+            self.echoes_due.insert(consumer.order, slot);
+        } else {
+            self.echoes_due.remove(&consumer.order);
+        }
+        self.credit_changed(slot);
+    }
+
+    /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return anything.
+    #[inline]
+    pub(super) fn has_link_reports(&self) -> bool {
+        !self.echoes_due.is_empty() || !self.active_changes.is_empty()
+    }
+
+    /// Returns the consumers whose grants are to be answered now. Those that drain lose their unused credit.
+    pub(super) fn finish_grants(&mut self, any_ready: bool) -> Vec<u32> {
+        let mut finished = Vec::new();
+        self.echoes_due.retain(|_, slot| {
+            let consumer = &mut self.all[*slot];
+            let is_paused = consumer.is_standby || consumer.is_allowance_used_up();
+            let gets_more = any_ready && consumer.has_link_credit() && !is_paused;
+            // The last delivery of a suspended consumer is not known before its session has sent all claims.
+            if consumer.attach.is_suspended || (consumer.attach.drain && gets_more) {
+                return true;
+            }
+            if consumer.attach.drain {
+                consumer.attach.upto = Some(consumer.last_id);
+            }
+            consumer.attach.is_echo_due = false;
+            finished.push(*slot);
+            false
+        });
+        for slot in &finished {
+            self.credit_changed(*slot);
+        }
+        finished
+    }
+
+    /// Returns the consumers that may have to be told whether they are active. Some may be removed already.
+    pub(super) fn take_active_changes(&mut self) -> Vec<u32> {
+        self.active_changes.dedup();
+        std::mem::take(&mut self.active_changes)
+    }
+
+    /// Whether the consumer is told if it is the single active one. As in RabbitMQ, only quorum queues do that.
+    pub(super) fn reports_active(&self, slot: u32) -> bool {
+        self.active_consumers == ActiveConsumers::Single { preempts: true }
+            && !self.is_gone(slot)
+            && self.all[slot].attach.upto.is_some()
     }
 
     /// Stops deliveries to all consumers, until each is resumed.
@@ -356,6 +451,7 @@ impl Consumers {
                 self.exclusive = false;
             }
             consumer.cancelled = true;
+            self.echoes_due.remove(&consumer.order);
             consumer.attach.arguments = Bytes::new();
             self.in_rotation -= usize::from(std::mem::take(&mut consumer.in_rotation));
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::LogRef;
+use super::{LogRef, Modified};
 
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ impl Reason {
 }
 
 /// A dead letter that was not delivered to all its target queues yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     /// Where the message is in the log.
     pub log_ref: LogRef,
@@ -48,6 +48,16 @@ pub struct DeadLetter {
     pub reason: Reason,
     /// When it became a dead letter, in milliseconds since 1970.
     pub time_ms: u64,
+    /// How many of its deliveries from this queue have failed.
+    pub failed: u32,
+    /// What this queue's consumers have added to it.
+    pub modified: Option<Modified>,
+}
+
+impl DeadLetter {
+    fn modified_bytes(&self) -> usize {
+        self.modified.as_ref().map_or(0, Modified::memory)
+    }
 }
 
 /// The dead letters in the order in which they were added.
@@ -56,17 +66,16 @@ pub(super) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
     /// The number of the next dead letter; the first has number 1.
     next: u64,
+    modified_bytes: usize,
 }
 
 impl DeadLetters {
     pub(super) const fn new() -> Self {
-        Self {
-            by_number: BTreeMap::new(),
-            next: 1,
-        }
+        Self::with_next(1)
     }
 
     pub(super) fn push(&mut self, dead_letter: DeadLetter) {
+        self.modified_bytes += dead_letter.modified_bytes();
         self.by_number.insert(self.next, dead_letter);
         self.next += 1;
     }
@@ -76,13 +85,19 @@ impl DeadLetters {
         if first > last {
             return;
         }
-        while let Some((&id, _)) = self.by_number.range(first..=last).next() {
+        while let Some((&id, dead_letter)) = self.by_number.range(first..=last).next() {
+            self.modified_bytes -= dead_letter.modified_bytes();
             self.by_number.remove(&id).into_iter().for_each(&mut removed);
         }
     }
 
     pub(super) fn clear(&mut self) {
-        self.by_number.clear();
+        *self = Self::with_next(self.next);
+    }
+
+    /// The memory that consumers' annotations take.
+    pub(super) fn modified_bytes(&self) -> usize {
+        self.modified_bytes
     }
 
     pub(super) fn len(&self) -> usize {
@@ -106,11 +121,13 @@ impl DeadLetters {
         Self {
             by_number: BTreeMap::new(),
             next,
+            modified_bytes: 0,
         }
     }
 
     /// Restores a dead letter from a snapshot. Returns false if its number is 0, not below the next number, or taken.
     pub(super) fn restore(&mut self, id: u64, dead_letter: DeadLetter) -> bool {
+        self.modified_bytes += dead_letter.modified_bytes();
         (1..self.next).contains(&id) && self.by_number.insert(id, dead_letter).is_none()
     }
 }

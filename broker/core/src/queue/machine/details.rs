@@ -87,6 +87,7 @@ impl QueueMachine {
             + self.delayed.len() * (2 * size_of::<Unacked>() + TREE_ENTRY)
             + self.live_entries.memory()
             + self.attribute_index.memory()
+            + self.dead_letters.modified_bytes()
             + self.dead_letters.len() * (size_of::<super::DeadLetter>() + TREE_ENTRY)
             + self.session_slots.len() * (size_of::<Session>() + 2 * TREE_ENTRY)
             + self.consumers.len() * size_of::<Consumer>()

@@ -52,6 +52,7 @@ impl Effect {
                 is_early,
                 acquired,
                 failed,
+                modified,
                 ..
             } => events.deliveries.push(Delivery {
                 consumer,
@@ -62,7 +63,9 @@ impl Effect {
                 is_early,
                 acquired,
                 failed,
-                payload,
+                payload: modified
+                    .and_then(|modified| modified.annotate(&payload))
+                    .unwrap_or(payload),
             }),
             Self::SessionEnded { .. } | Self::QueueEnded => {}
         }

@@ -9,14 +9,35 @@ use super::delayed::DelayedMessage;
 use super::live_entries::LiveEntries;
 use super::ready::Message;
 use super::{
-    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Overflow, QueueMachine,
-    Reason, Totals, Unacked,
+    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Modified, Overflow,
+    QueueMachine, Reason, Totals, Unacked,
 };
 use crate::message::{self, deduplication_key};
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
 /// dead-lettered. Otherwise dead letters could pile up without bound, and the limit would have no effect.
 const OVERFLOWED_MAX: usize = 16_384;
+
+/// What becomes of unacked messages.
+#[derive(Clone, Copy)]
+pub(super) struct Settlement {
+    pub(super) outcome: Outcome,
+    /// Whether the deliveries count as failed.
+    pub(super) is_failed: bool,
+    /// If this time is in the future, it replaces the queue's retry delay. In milliseconds since 1970.
+    pub(super) until_ms: u64,
+}
+
+impl From<Outcome> for Settlement {
+    #[inline]
+    fn from(outcome: Outcome) -> Self {
+        Self {
+            outcome,
+            is_failed: matches!(outcome, Outcome::Discard | Outcome::Reject),
+            until_ms: 0,
+        }
+    }
+}
 
 /// Removes messages from the queue other than by an acknowledgement. Borrows only the parts of the machine that this
 /// needs.
@@ -32,7 +53,7 @@ struct Remover<'a> {
 impl Remover<'_> {
     /// Turns the message into a dead letter if the queue has a dead-letter exchange, else drops it. The caller has
     /// removed it from wherever it was.
-    fn dead_letter_or_drop(&mut self, log_ref: LogRef, reason: Reason) {
+    fn dead_letter_or_drop(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
         let is_full = reason == Reason::MaxLen && self.dead_letters.len() >= self.overflowed_max;
         if self.config.settings.dead_letter_exchange.is_some() && !is_full {
             let time_ms = self.now_ms;
@@ -40,6 +61,8 @@ impl Remover<'_> {
                 log_ref,
                 reason,
                 time_ms,
+                failed,
+                modified,
             });
             self.totals.dead_lettered += 1;
         } else {
@@ -92,7 +115,7 @@ impl QueueMachine {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
                 self.live_entries.add();
-                self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen);
+                self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen, 0, None);
             }
             return false;
         }
@@ -125,9 +148,9 @@ impl QueueMachine {
         };
         let properties = match self.config.kind {
             Kind::Classic | Kind::Stream => 0,
-            Kind::Quorum => message.encoded_properties(None).len(),
+            Kind::Quorum => message.properties_len(),
         };
-        u32::try_from(message.body.len() + properties).unwrap_or(u32::MAX)
+        u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
     /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
@@ -171,11 +194,11 @@ impl QueueMachine {
         {
             let Some((seq, message)) = self.ready.pop() else { return };
             self.attribute_index.mark_not_ready(seq);
-            self.attribute_index.remove(seq);
+            let modified = self.attribute_index.remove(seq);
             self.totals.overflowed += 1;
             let mut remover = self.remover();
             remover.overflowed_max = overflowed_max;
-            remover.dead_letter_or_drop(message.log_ref, Reason::MaxLen);
+            remover.dead_letter_or_drop(message.log_ref, Reason::MaxLen, message.failed, modified);
         }
     }
 
@@ -189,13 +212,14 @@ impl QueueMachine {
         {
             self.expired_left -= 1;
             self.attribute_index.mark_not_ready(seq);
-            self.attribute_index.remove(seq);
+            let modified = self.attribute_index.remove(seq);
             let message = self
                 .ready
                 .remove(seq)
                 .expect("expiry times are only kept for ready messages");
             self.totals.expired += 1;
-            self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired);
+            self.remover()
+                .dead_letter_or_drop(message.log_ref, Reason::Expired, message.failed, modified);
         }
     }
 
@@ -347,7 +371,7 @@ impl QueueMachine {
         if had_expired_left || self.has_expired_left() {
             self.record_use();
         } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
-            self.cancel_timed_out(out);
+            self.time_out(out);
         }
         if any_requeued {
             self.after_change(out);
@@ -394,47 +418,6 @@ impl QueueMachine {
         (self.consumers.len() == 0).then(|| check_ms.min(self.last_used_ms.saturating_add(expires_ms)))
     }
 
-    /// Cancels consumers that have exceeded their acknowledgement timeout, and requeues the messages concerned.
-    fn cancel_timed_out(&mut self, out: &mut Vec<Effect>) {
-        let now_ms = self.now_ms;
-        let due_ms = |unacked: &Unacked, timeout_ms: u64| unacked.delivered_ms.saturating_add(timeout_ms);
-        let mut next = u64::MAX;
-        let mut timed_out = Vec::new();
-        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
-            let consumer = self.consumers.get(unacked.consumer);
-            let due_ms = due_ms(unacked, consumer.attach.timeout_ms);
-            if due_ms <= now_ms {
-                timed_out.push((consumer.order, unacked.consumer));
-            } else {
-                next = next.min(due_ms);
-            }
-        }
-        self.next_timeout_ms = if next == u64::MAX { 0 } else { next };
-        timed_out.sort_unstable();
-        timed_out.dedup();
-        for (_, slot) in timed_out {
-            if self.ended {
-                return;
-            }
-            let consumer = self.consumers.get(slot);
-            let (number, timeout_ms) = (consumer.attach.consumer, consumer.attach.timeout_ms);
-            if !consumer.cancelled {
-                out.push(Effect::ConsumerTimedOut {
-                    session: self.sessions[consumer.session].id,
-                    consumer: number,
-                });
-            }
-            let attached = self.consumers.len();
-            self.consumers.cancel(&[slot]);
-            let is_timed_out = |unacked: &Unacked| unacked.consumer == slot && due_ms(unacked, timeout_ms) <= now_ms;
-            self.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release);
-            if self.consumers.len() < attached {
-                self.consumers_ended(out);
-            }
-        }
-        self.after_change(out);
-    }
-
     /// Settles the messages in `ranges` that were delivered to this session; ignores other numbers.
     pub(super) fn settle(&mut self, slot: u32, outcome: Outcome, ranges: &[NumberRange]) {
         for range in ranges {
@@ -444,14 +427,19 @@ impl QueueMachine {
     }
 
     /// Settles the unacked messages in `first..=last` for which `wanted` returns true: removes, dead-letters, delays or
-    /// requeues them, as `outcome` and the queue's settings say.
+    /// requeues them, as `settlement` and the queue's settings say.
     pub(super) fn settle_matching(
         &mut self,
         first: u64,
         last: u64,
         wanted: impl Fn(&Unacked) -> bool,
-        outcome: Outcome,
+        settlement: impl Into<Settlement>,
     ) {
+        let Settlement {
+            outcome,
+            is_failed,
+            until_ms,
+        } = settlement.into();
         let Self {
             unacked,
             unacked_bytes,
@@ -480,8 +468,9 @@ impl QueueMachine {
             {
                 session.consumers.remove(&number);
             }
+            let failed = unacked.failed.saturating_add(u32::from(is_failed));
             let mut dead_letter_or_drop = |attribute_index: &mut AttributeIndex, totals: &mut Totals, reason| {
-                attribute_index.remove(seq);
+                let modified = attribute_index.remove(seq);
                 let mut remover = Remover {
                     config,
                     dead_letters,
@@ -490,9 +479,9 @@ impl QueueMachine {
                     now_ms,
                     overflowed_max: OVERFLOWED_MAX,
                 };
-                remover.dead_letter_or_drop(unacked.log_ref, reason);
+                remover.dead_letter_or_drop(unacked.log_ref, reason, failed, modified);
             };
-            let failed = match outcome {
+            match outcome {
                 Outcome::Ack => {
                     totals.acked += 1;
                     local_totals.acked_no_ack += u64::from(no_ack);
@@ -503,12 +492,11 @@ impl QueueMachine {
                     totals.discarded += 1;
                     return dead_letter_or_drop(attribute_index, totals, Reason::Rejected);
                 }
-                Outcome::Reject => unacked.failed.saturating_add(1),
-                Outcome::Release => unacked.failed,
-            };
+                Outcome::Reject | Outcome::Release => {}
+            }
             // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at its
             // next failure.
-            if outcome == Outcome::Reject && failed > limit {
+            if is_failed && failed > limit {
                 totals.over_delivery_limit += 1;
                 return dead_letter_or_drop(attribute_index, totals, Reason::DeliveryLimit);
             }
@@ -523,7 +511,8 @@ impl QueueMachine {
                 failed,
             };
             let delay_ms = match config.settings.delayed_retry {
-                Some(delayed_retry) => delayed_retry.delay_ms(outcome == Outcome::Reject, failed),
+                _ if until_ms > now_ms => until_ms - now_ms,
+                Some(delayed_retry) => delayed_retry.delay_ms(is_failed, failed),
                 None => 0,
             };
             if delay_ms > 0 {

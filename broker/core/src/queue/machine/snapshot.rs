@@ -33,7 +33,7 @@ use super::{Config, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Session, Totals, U
 
 mod sections;
 
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.

@@ -3,6 +3,7 @@
 mod early;
 mod generate;
 mod model;
+mod modified;
 mod properties;
 mod stream;
 mod table;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_core::exchange::delay_of;
 use warren_core::message::{Message, annotations, expiration_ms};
-use warren_core::metadata::Queue;
+use warren_core::metadata::{Kind, Queue};
 use warren_core::model::{ShortStr, Table, Value};
 use warren_core::queue::machine::{DeadLetter, Reason};
 use warren_proto::queue::Death;
@@ -66,6 +66,12 @@ impl<'a> OutgoingMessage<'a> {
         deaths.insert(0, death);
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
+        if queue.kind == Kind::Quorum {
+            message.annotations.failed = message.annotations.failed.saturating_add(dead.failed);
+        }
+        if let Some(modified) = &dead.modified {
+            modified.add_to(&mut message.annotations);
+        }
         annotations::write_headers(&message.annotations, &mut headers);
         Some(Self {
             message,
@@ -118,7 +124,8 @@ impl<'a> OutgoingMessage<'a> {
     pub(super) fn steps(&self) -> u32 {
         let stored = &self.message.stored;
         let bytes = stored.properties.len() + stored.bcc.len();
-        let steps = bytes / BYTES_PER_STEP + stored.annotations.len() + STEPS_PER_KEY * (self.keys_len - 1);
+        let annotations = stored.annotations.len().max(self.message.annotations.modified.len());
+        let steps = bytes / BYTES_PER_STEP + annotations + STEPS_PER_KEY * (self.keys_len - 1);
         u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
@@ -142,6 +149,7 @@ impl Revived {
         let mut message = Message::read(payload).ok()?;
         let mut stored = message.stored;
         let deaths = earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
+        message.annotations.failed = 0;
         let mut bcc = stored.bcc.to_vec();
         let (exchange, key);
         if let Some(first) = deaths.iter().find(|death| death.is_first) {

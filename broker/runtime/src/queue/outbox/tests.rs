@@ -105,6 +105,7 @@ fn deliver(id: u64, consumer: u32, seq: u64) -> Effect {
         seq,
         redelivered: false,
         is_early: false,
+        modified: None,
         acquired: 0,
         failed: 0,
         log_ref: LogRef {

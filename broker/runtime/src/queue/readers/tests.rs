@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
 use warren_core::model::{Properties, Table, Value};
-use warren_core::queue::client::{Accepted, ChannelId, QueueClient, RequestKind, Share};
+use warren_core::queue::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
 use warren_core::queue::machine::{Arguments, Config, Kind};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
@@ -122,7 +122,13 @@ struct World {
     filter: Vec<u64>,
     now_ms: u64,
     term: u64,
+    /// 0: the reader has link credit.
     prefetch: u64,
+    /// The latest link credit, and the highest since the last answer.
+    upto: u64,
+    upto_max: u64,
+    /// While a grant waits for its answer: whether it drains, and the stream's next offset when it was made.
+    asked: Option<(bool, u64)>,
     /// The offsets of the messages that the client has received.
     got: Vec<u64>,
     unsettled: u64,
@@ -146,6 +152,7 @@ impl World {
         let attach = queue::Attach {
             consumer: 3,
             prefetch,
+            upto: (prefetch == 0).then_some(0),
             from: Some(StreamFrom {
                 at: Some(from),
                 not_before_ms: 0,
@@ -180,6 +187,9 @@ impl World {
             now_ms: 1,
             term: 1,
             prefetch: u64::from(prefetch),
+            upto: 0,
+            upto_max: 0,
+            asked: None,
             got: Vec::new(),
             unsettled: 0,
             events: VecDeque::new(),
@@ -190,6 +200,7 @@ impl World {
 
     /// The session sends its request, if it has one. The request can be lost.
     fn flush(&mut self, is_lost: bool) {
+        self.client.seal(self.now_ms);
         self.client.tick(self.now_ms, 1 << 40, &mut Vec::new());
         let request = self.client.take_resync(Share::of(1), self.now_ms);
         let request = request.or_else(|| self.client.take_credit(Share::of(1), self.now_ms));
@@ -232,13 +243,39 @@ impl World {
                     self.got.push(delivery.seq);
                     self.unsettled += 1;
                     self.client.wrote(3);
-                    assert!(self.unsettled <= self.prefetch, "over its prefetch limit");
+                    assert!(
+                        self.unsettled <= self.prefetch || self.got.len() as u64 <= self.upto_max,
+                        "over its credit"
+                    );
                 }
                 Accepted::Drop => {}
                 other => panic!("a stream's delivery is {other:?}"),
             }
         }
-        self.client.finish(&events, self.now_ms, &mut Vec::new());
+        let mut notices = Vec::new();
+        self.client.finish(&events, self.now_ms, &mut notices);
+        if let [QueueNotice::Granted(..)] = notices[..] {
+            let (drain, next) = self.asked.take().expect("a grant is answered once");
+            if drain {
+                let got = self.got.len() as u64;
+                let position = self.got.last().map_or(next, |last| self.log.first().max(last + 1));
+                assert!(
+                    got >= self.upto || !(position..next).any(|offset| self.matches(offset)),
+                    "the drain has left messages"
+                );
+                self.upto = got;
+            }
+            self.upto_max = self.upto;
+        }
+    }
+
+    fn grant(&mut self, credit: u64, drain: bool, echo: bool) {
+        if self.prefetch == 0 && self.asked.is_none() {
+            self.upto = self.got.len() as u64 + credit;
+            self.upto_max = self.upto_max.max(self.upto);
+            self.asked = (drain || echo).then(|| (drain, self.log.next()));
+            self.client.grant(3, self.upto, drain, echo, self.now_ms);
+        }
     }
 
     /// The peer link breaks: messages in transit are lost, except the first `arriving` ones, and the session is told.
@@ -292,10 +329,14 @@ impl World {
                 self.arrive();
             }
             self.settle(u64::MAX);
-            if self.got.last().copied() >= self.expected(start).last().copied() {
+            if self.got.len() as u64 >= self.upto {
+                self.grant(50, false, false);
+            }
+            if self.asked.is_none() && self.got.last().copied() >= self.expected(start).last().copied() {
                 break;
             }
         }
+        assert_eq!(self.asked, None, "every grant is answered");
         let got: Vec<u64> = self.got.iter().copied().filter(|at| *at >= self.lost_below).collect();
         let expected: Vec<u64> = self
             .expected(start)
@@ -330,6 +371,8 @@ enum Step {
         arriving: usize,
     },
     Settle(u64),
+    /// Link credit, with or without drain and echo.
+    Grant(u64, bool, bool),
     Wait(u64),
     NewLeader {
         is_announced: bool,
@@ -344,6 +387,7 @@ fn step() -> impl Strategy<Value = Step> {
         8 => lost().prop_map(|is_stalled| Step::Work { is_stalled }),
         8 => Just(Step::Arrive),
         1 => (0..4usize).prop_map(|arriving| Step::Break { arriving }),
+        4 => (0..60u64, any::<(bool, bool)>()).prop_map(|(credit, (drain, echo))| Step::Grant(credit, drain, echo)),
         5 => (1..20u64).prop_map(Step::Settle),
         3 => (0..1_500u64).prop_map(Step::Wait),
         1 => any::<bool>().prop_map(|is_announced| Step::NewLeader { is_announced }),
@@ -354,7 +398,7 @@ proptest! {
     #[test]
     fn a_reader_gets_every_message_once_and_in_order(
         from in prop_oneof![Just(At::First(true)), Just(At::Next(true)), Just(At::Last(true)), (0..60u64).prop_map(At::Offset)],
-        before in 0..50u64, prefetch in 1..30u32,
+        before in 0..50u64, prefetch in prop_oneof![Just(0), 1..30u32],
         filter in prop_oneof![2 => Just(Vec::new()), 1 => proptest::collection::vec(0..10u64, 1..3)],
         bounded in proptest::bool::weighted(0.3),
         steps in proptest::collection::vec(step(), 1..120)
@@ -392,6 +436,7 @@ proptest! {
                 Step::Arrive => world.arrive(),
                 Step::Break { arriving } => world.peer_link_breaks(arriving),
                 Step::Settle(messages) => world.settle(messages),
+                Step::Grant(credit, drain, echo) => world.grant(credit, drain, echo),
                 Step::Wait(ms) => world.now_ms += ms,
                 Step::NewLeader { is_announced } => world.new_leader(is_announced),
             }
@@ -509,6 +554,7 @@ fn request(session: SessionId, offset: u64, next: u64) -> Resync {
             offset: Some(offset),
             delivery_max: next,
             credit_only: next > 1,
+            grant: None,
             bytes: 0,
             bytes_max: u64::MAX,
         }],
@@ -676,4 +722,56 @@ fn the_session_is_told_that_its_reader_has_ended() {
     // The reader does not try again.
     world.work(false);
     assert_eq!(world.events[0].replies, []);
+}
+
+#[test]
+fn a_drain_goes_on_beyond_the_window() {
+    let mut world = World::new(Config::default(), At::First(true), &[], 0, 2_100);
+    world.grant(5_000, true, false);
+    world.finish(0);
+}
+
+/// The offsets that a new leader delivers in its first turn, at the time 1,000, to a reader with these filters.
+fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
+    let reader = session(100 + log.index);
+    let descriptor = [0, 0x80, 0, 0, 0, 0, 0, 0, 0x01, 0x20];
+    let text = warren_core::amqp10::Writer::collect(|out| out.put(sql));
+    let mut batch = BatchWriter::new(reader, 1);
+    batch.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        prefetch: 1,
+        filter: filter.iter().map(ToString::to_string).collect(),
+        expressions: [&descriptor[..], &text].concat().into(),
+        ..queue::Attach::default()
+    }));
+    log.apply(batch.finish());
+    let (mut readers, mut request, mut offsets) = (Readers::default(), request(reader, 0, 1), Vec::new());
+    request.consumers[0].delivery_max = u64::MAX;
+    readers.on_resync(&request, &log.machine);
+    let deliver = |effect, _| {
+        if let Effect::Deliver { seq, .. } = effect {
+            offsets.push(seq);
+        }
+    };
+    readers.work(log, 1_000, |_| false, deliver);
+    offsets
+}
+
+#[test]
+fn expressions_select_messages_and_use_up_the_turn() {
+    let mut log = Log::new(Config::default());
+    let mut batch = BatchWriter::new(PUBLISHER, 1);
+    for offset in 0..500 {
+        batch.publish(&Publish {
+            properties: &properties(offset),
+            priority: u8::try_from(offset).ok(),
+            ..Publish::default()
+        });
+    }
+    log.apply(batch.finish());
+    assert_eq!(first_turn(&mut log, "h.priority IN (3, 12, 13)", &[]), [3, 12, 13]);
+    assert_eq!(first_turn(&mut log, "h.priority IN (3, 12, 13)", &["3"]), [3, 13]);
+    assert_eq!(first_turn(&mut log, "UTC() = 1000", &[]).len(), 500);
+    let costly = format!("{}1 > 0", "1 + ".repeat(90));
+    assert!((1..250).contains(&first_turn(&mut log, &costly, &[]).len()));
 }

@@ -46,14 +46,20 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
     for _ in 0..3 {
         confirms.publish(2);
     }
-    confirms.refused(2);
-    confirms.refused(2);
+    confirms.refused(2, NackCause::Full(7));
+    confirms.refused(2, NackCause::Unavailable(8));
     for tag in [1, 1, 2, 2, 3, 3] {
         confirms.confirmed(tag);
     }
     assert_eq!(
         drained(&mut confirms),
-        [Confirm::Nack { tag: 2 }, Confirm::Ack { tag: 3, multiple: true }]
+        [
+            Confirm::Nack {
+                tag: 2,
+                cause: NackCause::Full(7)
+            },
+            Confirm::Ack { tag: 3, multiple: true }
+        ]
     );
     assert_eq!(drained(&mut confirms), []);
 }
@@ -71,7 +77,10 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
     assert_eq!(
         drained(&mut confirms),
         [
-            Confirm::Nack { tag: 1 },
+            Confirm::Nack {
+                tag: 1,
+                cause: NackCause::Deleted
+            },
             Confirm::Ack {
                 tag: 2,
                 multiple: false
@@ -139,7 +148,7 @@ impl Client {
                 assert!(self.open.remove(&tag), "{tag} is acknowledged but not open");
                 self.acked.insert(tag);
             }
-            Confirm::Nack { tag } => {
+            Confirm::Nack { tag, .. } => {
                 assert!(self.open.remove(&tag), "{tag} is refused but not open");
                 self.nacked.insert(tag);
             }
@@ -174,7 +183,7 @@ proptest! {
                     }
                 }
                 Step::Refused(tag) => {
-                    confirms.refused(tag);
+                    confirms.refused(tag, NackCause::Full(7));
                     if waiting.remove(&tag).is_some() {
                         nacked.insert(tag);
                     }

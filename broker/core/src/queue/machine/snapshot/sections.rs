@@ -6,7 +6,8 @@
 //! totals         = 1 total:u64*5
 //! levels         = 2 levels:u32 (priority:u8 next_seq:u64 ready)*                        ascending
 //! attributes     = 3 messages:u64 (seq:u64 expires_ms:u64 size:u32)*                     ascending
-//! dead letters   = 4 next:u64 dead_letters:u64 (id:u64 log_ref reason:u8 time_ms:u64)*   ascending
+//! dead letters   = 4 next:u64 dead_letters:u64 (id:u64 log_ref reason:u8 time_ms:u64
+//!                                               failed:u32 len:u32 annotations)*         ascending
 //! refused        = 5 sessions:u32 (session:u32 ranges:u32 (first:u64 len:u32)*)*         ascending
 //! received       = 6 queues:u32 (group:u64 floor:u64 index:u64 numbers:u32 id:u64*)*     ascending
 //! last used      = 7 time_ms:u64
@@ -23,6 +24,7 @@
 //! handover       = 15 has_lost_session:u8 is_purged:u8 awaited:u32 session:u32*          ascending
 //!                     leased:u32 (seq:u64 is_claimed:u8)*                                ascending
 //! nodes down     = 16 nodes:u32 session*                                                 ascending
+//! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +41,7 @@ use crate::queue::machine::handover::Handover;
 use crate::queue::machine::ready::Message;
 use crate::queue::machine::received_dead_letters::{NUMBERS_MAX, ReceivedFrom, SOURCES_MAX};
 use crate::queue::machine::stream::{Chunk, Stream};
-use crate::queue::machine::{DeadLetter, Reason, Totals};
+use crate::queue::machine::{DeadLetter, Modified, Reason, Totals};
 
 const TOTALS: u8 = 1;
 const LEVELS: u8 = 2;
@@ -57,6 +59,7 @@ const STREAM: u8 = 13;
 const TERM: u8 = 14;
 const HANDOVER: u8 = 15;
 const NODES_DOWN: u8 = 16;
+const MODIFIED: u8 = 17;
 
 impl Totals {
     fn later(&self) -> [u64; 5] {
@@ -127,6 +130,10 @@ impl QueueMachine {
                 out.log_ref(dead_letter.log_ref);
                 out.u8(dead_letter.reason as u8);
                 out.u64(dead_letter.time_ms);
+                out.u32(dead_letter.failed);
+                let annotations = dead_letter.modified.as_ref().map_or(&[][..], |modified| &modified.0);
+                out.count(annotations.len());
+                out.bytes(annotations);
             }
         }
         let refused = || {
@@ -231,6 +238,16 @@ impl QueueMachine {
             out.count(self.ended_with_node.len());
             self.ended_with_node.values().for_each(|session| out.session(*session));
         }
+        let modified = self.attribute_index.all_modified();
+        if !modified.is_empty() {
+            out.u8(MODIFIED);
+            out.u64(modified.len() as u64);
+            for (seq, Modified(annotations)) in modified {
+                out.u64(*seq);
+                out.count(annotations.len());
+                out.bytes(annotations);
+            }
+        }
     }
 
     /// Reads all sections. Returns the slot of the single active consumer, if there is one.
@@ -283,6 +300,7 @@ impl QueueMachine {
                     self.config_version = configure.version;
                 }
                 DELAYED => self.read_delayed(reader)?,
+                MODIFIED => self.read_modified(reader)?,
                 KEYS => self.read_keys(reader)?,
                 STREAM if self.stream.is_some() => self.stream = Some(Box::new(read_stream(reader)?)),
                 _ => return Err(Error::Invalid("section")),
@@ -376,13 +394,29 @@ impl QueueMachine {
         Ok(())
     }
 
+    fn has_message(&self, seq: u64) -> bool {
+        self.ready.contains(seq) || self.unacked.get(seq).is_some() || self.delayed.contains(seq)
+    }
+
+    fn read_modified(&mut self, reader: &mut Reader<'_>) -> Result<()> {
+        let mut seqs = Ascending(Some(0));
+        for _ in 0..reader.u64()? {
+            let seq = reader.u64()?;
+            seqs.check(seq, "annotations")?;
+            if !self.has_message(seq) {
+                return Err(Error::Invalid("annotations"));
+            }
+            self.attribute_index.set_modified(seq, Modified(reader.blob()?.into()));
+        }
+        Ok(())
+    }
+
     fn read_keys(&mut self, reader: &mut Reader<'_>) -> Result<()> {
         let mut seqs = Ascending(Some(0));
         for _ in 0..reader.u64()? {
             let (seq, key) = (reader.u64()?, u128::from_le_bytes(reader.array()?));
             seqs.check(seq, "key")?;
-            let is_here = self.ready.contains(seq) || self.unacked.get(seq).is_some() || self.delayed.contains(seq);
-            if !is_here || !self.attribute_index.restore_key(seq, key) {
+            if !self.has_message(seq) || !self.attribute_index.restore_key(seq, key) {
                 return Err(Error::Invalid("key"));
             }
         }
@@ -399,6 +433,7 @@ impl QueueMachine {
         for _ in 0..reader.u64()? {
             let (id, log_ref) = (reader.u64()?, reader.log_ref()?);
             let ([reason], time_ms) = (reader.array()?, reader.u64()?);
+            let (failed, annotations) = (reader.u32()?, reader.blob()?);
             ids.check(id, "dead letters")?;
             let reason = Reason::decode(reason).ok_or(Error::Invalid("reason of a dead letter"))?;
             if !self.dead_letters.restore(
@@ -407,6 +442,8 @@ impl QueueMachine {
                     log_ref,
                     reason,
                     time_ms,
+                    failed,
+                    modified: (!annotations.is_empty()).then(|| Modified(annotations.into())),
                 },
             ) {
                 return Err(Error::Invalid("dead letters"));

@@ -7,7 +7,7 @@ use warren_proto::record::{Events, system};
 
 use super::generate::config;
 use super::*;
-use crate::queue::client::{Accepted, ChannelId, QueueClient, RequestKind, Share};
+use crate::queue::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
 
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
 const SESSIONS: usize = 3;
@@ -16,7 +16,10 @@ const SESSIONS: usize = 3;
 enum Step {
     Publish(Option<u8>, Option<u64>),
     Settle(Outcome),
+    /// With a prefetch limit of 0, the consumer has link credit.
     Attach(u32, i64),
+    /// Link credit, with or without drain and echo.
+    Grant(u64, bool, bool),
     Cancel,
     Get(bool),
     Purge,
@@ -37,7 +40,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         20 => (weighted(0.2, 0..8u8), weighted(0.2, 0..6_000u64)).prop_map(|(level, ttl)| Step::Publish(level, ttl)),
         50 => outcome.prop_map(Step::Settle),
-        4 => (1..4u32, 0..2i64).prop_map(|(prefetch, priority)| Step::Attach(prefetch, priority)),
+        5 => (0..4u32, 0..2i64).prop_map(|(prefetch, priority)| Step::Attach(prefetch, priority)),
+        15 => (0..4u64, any::<(bool, bool)>()).prop_map(|(credit, (drain, echo))| Step::Grant(credit, drain, echo)),
         2 => Just(Step::Cancel),
         10 => any::<bool>().prop_map(Step::Get),
         1 => Just(Step::Purge),
@@ -49,10 +53,21 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+#[derive(Default)]
+struct Link {
+    delivered: u64,
+    upto: u64,
+    /// The highest `upto` since the last answer.
+    upto_max: u64,
+    /// While a grant waits for its answer: whether it drains.
+    drain: Option<bool>,
+}
+
 struct Client {
     id: SessionId,
     core: QueueClient,
     consumers: Vec<u32>,
+    links: BTreeMap<u32, Link>,
     /// Whether the basic.get that waits for its answer needs no acknowledgement.
     no_ack: bool,
     /// The unsettled messages, each with its consumer.
@@ -73,6 +88,7 @@ impl Client {
             id,
             core: QueueClient::new(id, 1),
             consumers: Vec::new(),
+            links: BTreeMap::new(),
             no_ack: false,
             held: VecDeque::new(),
             inbox: VecDeque::new(),
@@ -136,10 +152,22 @@ impl World {
                     consumer,
                     prefetch,
                     priority,
+                    upto: (prefetch == 0).then_some(0),
                     ..queue::Attach::default()
                 });
                 client.core.ask(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
                 client.consumers.push(consumer);
+                client
+                    .links
+                    .extend((prefetch == 0).then(|| (consumer, Link::default())));
+            }
+            Step::Grant(credit, drain, echo) => {
+                for (consumer, link) in client.links.iter_mut().filter(|(_, link)| link.drain.is_none()) {
+                    link.upto = link.delivered + credit;
+                    link.upto_max = link.upto_max.max(link.upto);
+                    link.drain = (drain || echo).then_some(drain);
+                    client.core.grant(*consumer, link.upto, drain, echo, now_ms);
+                }
             }
             Step::Cancel => {
                 if let Some(consumer) = client.consumers.pop() {
@@ -293,6 +321,10 @@ impl World {
                 Accepted::Deliver | Accepted::Got(..) => {
                     let mut held = self.clients.iter().flat_map(|client| &client.held);
                     assert!(held.all(|(other, _)| *other != seq), "message {seq} has two holders");
+                    if let Some(link) = self.clients[who].links.get_mut(&consumer) {
+                        link.delivered += 1;
+                        assert!(link.delivered <= link.upto_max, "message {seq} exceeds the credit");
+                    }
                     let is_first = self.delivered.insert(seq);
                     assert!(is_first || delivery.redelivered, "message {seq} comes again unmarked");
                     if consumer > 0 || !self.clients[who].no_ack {
@@ -301,7 +333,18 @@ impl World {
                 }
             }
         }
-        self.clients[who].core.finish(&events, now_ms, &mut Vec::new());
+        let mut notices = Vec::new();
+        self.clients[who].core.finish(&events, now_ms, &mut notices);
+        for notice in notices {
+            let QueueNotice::Granted(consumer, _) = notice else {
+                continue;
+            };
+            let link = self.clients[who].links.get_mut(&consumer).expect("a link");
+            if link.drain.take().expect("a grant is answered once") {
+                link.upto = link.delivered;
+            }
+            link.upto_max = link.upto;
+        }
     }
 
     /// Lets everything arrive, and checks that the queue knows of all that the clients hold.
@@ -331,6 +374,17 @@ impl World {
         }
         assert!(self.machine.handover.is_none(), "the handover has ended");
         for client in &self.clients {
+            for (consumer, link) in client.links.iter().filter(|(id, _)| client.consumers.contains(id)) {
+                let attach = self
+                    .machine
+                    .attached(client.id, *consumer)
+                    .expect("the link has survived");
+                assert_eq!(
+                    (link.drain, attach.upto),
+                    (None, Some(link.upto)),
+                    "its answer and its credit"
+                );
+            }
             let slot = self.machine.session_slots.get(&client.id);
             let unacked = self.machine.unacked.iter();
             let unacked = unacked.filter(|(_, unacked)| Some(&unacked.session) == slot);
@@ -359,4 +413,31 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
         lost.set(lost.get() + world.lost);
     });
     assert!(lost.get() > 20, "only {} early deliveries were lost", lost.get());
+}
+
+#[test]
+fn a_link_with_credit_for_one_message_waits_for_no_commit() {
+    for drain in [false, true] {
+        let mut world = World::new(Config::default());
+        for step in [
+            Step::Publish(None, None),
+            Step::Attach(0, 0),
+            Step::Grant(1, drain, false),
+        ] {
+            world.step(0, &step);
+        }
+        world.finish();
+        world.propose(&system(&Command::Lease(queue::Lease { messages: 8 })));
+        world.preview = None;
+        world.commit();
+        for delivered in 2..=5 {
+            for step in [Step::Settle(Outcome::Ack), Step::Grant(1, drain, false), Step::Receive] {
+                world.step(0, &step);
+            }
+            assert_eq!(world.delivered.len(), delivered, "drain: {drain}");
+        }
+        world.fail(0, true);
+        world.finish();
+        assert_eq!(world.lost, 4);
+    }
 }

@@ -139,10 +139,7 @@ impl Model {
     }
 
     pub(super) fn dead_letters(&self) -> Vec<(u64, DeadLetter)> {
-        self.dead_letters
-            .iter()
-            .map(|(id, dead_letters)| (*id, *dead_letters))
-            .collect()
+        self.dead_letters.clone().into_iter().collect()
     }
 
     pub(super) fn first_dead(&self) -> u64 {
@@ -271,10 +268,14 @@ impl Model {
     /// Removes a message for this reason, as a dead letter if the queue has a dead-letter exchange.
     fn remove_dead(&mut self, seq: u64, reason: Reason) {
         let message = self.messages.remove(&seq).expect("the message exists");
-        self.dead_letter(message.log_ref, reason);
+        self.dead_letter(
+            message.log_ref,
+            reason,
+            message.failed + u32::from(reason == Reason::Rejected),
+        );
     }
 
-    fn dead_letter(&mut self, log_ref: LogRef, reason: Reason) {
+    fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32) {
         if self.config.settings.dead_letter_exchange.is_some() {
             self.dead_letter_count += 1;
             let time_ms = self.time_ms;
@@ -284,6 +285,8 @@ impl Model {
                     log_ref,
                     reason,
                     time_ms,
+                    failed,
+                    modified: None,
                 },
             );
         }
@@ -400,7 +403,7 @@ impl Model {
         if is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead {
             NumberRange::push(self.refused.entry(session).or_default(), number);
             if self.config.settings.overflow == Overflow::RejectPublishDlx {
-                self.dead_letter(log_ref, Reason::MaxLen);
+                self.dead_letter(log_ref, Reason::MaxLen, 0);
             }
             return;
         }
@@ -562,6 +565,7 @@ impl Model {
             seq,
             redelivered,
             is_early: false,
+            modified: None,
             acquired,
             failed,
             log_ref,

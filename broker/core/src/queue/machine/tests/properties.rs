@@ -404,7 +404,7 @@ impl World {
         let dead_letters: Vec<_> = self
             .machine
             .dead_letters(0)
-            .map(|(id, dead_letters)| (id, *dead_letters))
+            .map(|(id, dead_letters)| (id, dead_letters.clone()))
             .collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();

@@ -10,12 +10,13 @@
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
-//!                                               [allowance=N]
-//!                                      allow C [allowance=N] · credit C N
+//!                                               [allowance=N] [link]
+//!                                      allow C [allowance=N] · credit C N · grant C UPTO [echo=N] [drain]
 //!                                      cancel C [requeue]
 //!                                      claim C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
 //!                                      received N (the replies to all commands up to number N)
 //!                                      ack|discard|reject|release RANGE[,RANGE]...
+//!                                      modify RANGE [failed] [undeliverable] [at=MS]
 //!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
@@ -49,6 +50,7 @@ fn the_machine_answers_as_the_scripts_say() {
     check_file("sessions.txt", include_str!("cases/sessions.txt"));
     check_file("end.txt", include_str!("cases/end.txt"));
     check_file("limits.txt", include_str!("cases/limits.txt"));
+    check_file("outcomes.txt", include_str!("cases/outcomes.txt"));
     check_file("retry.txt", include_str!("cases/retry.txt"));
     check_file("expiry.txt", include_str!("cases/expiry.txt"));
     check_file("dead_letters.txt", include_str!("cases/dead_letters.txt"));
@@ -57,6 +59,7 @@ fn the_machine_answers_as_the_scripts_say() {
     check_file("timeouts.txt", include_str!("cases/timeouts.txt"));
     check_file("configure.txt", include_str!("cases/configure.txt"));
     check_file("allowances.txt", include_str!("cases/allowances.txt"));
+    check_file("link_credit.txt", include_str!("cases/link_credit.txt"));
     check_file("handover.txt", include_str!("cases/handover.txt"));
 }
 
@@ -393,6 +396,13 @@ fn push(batch: &mut BatchWriter, command: &str) {
             let upto = number(words[1]);
             batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }));
         }
+        "modify" => batch.push(&Command::Modify(queue::Modify {
+            messages: ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect(),
+            is_failed: flag("failed"),
+            is_undeliverable: flag("undeliverable"),
+            annotations: Bytes::new(),
+            delivery_time_ms: option(&words, "at").unwrap_or(0),
+        })),
         "ack" => settle(batch, Outcome::Ack),
         "discard" => settle(batch, Outcome::Discard),
         "reject" => settle(batch, Outcome::Reject),
@@ -420,7 +430,14 @@ fn push(batch: &mut BatchWriter, command: &str) {
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),
             allowance: option(&words, "allowance"),
+            upto: flag("link").then_some(0),
             ..queue::Attach::default()
+        })),
+        "grant" => batch.push(&Command::Grant(queue::Grant {
+            consumer: number(words[1]),
+            upto: number(words[2]),
+            echo: option(&words, "echo").unwrap_or(0),
+            drain: flag("drain"),
         })),
         "allow" => batch.push(&Command::Allow(queue::Allow {
             consumer: number(words[1]),

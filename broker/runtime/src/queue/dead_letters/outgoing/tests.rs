@@ -95,6 +95,8 @@ fn queue(name: &str, key: Option<&str>) -> Queue {
 fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {
     let log_ref = LogRef::default();
     DeadLetter {
+        failed: 0,
+        modified: None,
         log_ref,
         reason,
         time_ms,
@@ -318,4 +320,50 @@ fn a_delay_applies_only_once() {
         assert!(delay.is_some_and(|delay| delay <= 0), "{delay:?}");
     }
     assert!(OutgoingMessage::from_delayed(&Bytes::from_static(b"no message")).is_none());
+}
+
+#[test]
+fn the_failed_deliveries_of_quorum_queues_add_up() {
+    let mut payload = payload(None, None, &[], false);
+    let dead = DeadLetter {
+        failed: 2,
+        ..dead_letter(Reason::Rejected, 1)
+    };
+    for (kind, failed) in [(Kind::Quorum, 2), (Kind::Classic, 2), (Kind::Quorum, 4)] {
+        let queue = Queue {
+            kind,
+            ..queue("q", None)
+        };
+        let next = sent(
+            &OutgoingMessage::from_dead_letter(&queue, &dead, &payload).expect("a message"),
+            "dlx",
+            &payload,
+        );
+        payload = next;
+        assert_eq!(Message::read(&payload).expect("a message").annotations.failed, failed);
+    }
+}
+
+#[test]
+fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
+    // A header with a TTL of 9 ms, and the annotation x-cc.
+    let properties = b"\0\x53\x70\xc0\x05\x03\x40\x40\x52\x09\0\x53\x72\xc1\x0d\x02\xa3\x04x-cc\xc0\x04\x01\xa1\x01c";
+    let body = Bytes::from_static(b"\0\x53\x77\x41");
+    let protocol = warren_proto::record::Protocol::Amqp10;
+    let payload = encode(&Publish {
+        protocol,
+        routing_key: b"k",
+        properties,
+        body: std::slice::from_ref(&body),
+        ..Publish::default()
+    });
+    let due = OutgoingMessage::from_delayed(&payload).expect("a message");
+    assert_eq!(due.ttl_ms, Some(9));
+    assert_eq!(due.routing_keys, ["k", "c"]);
+    let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");
+    let copy = replayed.as_publish();
+    assert_eq!(
+        (copy.protocol, copy.properties, copy.body),
+        (protocol, &properties[..], &[body][..])
+    );
 }

@@ -171,8 +171,10 @@ impl Model {
             | Command::Tick
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
+            | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)
+            | Command::Modify(_)
             | Command::Lease(_)
             | Command::EndHandover
             | Command::Configure(_) => {

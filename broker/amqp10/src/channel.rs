@@ -1,0 +1,354 @@
+//! An AMQP 1.0 session: its windows and its links. It is called a channel here, because a `Session` is a whole client.
+//!
+//! A channel makes one request to the session at a time, and holds its further frames until the answer has come. The
+//! broker uses the client's channel numbers and handles as its own.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use warren_codec::amqp10::fault::{ILLEGAL_STATE, RESOURCE_DELETED, UNATTACHED_HANDLE};
+use warren_codec::amqp10::performative::{Begin, Composite, End, Flow};
+use warren_codec::amqp10::{Fault, Performative, frame};
+use warren_core::output::Sink as _;
+use warren_core::queue::client::ChannelId;
+use warren_proto::record::Outcome;
+use warren_runtime::session::describe::{ChannelInfo, LinkInfo, SessionInfo};
+use warren_runtime::session::{Answer, Buffered, Event, Ledger, Progress, Reason, Refusal, Session};
+use warren_runtime::statistics::{ChannelGauges, ChannelReport, SessionQuota};
+
+use self::attach::{Link, Role};
+use self::incoming::Unconfirmed;
+use self::outgoing::{Transfers, Unsent};
+use self::window::Windows;
+use crate::management;
+
+mod attach;
+mod incoming;
+mod outgoing;
+mod source;
+mod window;
+
+/// The highest handle of a link, as in RabbitMQ.
+const HANDLE_MAX: u32 = 255;
+/// The cost of attaching a link or of a request to the management node, in steps of a turn's work.
+const REQUEST_STEPS: usize = 100;
+/// Encoding or comparing this many bytes counts as one such step.
+const BYTES_PER_STEP: usize = 16;
+
+/// The state that all channels of a connection share.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    /// Maximum size of the frames that the client gets.
+    pub(crate) frame_max: u32,
+    pub(crate) buffered: Buffered,
+    /// The client has renewed its credentials, so its permissions are to be checked again.
+    pub(crate) has_new_token: bool,
+    /// The bytes that the client has transferred since an alarm has closed its windows.
+    bytes_despite_alarm: usize,
+    /// A reusable buffer for the first sections of a delivery.
+    head: BytesMut,
+}
+
+impl Client {
+    pub(crate) fn new(session: Session) -> Self {
+        Self {
+            frame_max: session.limits().frame_max,
+            session,
+            buffered: Buffered::default(),
+            has_new_token: false,
+            bytes_despite_alarm: 0,
+            head: BytesMut::new(),
+        }
+    }
+
+    pub(crate) fn send<'a>(&mut self, channel: u16, performative: &impl Composite<'a>) {
+        frame::put(self.session.output_mut().buffer(), channel, performative);
+    }
+}
+
+/// A fault, and what it ends.
+enum Failure {
+    Link(Fault),
+    Channel(Fault),
+}
+
+impl Failure {
+    fn link<T>(condition: &'static str, text: impl AsRef<str>) -> Result<T, Self> {
+        Err(Self::Link(Fault::new(condition, text)))
+    }
+}
+
+/// RabbitMQ's clients expect a missing permission to end the AMQP 1.0 session.
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        match refusal.reason {
+            Reason::AccessRefused => Self::Channel(refusal.into()),
+            _ => Self::Link(refusal.into()),
+        }
+    }
+}
+
+/// The frame that is answered once the channel's request is done.
+enum Waiting {
+    Begin,
+    /// The frame's body.
+    Attach(Bytes),
+    Detach {
+        handle: u32,
+        closed: bool,
+    },
+    /// A request to the management node, and the handle of the link for its answer.
+    Management(management::Request, u32),
+    /// None: the client must read its answers before it gets more.
+    Reader,
+}
+
+pub(crate) struct Channel {
+    ledger: Ledger,
+    windows: Windows,
+    handle_max: u32,
+    links: BTreeMap<u32, Box<Link>>,
+    /// The handles of consumers' links, by consumer id.
+    consumers: BTreeMap<u32, u32>,
+    unconfirmed: Unconfirmed,
+    transfers: Transfers,
+    waiting: Option<Waiting>,
+    /// The bodies of the frames that came while the channel was waiting.
+    held: VecDeque<Bytes>,
+}
+
+impl Channel {
+    pub(crate) fn begin(client: &mut Client, number: u16, begin: &Begin) -> Result<Self, Fault> {
+        let (mut ledger, progress) = client.session.open_channel(number)?;
+        ledger.enable_confirms();
+        let mut channel = Self {
+            ledger,
+            windows: Windows::new(number, begin, client.session.is_alarmed()),
+            handle_max: begin.handle_max.unwrap_or(u32::MAX).min(HANDLE_MAX),
+            links: BTreeMap::new(),
+            consumers: BTreeMap::new(),
+            unconfirmed: Unconfirmed::default(),
+            transfers: Transfers::default(),
+            waiting: None,
+            held: VecDeque::new(),
+        };
+        channel.proceed(client, Ok(progress), Waiting::Begin)?;
+        Ok(channel)
+    }
+
+    pub(crate) fn id(&self) -> ChannelId {
+        self.ledger.channel()
+    }
+
+    pub(crate) fn must_hold(&self) -> bool {
+        self.waiting.is_some() || !self.held.is_empty()
+    }
+
+    pub(crate) fn awaits_reader(&self) -> bool {
+        matches!(self.waiting, Some(Waiting::Reader))
+    }
+
+    pub(crate) fn can_resume(&self) -> bool {
+        self.waiting.is_none() && !self.held.is_empty()
+    }
+
+    /// Keeps a copy of a frame's body. A slice would keep the whole read buffer.
+    pub(crate) fn hold(&mut self, client: &mut Client, body: &[u8]) {
+        client.buffered.held += size_of::<Bytes>() + body.len();
+        self.held.push_back(Bytes::copy_from_slice(body));
+    }
+
+    pub(crate) fn take_held(&mut self, client: &mut Client) -> Option<Bytes> {
+        let body = self.held.pop_front()?;
+        client.buffered.held -= size_of::<Bytes>() + body.len();
+        if self.held.is_empty() {
+            self.held = VecDeque::new();
+        }
+        Some(body)
+    }
+
+    /// For a channel that has just begun: takes the frames that its predecessor holds.
+    pub(crate) fn take_over_held(&mut self, ended: &mut Self) {
+        self.held = std::mem::take(&mut ended.held);
+    }
+
+    /// Handles a frame, whose `body` is `performative` and then `payload`. An error ends the channel.
+    pub(crate) fn on_frame(
+        &mut self,
+        client: &mut Client,
+        performative: &Performative<'_>,
+        body: &Bytes,
+        payload: &[u8],
+    ) -> Result<(), Fault> {
+        client.session.add_work(1);
+        match performative {
+            Performative::Transfer(transfer) => self.on_transfer(client, transfer, body.slice_ref(payload)),
+            Performative::Disposition(disposition) => self.on_disposition(client, disposition),
+            Performative::Flow(flow) => self.on_flow(client, flow),
+            Performative::Attach(attach) => self.on_attach(client, attach, body),
+            Performative::Detach(detach) => self.on_detach(client, detach),
+            _ => Err(Fault::new(ILLEGAL_STATE, "unexpected frame in a session")),
+        }
+    }
+
+    /// Handles an event for this channel. An error ends the channel.
+    pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
+        match event {
+            Event::Deliver(_, delivery) => {
+                if let Some(&handle) = self.consumers.get(&delivery.consumer) {
+                    self.send(client, handle, Unsent::Delivery(delivery))?;
+                }
+            }
+            Event::Published(_, range, outcome) => self.ledger.on_publish_outcome(range, outcome),
+            Event::Answered(_, result) => {
+                if let Some(waiting) = self.waiting.take() {
+                    self.on_answer(client, waiting, result)?;
+                }
+            }
+            Event::Granted(_, consumer, ready) => self.update(client, consumer, |link| link.on_granted(ready)),
+            Event::Active(_, consumer, is_active) => self.update(client, consumer, |link| link.on_active(is_active)),
+            Event::TimedOut(_, consumer, messages) => self.on_timed_out(client, consumer, &messages),
+            Event::Reply(reply) => self.on_reply(client, reply)?,
+            Event::ConsumerEnded(consumer, _, timeout) => {
+                if let Some(&handle) = self.consumers.get(&consumer) {
+                    self.detach(client, handle, &timeout.map_or_else(queue_deleted, Fault::from));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Answers the client if a request is done, and otherwise makes the channel wait.
+    fn proceed(
+        &mut self,
+        client: &mut Client,
+        request: Result<Progress, Refusal>,
+        waiting: Waiting,
+    ) -> Result<(), Fault> {
+        match request
+            .map(|progress| client.session.wait_for(self.id(), progress))
+            .transpose()
+        {
+            Some(result) => return self.on_answer(client, waiting, result),
+            None => self.waiting = Some(waiting),
+        }
+        Ok(())
+    }
+
+    fn on_answer(
+        &mut self,
+        client: &mut Client,
+        waiting: Waiting,
+        result: Result<Answer, Refusal>,
+    ) -> Result<(), Fault> {
+        match waiting {
+            Waiting::Begin => {
+                self.windows.send_begin(client, self.handle_max);
+                result?;
+            }
+            Waiting::Attach(body) => self.resume_attach(client, &body, result)?,
+            Waiting::Detach { handle, closed } => self.answer_detach(client, handle, closed),
+            Waiting::Management(request, handle) => {
+                let answer = request.answer(&mut client.session, result)?;
+                client.session.add_work(answer.len() / BYTES_PER_STEP);
+                self.send(client, handle, Unsent::Answer(answer))?;
+                self.waiting = (client.session.requests_max() == 0).then_some(Waiting::Reader);
+            }
+            Waiting::Reader => {}
+        }
+        Ok(())
+    }
+
+    fn on_flow(&mut self, client: &mut Client, flow: &Flow<'_>) -> Result<(), Fault> {
+        self.windows.on_flow(flow)?;
+        match flow.handle {
+            None if flow.echo => self.windows.send_flow(client, Flow::default()),
+            None => {}
+            Some(handle) => match &mut self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?.role {
+                Role::Incoming(link) => link.on_flow(client, &self.windows, flow),
+                Role::Outgoing(link) => link.on_flow(client, &self.windows, flow),
+                Role::Detached => {}
+            },
+        }
+        self.send_unsent(client)
+    }
+
+    /// Tells the client the outcomes of its transfers, and of an alarm that has begun or ended.
+    pub(crate) fn end_turn(&mut self, client: &mut Client) {
+        if self.awaits_reader() && client.session.requests_max() > 0 {
+            self.waiting = None;
+        }
+        if !matches!(self.waiting, Some(Waiting::Begin)) {
+            self.send_outcomes(client);
+            self.windows.update(client);
+        }
+    }
+
+    /// Sends end. Unsettled deliveries return to their queues and count as failed.
+    pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
+        tracing::debug!(peer = %client.session.origin().peer, channel = self.id().number, ?fault, "session ended");
+        self.send_outcomes(client);
+        let consumers = self.consumers.keys().copied();
+        self.ledger.close(&mut client.session, consumers, Outcome::Reject);
+        for queue in self.links.values().filter_map(|link| link.temporary.as_ref()) {
+            client.session.delete_temporary(self.id(), queue);
+        }
+        let error = fault.map(Fault::error);
+        client.send(self.id().number, &End { error });
+    }
+
+    /// Takes what the channel holds off the connection's accounts.
+    pub(crate) fn forget(mut self, client: &mut Client) {
+        while self.take_held(client).is_some() {}
+        self.transfers.discard(&mut client.session, |_| true);
+        for link in self.links.into_values() {
+            link.forget(client);
+        }
+        client.session.drop_channel(self.ledger);
+    }
+
+    pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
+        let gauges = ChannelGauges {
+            consumers: self.consumers.len() as u64,
+            ..ChannelGauges::default()
+        };
+        self.ledger.report(quota, gauges)
+    }
+
+    pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
+        let mut info = SessionInfo {
+            handle_max: self.handle_max,
+            ..self.windows.describe()
+        };
+        for link in self.links.values() {
+            let (links, own) = match &link.role {
+                Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),
+                Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe(&client.session)),
+                Role::Detached => continue,
+            };
+            let (name, address) = (link.name.clone(), link.address.clone());
+            links.push(LinkInfo { name, address, ..own });
+        }
+        ChannelInfo {
+            number: self.id().number,
+            consumer_count: self.consumers.len() as u32,
+            messages_unacknowledged: self.ledger.unsettled(),
+            messages_unconfirmed: self.ledger.unconfirmed(),
+            confirm: true,
+            transaction: None,
+            prefetch_count: 0,
+            global_prefetch_count: 0,
+            held_frames: self.held.len() as u64,
+            amqp10: Some(Box::new(info)),
+        }
+    }
+}
+
+fn unattached(handle: u32) -> Fault {
+    Fault::new(UNATTACHED_HANDLE, format!("no link has the handle {handle}"))
+}
+
+fn queue_deleted() -> Fault {
+    Fault::new(RESOURCE_DELETED, "the link's queue was deleted")
+}

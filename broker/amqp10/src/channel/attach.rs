@@ -1,0 +1,324 @@
+//! Attaches and detaches links (section 2.6).
+//!
+//! An attach takes up to three steps: a dynamic terminus gets its queue, the link gets its role, and the client is
+//! answered. After a step that has waited, the frame is decoded again.
+
+use bytes::Bytes;
+use warren_codec::amqp10::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
+use warren_codec::amqp10::performative::{AnyTarget, Attach, DeleteOnClose, Detach, Field as _, SETTLED, Target};
+use warren_codec::amqp10::{Fault, Performative};
+use warren_core::amqp10::{Value, Writer, address};
+use warren_core::metadata::Access;
+use warren_core::name::QueueName;
+use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
+
+use super::incoming::{IncomingLink, To};
+use super::outgoing::{Origin, OutgoingLink};
+use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source, unattached};
+use crate::management;
+
+pub(super) struct Link {
+    pub(super) name: String,
+    /// The address at the broker's end; `None` for the anonymous terminus.
+    pub(super) address: Option<String>,
+    /// The queue that was declared for this link, and is deleted with it.
+    pub(super) temporary: Option<QueueName>,
+    pub(super) role: Role,
+    /// The link's estimated memory.
+    bytes: usize,
+}
+
+pub(super) enum Role {
+    Incoming(IncomingLink),
+    Outgoing(OutgoingLink),
+    /// The link is not attached yet, or the broker has detached it. Frames for it are ignored.
+    Detached,
+}
+
+impl Link {
+    /// Takes the link off the connection's accounts.
+    pub(super) fn forget(mut self, client: &mut Client) {
+        client.buffered.declared -= self.bytes;
+        if let Role::Incoming(link) = &mut self.role {
+            link.take_unfinished(client);
+        }
+    }
+}
+
+pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
+    capabilities.multiple().any(|offered| offered.as_str() == Some(name))
+}
+
+pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
+    let address = address.unwrap_or_default();
+    Failure::link(INVALID_FIELD, format!("Attach refused: bad address '{address}'"))
+}
+
+fn target<'a>(attach: &Attach<'a>) -> Option<Target<'a>> {
+    match attach.target? {
+        AnyTarget::Target(target) => Some(target),
+        AnyTarget::Coordinator(_) | AnyTarget::Unknown => None,
+    }
+}
+
+impl Channel {
+    pub(super) fn on_attach(&mut self, client: &mut Client, attach: &Attach<'_>, body: &[u8]) -> Result<(), Fault> {
+        let (handle, max) = (attach.handle, self.handle_max);
+        if handle > max {
+            let text = format!("link handle value ({handle}) exceeds maximum link handle value ({max})");
+            return Err(Fault::new(FRAMING_ERROR, text));
+        }
+        if self.links.contains_key(&handle) {
+            return Err(Fault::new(
+                HANDLE_IN_USE,
+                format!("handle {handle} is already associated with a link"),
+            ));
+        }
+        let address = match attach.is_receiver {
+            true => attach.source.and_then(|source| source.address),
+            false => target(attach).and_then(|target| target.address),
+        };
+        let link = Link {
+            name: attach.name.to_owned(),
+            address: address.filter(|address| !address.is_empty()).map(str::to_owned),
+            temporary: None,
+            role: Role::Detached,
+            bytes: size_of::<Link>() + body.len(),
+        };
+        client.session.add_work(REQUEST_STEPS);
+        client.buffered.declared += link.bytes;
+        self.links.insert(handle, Box::new(link));
+        let step = self.start_link(client, attach);
+        self.after_step(client, attach, body, step)
+    }
+
+    pub(super) fn resume_attach(
+        &mut self,
+        client: &mut Client,
+        body: &[u8],
+        result: Result<Answer, Refusal>,
+    ) -> Result<(), Fault> {
+        let Performative::Attach(attach) = Performative::decode(&mut &*body)? else {
+            unreachable!("only an attach waits for this");
+        };
+        let step = match result {
+            Ok(Answer::Queue { name, .. }) => {
+                let link = self.attaching(&attach);
+                (link.address, link.temporary) = (Some(address::of_queue(&name)), Some(name));
+                self.start_link(client, &attach)
+            }
+            Ok(_) => Ok(None),
+            Err(refusal) => Err(refusal.into()),
+        };
+        self.after_step(client, &attach, body, step)
+    }
+
+    fn attaching(&mut self, attach: &Attach<'_>) -> &mut Link {
+        self.links
+            .get_mut(&attach.handle)
+            .expect("a detach waits for the attach")
+    }
+
+    fn after_step(
+        &mut self,
+        client: &mut Client,
+        attach: &Attach<'_>,
+        body: &[u8],
+        step: Result<Option<Progress>, Failure>,
+    ) -> Result<(), Fault> {
+        let reply = Attach {
+            name: attach.name,
+            handle: attach.handle,
+            is_receiver: !attach.is_receiver,
+            initial_delivery_count: attach.is_receiver.then_some(0),
+            ..Attach::default()
+        };
+        match step {
+            Ok(Some(progress)) => self.proceed(client, Ok(progress), Waiting::Attach(Bytes::copy_from_slice(body)))?,
+            Ok(None) => self.accept(client, attach, reply),
+            // A refusal is an attach without source and target, and then a detach.
+            Err(Failure::Link(fault)) => {
+                client.send(self.id().number, &reply);
+                self.detach(client, attach.handle, &fault);
+            }
+            Err(Failure::Channel(fault)) => return Err(fault),
+        }
+        Ok(())
+    }
+
+    /// Gives the link its role, or first declares its queue. Returns the request to wait for.
+    fn start_link(&mut self, client: &mut Client, attach: &Attach<'_>) -> Result<Option<Progress>, Failure> {
+        if matches!(attach.target, Some(AnyTarget::Coordinator(_))) {
+            return Failure::link(NOT_IMPLEMENTED, "Transactions not supported");
+        }
+        if attach.incomplete_unsettled || attach.unsettled.pairs().next().is_some() {
+            return Failure::link(NOT_IMPLEMENTED, "Link recovery not supported");
+        }
+        if attach.rcv_settle_mode == Some(1) && attach.snd_settle_mode != Some(SETTLED) {
+            return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
+        }
+        let (is_dynamic, capabilities) = match (attach.is_receiver, attach.source, target(attach)) {
+            (true, Some(source), _) => (source.dynamic, source.capabilities),
+            (false, _, Some(target)) => (target.dynamic, target.capabilities),
+            _ => return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus"),
+        };
+        let (id, session) = (self.id(), &mut client.session);
+        let link = self.attaching(attach);
+        if is_dynamic && link.temporary.is_none() && !source::wants_replies(attach) {
+            return match has_capability(capabilities, "temporary-queue") {
+                true => Ok(Some(session.declare_temporary(id)?)),
+                false => Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported"),
+            };
+        }
+        if attach.is_receiver {
+            let (origin, progress) = source::open(session, id, attach, &mut link.address)?;
+            let consumer = origin.consumer();
+            link.role = Role::Outgoing(OutgoingLink::new(attach, origin));
+            self.consumers
+                .extend(consumer.map(|consumer| (consumer, attach.handle)));
+            return Ok(progress);
+        }
+        let to = match link.address.as_deref() {
+            None => To::Anonymous,
+            Some(management::ADDRESS) => To::Management,
+            Some(address) => {
+                let Some((exchange, key)) = address::target(address) else {
+                    return bad_address(Some(address));
+                };
+                let queue = session.check_target(&exchange, &key)?;
+                let (exchange, key) = (exchange.into_owned(), key.into_owned());
+                To::Exchange { exchange, key, queue }
+            }
+        };
+        link.role = Role::Incoming(IncomingLink::new(attach, to));
+        Ok(None)
+    }
+
+    /// Answers an attach with the link's terminus as it is in force.
+    fn accept(&mut self, client: &mut Client, attach: &Attach<'_>, reply: Attach<'_>) {
+        let Some(link) = self.links.get_mut(&attach.handle) else {
+            return;
+        };
+        let address = link.address.as_deref();
+        let node = Writer::collect(|out| {
+            out.map(|map| {
+                DeleteOnClose {}.write(map.symbol_key("lifetime-policy"));
+                map.symbol_key("supported-dist-modes").symbols(["move"]);
+            });
+        });
+        let node = Value::of(&node);
+        let mut reply = Attach {
+            snd_settle_mode: attach.snd_settle_mode,
+            rcv_settle_mode: attach.rcv_settle_mode.or(Some(0)),
+            source: attach.source,
+            target: attach.target,
+            properties: (address == Some(management::ADDRESS))
+                .then_some(attach.properties)
+                .into(),
+            ..reply
+        };
+        match &mut link.role {
+            Role::Incoming(incoming) => {
+                if let Some(AnyTarget::Target(target @ Target { dynamic: true, .. })) = &mut reply.target {
+                    (target.address, target.dynamic_node_properties) = (address, node);
+                }
+                reply.max_message_size = Some(client.session.limits().message_size_max);
+                client.send(self.windows.channel, &reply);
+                incoming.renew_credit(client, &self.windows);
+            }
+            Role::Outgoing(outgoing) => {
+                if let Some(source) = reply.source.as_mut().filter(|source| source.dynamic) {
+                    (source.address, source.dynamic_node_properties) = (address, node);
+                }
+                reply.max_message_size = attach.max_message_size;
+                source::send_attach(client, self.windows.channel, outgoing, reply);
+            }
+            Role::Detached => {}
+        }
+    }
+
+    pub(super) fn on_detach(&mut self, client: &mut Client, detach: &Detach<'_>) -> Result<(), Fault> {
+        let Detach { handle, closed, .. } = *detach;
+        let link = self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?;
+        // The queue's deletion must not detach the link a second time.
+        let (was_attached, temporary) = (!matches!(link.role, Role::Detached), link.temporary.take());
+        self.stop_link(client, handle);
+        if !was_attached {
+            self.remove_link(client, handle);
+        }
+        let progress = match temporary {
+            Some(queue) => client.session.delete_temporary(self.id(), &queue),
+            None => Progress::Done(Answer::Changed),
+        };
+        self.proceed(client, Ok(progress), Waiting::Detach { handle, closed })
+    }
+
+    /// Answers the client's detach, unless that was itself the answer to the broker's.
+    pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
+        if self.remove_link(client, handle) {
+            let error = None;
+            client.send(self.id().number, &Detach { handle, closed, error });
+        }
+    }
+
+    fn remove_link(&mut self, client: &mut Client, handle: u32) -> bool {
+        self.links.remove(&handle).map(|link| link.forget(client)).is_some()
+    }
+
+    /// Detaches a link because of a fault. Its handle is in use until the client has answered.
+    pub(super) fn detach(&mut self, client: &mut Client, handle: u32, fault: &Fault) {
+        tracing::debug!(peer = %client.session.origin().peer, handle, %fault, "link detached");
+        self.stop_link(client, handle);
+        let (closed, error) = (true, Some(fault.error()));
+        client.send(self.id().number, &Detach { handle, closed, error });
+    }
+
+    fn stop_link(&mut self, client: &mut Client, handle: u32) {
+        self.send_outcomes(client);
+        let Some(link) = self.links.get_mut(&handle) else {
+            return;
+        };
+        match std::mem::replace(&mut link.role, Role::Detached) {
+            Role::Incoming(mut link) => {
+                link.take_unfinished(client);
+                self.unconfirmed.discard(&mut client.session, handle);
+            }
+            Role::Outgoing(link) => {
+                self.transfers.discard(&mut client.session, |of| of == handle);
+                if let Some(consumer) = link.origin.consumer() {
+                    self.consumers.remove(&consumer);
+                    self.ledger.detach(&mut client.session, consumer);
+                }
+            }
+            Role::Detached => {}
+        }
+    }
+
+    /// Detaches the links whose target is this queue.
+    pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: u64) {
+        let is_lost = |link: &Link| matches!(&link.role, Role::Incoming(link) if link.queue() == Some(group));
+        while let Some((&handle, _)) = self.links.iter().find(|(_, link)| is_lost(link)) {
+            self.detach(client, handle, &queue_deleted());
+        }
+    }
+
+    /// Fails if the user has lost a permission that one of the links needs.
+    pub(crate) fn check_access(&self, session: &mut Session) -> Result<(), Refusal> {
+        session.add_work(self.links.len());
+        for link in self.links.values() {
+            if let Role::Incoming(link) = &link.role
+                && let To::Exchange { exchange, key, .. } = &link.to
+                && let Err(refusal) = session.check_target(exchange, key)
+                && refusal.reason == Reason::AccessRefused
+            {
+                return Err(refusal);
+            }
+            if let Role::Outgoing(link) = &link.role
+                && let Origin::Queue { name, .. } = &link.origin
+            {
+                session.allow(Access::Read, "queue", name)?;
+            }
+        }
+        Ok(())
+    }
+}

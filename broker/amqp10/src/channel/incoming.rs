@@ -1,0 +1,460 @@
+//! Links on which the client sends: assembles its transfers, publishes the messages, and tells it their outcomes.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use warren_codec::amqp10::Fault;
+use warren_codec::amqp10::fault::{
+    DECODE_ERROR, INVALID_FIELD, MESSAGE_SIZE_EXCEEDED, NOT_FOUND, NOT_IMPLEMENTED, PRECONDITION_FAILED,
+    RESOURCE_LIMIT_EXCEEDED, TRANSFER_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
+};
+use warren_codec::amqp10::performative::{
+    Attach, Disposition, Error, Flow, Rejected, SETTLED, State, Transfer, UNSETTLED,
+};
+use warren_core::amqp10::message::{Incoming, Malformed, Property};
+use warren_core::amqp10::{Value, Writer, address};
+use warren_proto::record::Protocol;
+use warren_runtime::session::describe::LinkInfo;
+use warren_runtime::session::publish::Message;
+use warren_runtime::session::{Confirm, Ledger, NackCause, Session};
+
+use super::attach::Role;
+use super::window::{Windows, ahead};
+use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, unattached};
+use crate::management;
+
+/// A link's credit. It is renewed while fewer messages than this are unconfirmed, so a link has at most half of the
+/// commands that a session may have on their way, and one queue without a majority does not stop the other links.
+pub(super) const CREDIT: u32 = 4_096;
+
+/// Where a link's messages go.
+pub(super) enum To {
+    /// `queue` is the group id of the queue that the address has named.
+    Exchange {
+        exchange: String,
+        key: String,
+        queue: Option<u64>,
+    },
+    /// To the address in each message's `to`.
+    Anonymous,
+    Management,
+}
+
+pub(super) struct IncomingLink {
+    handle: u32,
+    pub(super) to: To,
+    /// Whether all deliveries are settled by the client, or none; `None`: mixed.
+    is_settled: Option<bool>,
+    delivery_count: u32,
+    credit: u32,
+    unconfirmed: u32,
+    /// Whether a queue has got a message of this link.
+    has_routed: bool,
+    /// A delivery of which more transfers are to come.
+    unfinished: Option<(Delivery, BytesMut)>,
+    /// The size of the last message that came in several transfers.
+    last_size: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Delivery {
+    id: u32,
+    is_settled: bool,
+}
+
+/// The channel's publishes in the order in which its ledger numbers them.
+#[derive(Default)]
+pub(super) struct Unconfirmed {
+    /// The number of the publish before the first of `deliveries`.
+    before: u64,
+    /// The handle and delivery-id of each; `None` if the client is not waiting for an outcome.
+    deliveries: VecDeque<Option<(u32, u32)>>,
+    /// A reusable buffer.
+    confirms: Vec<Confirm>,
+}
+
+impl Unconfirmed {
+    fn take(&mut self, number: u64) -> Option<(u32, u32)> {
+        let at = number.checked_sub(self.before + 1)?;
+        self.deliveries.get_mut(at as usize)?.take()
+    }
+
+    fn trim(&mut self) {
+        while self.deliveries.front().is_some_and(Option::is_none) {
+            self.deliveries.pop_front();
+            self.before += 1;
+        }
+    }
+
+    pub(super) fn discard(&mut self, session: &mut Session, handle: u32) {
+        session.add_work(self.deliveries.len());
+        for delivery in &mut self.deliveries {
+            delivery.take_if(|(of, _)| *of == handle);
+        }
+    }
+}
+
+impl IncomingLink {
+    pub(super) fn new(attach: &Attach<'_>, to: To) -> Self {
+        Self {
+            handle: attach.handle,
+            to,
+            is_settled: match attach.snd_settle_mode {
+                Some(UNSETTLED) => Some(false),
+                Some(SETTLED) => Some(true),
+                _ => None,
+            },
+            delivery_count: attach.initial_delivery_count.unwrap_or(0),
+            credit: 0,
+            unconfirmed: 0,
+            has_routed: false,
+            unfinished: None,
+            last_size: None,
+        }
+    }
+
+    pub(super) fn queue(&self) -> Option<u64> {
+        if let To::Exchange { queue, .. } = self.to {
+            queue
+        } else {
+            None
+        }
+    }
+
+    /// Waits for the end of a delivery, because clients disagree on whether an unfinished one counts.
+    pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &Windows) {
+        if self.credit <= CREDIT / 2 && self.unconfirmed < CREDIT && self.unfinished.is_none() {
+            self.credit = CREDIT;
+            self.send_flow(client, windows);
+        }
+    }
+
+    fn send_flow(&self, client: &mut Client, windows: &Windows) {
+        let flow = Flow {
+            handle: Some(self.handle),
+            delivery_count: Some(self.delivery_count),
+            link_credit: Some(self.credit),
+            ..Flow::default()
+        };
+        windows.send_flow(client, flow);
+    }
+
+    pub(super) fn on_flow(&mut self, client: &mut Client, windows: &Windows, flow: &Flow<'_>) {
+        // A sender may give up credit by advancing its count.
+        if let Some(count) = flow.delivery_count
+            && let Ok(unused) = u32::try_from(ahead(count, self.delivery_count))
+        {
+            (self.delivery_count, self.credit) = (count, self.credit.saturating_sub(unused));
+            self.renew_credit(client, windows);
+        }
+        if flow.echo {
+            self.send_flow(client, windows);
+        }
+    }
+
+    pub(super) fn take_unfinished(&mut self, client: &mut Client) -> Option<(Delivery, BytesMut)> {
+        let unfinished = self.unfinished.take()?;
+        client.buffered.unfinished -= unfinished.1.len();
+        Some(unfinished)
+    }
+
+    fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
+        let (Some(id), Some(_)) = (transfer.delivery_id, transfer.delivery_tag) else {
+            return Failure::link(
+                INVALID_FIELD,
+                "the first transfer of a delivery needs delivery-id and delivery-tag",
+            );
+        };
+        if let Some(format @ 1..) = transfer.message_format {
+            return Failure::link(NOT_IMPLEMENTED, format!("message-format {format} not supported"));
+        }
+        if self.credit == 0 {
+            return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
+        }
+        (self.credit, self.delivery_count) = (self.credit - 1, self.delivery_count.wrapping_add(1));
+        Ok(Delivery { id, is_settled: false })
+    }
+
+    /// Returns the message if this transfer completes it.
+    fn assemble(
+        &mut self,
+        client: &mut Client,
+        transfer: &Transfer<'_>,
+        payload: Bytes,
+    ) -> Result<Option<(Delivery, Bytes)>, Failure> {
+        let (mut delivery, mut bytes) = match self.take_unfinished(client) {
+            Some(unfinished) => unfinished,
+            None => (self.begin_delivery(transfer)?, BytesMut::new()),
+        };
+        if let Some(id) = transfer.delivery_id.filter(|id| *id != delivery.id) {
+            let text = format!("delivery-id {id} in a transfer that continues delivery {}", delivery.id);
+            return Failure::link(INVALID_FIELD, text);
+        }
+        if transfer.aborted {
+            return Ok(None);
+        }
+        delivery.is_settled |= transfer.settled == Some(true);
+        let (size, limits) = (bytes.len() + payload.len(), client.session.limits());
+        let (size_max, unfinished_max) = (limits.message_size_max, limits.unfinished_bytes_max);
+        check_size(size, size_max).map_err(Failure::Channel)?;
+        if transfer.more {
+            if client.buffered.unfinished + size > unfinished_max {
+                let text = format!("unfinished messages hold more than {unfinished_max} bytes");
+                return Failure::link(RESOURCE_LIMIT_EXCEEDED, text);
+            }
+            if bytes.is_empty() {
+                // No frame says how large the message will be.
+                client.session.announce(self.last_size.unwrap_or(size_max));
+            }
+            bytes.extend_from_slice(&payload);
+            client.buffered.unfinished += size;
+            self.unfinished = Some((delivery, bytes));
+            return Ok(None);
+        }
+        if self.is_settled == Some(!delivery.is_settled) && !matches!(self.to, To::Management) {
+            let text = format!(
+                "settled = {} contradicts the link's snd-settle-mode",
+                delivery.is_settled
+            );
+            return Failure::link(INVALID_FIELD, text);
+        }
+        if bytes.is_empty() {
+            return Ok(Some((delivery, payload)));
+        }
+        self.last_size = Some(size as u64);
+        bytes.extend_from_slice(&payload);
+        Ok(Some((delivery, bytes.freeze())))
+    }
+
+    /// Routes and sends a message. Returns whether a queue or a requester gets it.
+    fn publish(
+        &self,
+        session: &mut Session,
+        ledger: &mut Ledger,
+        incoming: &Incoming<'_>,
+        is_settled: bool,
+    ) -> Result<bool, Failure> {
+        let (exchange, routing_key) = match &self.to {
+            To::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
+            _ => match incoming
+                .sections
+                .property(Property::To)
+                .as_str()
+                .map(|to| (to, address::target(to)))
+            {
+                Some((_, Some(target))) => target,
+                Some((to, None)) => {
+                    return Failure::link(PRECONDITION_FAILED, format!("bad 'to' address string: {to}"));
+                }
+                None => {
+                    return Failure::link(
+                        PRECONDITION_FAILED,
+                        "anonymous terminus requires 'to' address to be set",
+                    );
+                }
+            },
+        };
+        let message = Message {
+            protocol: Protocol::Amqp10,
+            exchange: &exchange,
+            routing_key: &routing_key,
+            properties: &incoming.properties,
+            attributes: &incoming.attributes,
+            body: std::slice::from_ref(&incoming.body),
+        };
+        let targets = session.route(&message, &incoming.summary)?;
+        let sent = match is_settled {
+            true => ledger.publish_unconfirmed(session, &message, &targets),
+            false => ledger.publish(session, &message, &targets, true, None),
+        };
+        Ok(sent.is_routed)
+    }
+
+    fn on_message(
+        &mut self,
+        client: &mut Client,
+        ledger: &mut Ledger,
+        unconfirmed: &mut Unconfirmed,
+        (delivery, payload): (Delivery, Bytes),
+    ) -> Result<(), Failure> {
+        let channel = ledger.channel().number;
+        let incoming = match Incoming::read(&payload) {
+            Ok(incoming) => incoming,
+            Err(Malformed::Decode(text)) => return Failure::link(DECODE_ERROR, text),
+            Err(Malformed::Field(text)) => {
+                delivery.settle(client, channel, State::RELEASED);
+                return Failure::link(INVALID_FIELD, text);
+            }
+        };
+        if let Value::Binary(user @ [_, ..]) = incoming.sections.property(Property::UserId)
+            && let Err(refusal) = client.session.allow_user_id(&String::from_utf8_lossy(user))
+        {
+            return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
+        }
+        let is_routed = match self.publish(&mut client.session, ledger, &incoming, delivery.is_settled) {
+            Ok(is_routed) => is_routed,
+            Err(Failure::Link(fault)) if fault.condition == NOT_FOUND && !matches!(self.to, To::Anonymous) => {
+                delivery.settle(client, channel, State::RELEASED);
+                return Err(Failure::Link(fault));
+            }
+            Err(Failure::Link(fault)) if !delivery.is_settled => {
+                let error = Some(fault.error());
+                delivery.settle(client, channel, State::Rejected(Rejected { error }));
+                return Ok(());
+            }
+            Err(failure) => return Err(failure),
+        };
+        if !delivery.is_settled {
+            unconfirmed
+                .deliveries
+                .push_back(is_routed.then_some((self.handle, delivery.id)));
+            self.unconfirmed += u32::from(is_routed);
+        }
+        match is_routed {
+            true => self.has_routed = true,
+            // The metadata can show the deletion before the session's event tells of it.
+            false if self.has_routed && self.queue().is_some() => return Err(Failure::Link(queue_deleted())),
+            false => delivery.settle(client, channel, State::RELEASED),
+        }
+        Ok(())
+    }
+
+    pub(super) fn describe(&self, client: &Client) -> LinkInfo {
+        LinkInfo {
+            handle: self.handle,
+            is_settled: self.is_settled,
+            max_message_size: Some(client.session.limits().message_size_max),
+            delivery_count: self.delivery_count,
+            credit: self.credit,
+            unconfirmed: self.unconfirmed,
+            ..LinkInfo::default()
+        }
+    }
+}
+
+impl Delivery {
+    fn settle(self, client: &mut Client, channel: u16, state: State<'_>) {
+        if !self.is_settled {
+            settle(client, channel, (self.id, self.id), state);
+        }
+    }
+}
+
+fn settle(client: &mut Client, channel: u16, (first, last): (u32, u32), state: State<'_>) {
+    let disposition = Disposition {
+        is_receiver: true,
+        first,
+        last: (last != first).then_some(last),
+        settled: true,
+        state: Some(state),
+    };
+    client.send(channel, &disposition);
+}
+
+fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) {
+    let (group, condition, what, reason) = match cause {
+        NackCause::Full(group) => (group, RESOURCE_LIMIT_EXCEEDED, "exceeded maximum length", "maxlen"),
+        NackCause::Unavailable(group) => (group, PRECONDITION_FAILED, "is unavailable", "unavailable"),
+        NackCause::Deleted => return settle(client, channel, (id, id), State::RELEASED),
+    };
+    let queue = client.session.queue_name(group);
+    let fault = Fault::new(condition, format!("queue '{queue}' {what}"));
+    let info = Writer::collect(|out| {
+        out.map(|map| {
+            map.symbol_key("queue").put(&*queue);
+            map.symbol_key("reason").put(Value::Symbol(reason));
+        });
+    });
+    let info = Value::of(&info);
+    let error = Some(Error { info, ..fault.error() });
+    settle(client, channel, (id, id), State::Rejected(Rejected { error }));
+}
+
+pub(super) fn check_size(size: usize, max: u64) -> Result<(), Fault> {
+    if size as u64 <= max {
+        return Ok(());
+    }
+    let text = format!("message size ({size} bytes) > maximum message size ({max} bytes)");
+    Err(Fault::new(MESSAGE_SIZE_EXCEEDED, text))
+}
+
+impl Channel {
+    pub(super) fn on_transfer(
+        &mut self,
+        client: &mut Client,
+        transfer: &Transfer<'_>,
+        payload: Bytes,
+    ) -> Result<(), Fault> {
+        self.windows.on_transfer(client, payload.len())?;
+        let handle = transfer.handle;
+        let link = match self.links.get_mut(&handle).map(|link| &mut link.role) {
+            Some(Role::Incoming(link)) => link,
+            Some(Role::Detached) => return Ok(()),
+            Some(Role::Outgoing(_)) | None => return Err(unattached(handle)),
+        };
+        let result = match link.assemble(client, transfer, payload) {
+            Ok(Some((delivery, request))) if matches!(link.to, To::Management) => {
+                delivery.settle(client, self.windows.channel, State::ACCEPTED);
+                link.renew_credit(client, &self.windows);
+                return self.on_request(client, handle, &request);
+            }
+            Ok(Some(message)) => link.on_message(client, &mut self.ledger, &mut self.unconfirmed, message),
+            other => other.map(drop),
+        };
+        match result {
+            Ok(()) => link.renew_credit(client, &self.windows),
+            Err(Failure::Link(fault)) => self.detach(client, handle, &fault),
+            Err(Failure::Channel(fault)) => return Err(fault),
+        }
+        Ok(())
+    }
+
+    fn on_request(&mut self, client: &mut Client, handle: u32, payload: &[u8]) -> Result<(), Fault> {
+        // Arguments are as large at most as in AMQP 0-9-1, where they are in one frame.
+        check_size(payload.len(), client.session.limits().frame_max.into())?;
+        client.session.add_work(REQUEST_STEPS);
+        let pair = self.pair_of(client, handle)?;
+        let (request, progress) = management::Request::start(&mut client.session, self.id(), payload);
+        client.has_new_token |= request.renews_token();
+        self.proceed(client, progress, Waiting::Management(request, pair))
+    }
+
+    /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids share a disposition.
+    pub(super) fn send_outcomes(&mut self, client: &mut Client) {
+        if !self.ledger.has_confirms() {
+            return;
+        }
+        let (channel, unconfirmed) = (self.windows.channel, &mut self.unconfirmed);
+        let mut confirms = std::mem::take(&mut unconfirmed.confirms);
+        self.ledger.take_confirms(&mut client.session, &mut confirms);
+        let mut accepted: Option<(u32, u32)> = None;
+        for confirm in confirms.drain(..) {
+            let (numbers, cause) = match confirm {
+                Confirm::Ack { tag, multiple: true } => (unconfirmed.before + 1..=tag, None),
+                Confirm::Ack { tag, .. } => (tag..=tag, None),
+                Confirm::Nack { tag, cause } => (tag..=tag, Some(cause)),
+            };
+            for (handle, id) in numbers.filter_map(|number| unconfirmed.take(number)) {
+                match (cause, &mut accepted) {
+                    (Some(cause), _) => settle_refused(client, channel, id, cause),
+                    (None, Some((_, last))) if last.checked_add(1) == Some(id) => *last = id,
+                    (None, _) => {
+                        if let Some(range) = accepted.replace((id, id)) {
+                            settle(client, channel, range, State::ACCEPTED);
+                        }
+                    }
+                }
+                if let Some(Role::Incoming(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
+                    link.unconfirmed -= 1;
+                    link.renew_credit(client, &self.windows);
+                }
+            }
+        }
+        if let Some(range) = accepted {
+            settle(client, channel, range, State::ACCEPTED);
+        }
+        unconfirmed.confirms = confirms;
+        unconfirmed.trim();
+    }
+}

@@ -1,0 +1,398 @@
+//! RabbitMQ's management node, through which its clients declare queues, exchanges and bindings.
+//!
+//! A request is HTTP in a message: `subject` is the method, `to` the path, and the body one value. The answer's
+//! `subject` is the status. It travels on the link that has the same name as the request's.
+
+use std::hash::{DefaultHasher, Hasher as _};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use warren_core::amqp10::message::{Property, Sections};
+use warren_core::amqp10::{Value, Writer, address, convert};
+use warren_core::metadata::{Binding, Destination, Kind, Resource};
+use warren_core::model::short_str::LEN_MAX;
+use warren_core::model::{self, Table};
+use warren_core::name::percent_decode;
+use warren_core::queue::client::ChannelId;
+use warren_proto::queue::Delete;
+use warren_runtime::direct_reply::is_reply_name;
+use warren_runtime::session::topology::{NewExchange, NewQueue};
+use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
+
+pub(crate) const ADDRESS: &str = "/management";
+
+/// The descriptors of an answer's sections.
+const PROPERTIES: u8 = 0x73;
+const APPLICATION_PROPERTIES: u8 = 0x74;
+const AMQP_VALUE: u8 = 0x77;
+
+/// A request that has not been answered yet.
+#[derive(Default)]
+pub(crate) struct Request {
+    /// Its encoded message-id.
+    id: BytesMut,
+    asked: Asked,
+}
+
+/// The requests whose answer depends on more than the session's result.
+#[derive(Default)]
+enum Asked {
+    #[default]
+    Other,
+    Queue(String),
+    NewQueue,
+    Purge(String),
+    Bind,
+    Bindings(Vec<Arc<Binding>>),
+    Token,
+    UnknownMethod,
+}
+
+const DONE: Result<Progress, Refusal> = Ok(Progress::Done(Answer::Changed));
+
+fn bad(text: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::PreconditionFailed, text)
+}
+
+impl Request {
+    pub(crate) fn start(
+        session: &mut Session,
+        channel: ChannelId,
+        message: &[u8],
+    ) -> (Self, Result<Progress, Refusal>) {
+        let mut request = Self::default();
+        let progress = request.perform(session, channel, message);
+        (request, progress)
+    }
+
+    /// Passwords are only checked at login, so any token is accepted. The caller checks the permissions again.
+    pub(crate) fn renews_token(&self) -> bool {
+        matches!(self.asked, Asked::Token)
+    }
+
+    fn perform(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<Progress, Refusal> {
+        let malformed = |error| bad(format!("failed to parse request: {error}"));
+        let sections = Sections::read(message).map_err(malformed)?;
+        sections.property(Property::MessageId).encode(&mut self.id);
+        let body = sections.value().unwrap_or_default();
+        session.add_work(body.check().map_err(malformed)?);
+        let [method, to] =
+            [Property::Subject, Property::To].map(|name| sections.property(name).as_str().unwrap_or_default());
+        let (path, query) = to.split_once('?').unwrap_or((to, ""));
+        let segments: Vec<&str> = path.strip_prefix('/').unwrap_or(path).splitn(4, '/').collect();
+        match (method, &segments[..]) {
+            ("GET", ["queues", name]) => {
+                let name = decode(name)?;
+                self.asked = Asked::Queue(name.clone());
+                match is_reply_name(&name) {
+                    true => session.inspect_requester(channel, name.into()),
+                    false => session.observe_queue(channel, name.into()),
+                }
+            }
+            ("PUT", ["queues", name]) => self.declare_queue(session, channel, &decode(name)?, body),
+            ("DELETE", ["queues", name]) => session.delete_queue(channel, one_line(&decode(name)?)?, Delete::default()),
+            ("DELETE", ["queues", name, "messages"]) => {
+                let name = decode(name)?;
+                self.asked = Asked::Purge(name.clone());
+                session.purge(channel, name.into())
+            }
+            ("PUT", ["exchanges", name]) => declare_exchange(session, channel, &decode(name)?, body),
+            ("DELETE", ["exchanges", name]) => session.delete_exchange(channel, one_line(&decode(name)?)?, false),
+            ("POST", ["bindings"]) => {
+                self.asked = Asked::Bind;
+                bind(session, channel, body)
+            }
+            ("GET", ["bindings"]) => {
+                self.asked = Asked::Bindings(find_bindings(session, &query.replace('+', " "), '&')?);
+                DONE
+            }
+            ("DELETE", ["bindings", which]) => {
+                self.asked = Asked::Bind;
+                unbind(session, channel, which)
+            }
+            ("PUT", ["auth", "tokens"]) => {
+                self.asked = Asked::Token;
+                DONE
+            }
+            (_, ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"]) => {
+                self.asked = Asked::UnknownMethod;
+                Err(bad(format!("method '{method}' not allowed for '{path}'")))
+            }
+            _ => Err(Refusal::new(Reason::NotFound, format!("unknown path '{path}'"))),
+        }
+    }
+
+    fn declare_queue(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        name: &str,
+        body: Value<'_>,
+    ) -> Result<Progress, Refusal> {
+        let fields = Fields::of(body, "queue property", &["durable", "exclusive", "auto_delete"], &[])?;
+        if one_line(name)?.is_empty() {
+            return Err(bad("declare queue with empty name not allowed"));
+        }
+        if name.starts_with("amq.") {
+            let text = format!(
+                "{} starts with reserved prefix 'amq.'",
+                Resource::queue(session.vhost(), name)
+            );
+            return Err(Refusal::new(Reason::Forbidden, text));
+        }
+        if session.find_queue(name).is_none() {
+            self.asked = Asked::NewQueue;
+        }
+        let new = NewQueue {
+            name,
+            durable: fields.flag("durable", true),
+            exclusive: fields.flag("exclusive", false),
+            auto_delete: fields.flag("auto_delete", false),
+            arguments: &fields.arguments(),
+        };
+        session.declare_queue(channel, &new, true)
+    }
+
+    /// The message that answers the request. A missing permission is not answered, but ends the AMQP 1.0 session.
+    pub(crate) fn answer(self, session: &mut Session, result: Result<Answer, Refusal>) -> Result<Bytes, Refusal> {
+        let mut body = BytesMut::new();
+        let out = &mut Writer::new(&mut body);
+        let status = match (result, &self.asked) {
+            (Err(refusal), _) => {
+                let (status, text) = self.refused(session.vhost(), refusal)?;
+                out.put(&*text);
+                status
+            }
+            (Ok(Answer::Queue { name, ready, consumers }), asked) => {
+                out.map(|map| {
+                    map.string_key("message_count").put(ready);
+                    map.string_key("consumer_count")
+                        .put(u32::try_from(consumers).unwrap_or(u32::MAX));
+                    put_queue(map, session, &name);
+                });
+                if matches!(asked, Asked::NewQueue) { "201" } else { "200" }
+            }
+            (Ok(Answer::Purged(count) | Answer::Deleted(count)), _) => {
+                out.map(|map| map.string_key("message_count").put(count));
+                "200"
+            }
+            (Ok(_), Asked::Bindings(bindings)) => {
+                out.list(|list| {
+                    bindings
+                        .iter()
+                        .for_each(|binding| list.map(|map| put_binding(map, binding)))
+                });
+                "200"
+            }
+            (Ok(_), _) => "204",
+        };
+        let none = Value::Null;
+        let properties = [none, none, none, status.into(), none, Value::of(&self.id)];
+        let message = Writer::collect(|out| {
+            out.described(PROPERTIES)
+                .list(|list| properties.into_iter().for_each(|field| list.put(field)));
+            out.described(APPLICATION_PROPERTIES)
+                .map(|map| map.string_key("http:response").put("1.1"));
+            out.described(AMQP_VALUE).put(Value::of(&body));
+        });
+        Ok(message.freeze())
+    }
+
+    fn refused(&self, vhost: &str, refusal: Refusal) -> Result<(&'static str, String), Refusal> {
+        let queue = |name| Resource::queue(vhost, name);
+        let status = match (refusal.reason, &self.asked) {
+            (Reason::AccessRefused, _) => return Err(refusal),
+            (Reason::NotFound, Asked::Queue(name)) => return Ok(("404", format!("{} not found", queue(name)))),
+            (Reason::NotSupported, Asked::Purge(name)) => {
+                return Ok(("400", format!("purge not supported by {}", queue(name))));
+            }
+            (_, Asked::UnknownMethod) => "405",
+            (Reason::NotFound, Asked::Bind)
+            | (Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported, _) => "400",
+            (Reason::Forbidden | Reason::LimitReached | Reason::NotAllowed, _) => "403",
+            (Reason::NotFound, _) => "404",
+            (Reason::Conflict, _) => "409",
+            (Reason::Exhausted | Reason::Forced | Reason::InternalError, _) => "503",
+        };
+        Ok((status, refusal.text))
+    }
+}
+
+/// The map in a request's body.
+struct Fields<'a>(Value<'a>);
+
+impl<'a> Fields<'a> {
+    /// Refuses all but these flags and short texts, and `arguments`.
+    fn of(body: Value<'a>, what: &str, flags: &[&str], texts: &[&str]) -> Result<Self, Refusal> {
+        if !matches!(body, Value::Map(_)) {
+            return Err(bad("the request's body is not a map"));
+        }
+        for (key, value) in body.pairs() {
+            match (key.as_str().unwrap_or_default(), value) {
+                ("arguments", Value::Map(_) | Value::Null) => {}
+                (key, Value::Bool(_)) if flags.contains(&key) => {}
+                (key, Value::String(text)) if texts.contains(&key) && text.len() <= LEN_MAX => {}
+                (key, _) => return Err(bad(format!("bad {what} '{key}'"))),
+            }
+        }
+        Ok(Self(body))
+    }
+
+    fn flag(&self, key: &str, default: bool) -> bool {
+        self.0.get(key).map_or(default, |value| value == Value::Bool(true))
+    }
+
+    fn text(&self, key: &str) -> Option<&'a str> {
+        self.0.get(key)?.as_str()
+    }
+
+    fn arguments(&self) -> Table {
+        convert::to_table(self.0.get("arguments").unwrap_or_default())
+    }
+}
+
+fn decode(segment: &str) -> Result<String, Refusal> {
+    let name = percent_decode(segment).filter(|name| name.len() <= LEN_MAX);
+    name.ok_or_else(|| {
+        bad(format!(
+            "'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes"
+        ))
+    })
+}
+
+fn one_line(name: &str) -> Result<&str, Refusal> {
+    match name.contains(['\r', '\n']) {
+        true => Err(bad(format!(
+            "Bad name '{name}': line feed and carriage return characters not allowed"
+        ))),
+        false => Ok(name),
+    }
+}
+
+/// Writes a queue's settings and nodes. A name for direct replies is described as an exclusive queue.
+fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
+    let queue = session.find_queue(name);
+    let (leader, replicas) = session.queue_nodes(queue.as_deref());
+    let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
+        Some(queue) => (
+            queue.kind,
+            [queue.durable, queue.auto_delete, queue.exclusive_owner.is_some()],
+            queue.arguments.unpack(),
+        ),
+        None => (Kind::Classic, [false, true, true], Table::new()),
+    };
+    arguments.insert("x-queue-type", model::Value::LongStr(kind.name().into()));
+    map.string_key("name").put(name);
+    map.string_key("vhost").put(session.vhost());
+    map.string_key("durable").put(durable);
+    map.string_key("auto_delete").put(auto_delete);
+    map.string_key("exclusive").put(exclusive);
+    map.string_key("type").put(kind.name());
+    convert::put_table(map.string_key("arguments"), &arguments);
+    map.string_key("leader").put(&*leader);
+    map.string_key("replicas").strings(replicas);
+}
+
+fn declare_exchange(
+    session: &mut Session,
+    channel: ChannelId,
+    name: &str,
+    body: Value<'_>,
+) -> Result<Progress, Refusal> {
+    let fields = Fields::of(
+        body,
+        "exchange property",
+        &["durable", "auto_delete", "internal"],
+        &["type"],
+    )?;
+    let new = NewExchange {
+        name: one_line(name)?,
+        kind: fields.text("type").unwrap_or("direct"),
+        durable: fields.flag("durable", true),
+        auto_delete: fields.flag("auto_delete", false),
+        internal: fields.flag("internal", false),
+        arguments: &fields.arguments(),
+    };
+    session.declare_exchange(channel, &new)
+}
+
+/// A binding's source, destination and key, from its source, destination queue, destination exchange and key.
+fn ends(names: [Option<&str>; 4]) -> Result<(&str, Destination, &str), Refusal> {
+    match names {
+        [Some(source), Some(queue), _, Some(key)] => Ok((source, Destination::Queue(queue.into()), key)),
+        [Some(source), _, Some(exchange), Some(key)] => Ok((source, Destination::Exchange(exchange.into()), key)),
+        _ => Err(bad("a binding needs a source, a destination and a key")),
+    }
+}
+
+fn bind(session: &mut Session, channel: ChannelId, body: Value<'_>) -> Result<Progress, Refusal> {
+    let keys = ["source", "destination_queue", "destination_exchange", "binding_key"];
+    let fields = Fields::of(body, "binding field", &[], &keys)?;
+    let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
+    session.bind(channel, source, destination, (key, &fields.arguments()), true)
+}
+
+fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a str> {
+    let mut pairs = parameters.split(separator);
+    pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+}
+
+fn find_bindings(session: &mut Session, parameters: &str, separator: char) -> Result<Vec<Arc<Binding>>, Refusal> {
+    let read = |name| parameter(parameters, separator, name).map(decode).transpose();
+    let names = [read("src")?, read("dstq")?, read("dste")?, read("key")?];
+    let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
+    let found = session.bindings(source, &destination, key)?;
+    // They are all decoded in one step, and go into one answer.
+    let bytes: usize = found
+        .iter()
+        .map(|binding| parameters.len() + binding.arguments.encoded_len())
+        .sum();
+    let max = session.limits().output_bytes_max;
+    if bytes > max {
+        let text =
+            format!("the bindings with this key take {bytes} bytes, more than the {max} that a request may read");
+        return Err(Refusal::new(Reason::Exhausted, text));
+    }
+    session.add_work(bytes);
+    Ok(found)
+}
+
+fn unbind(session: &mut Session, channel: ChannelId, which: &str) -> Result<Progress, Refusal> {
+    let wanted = parameter(which, ';', "args").unwrap_or_default();
+    for binding in find_bindings(session, which, ';')? {
+        let arguments = binding.arguments.unpack();
+        if digest(&arguments) == wanted {
+            let with = (&*binding.routing_key, &arguments);
+            return session.bind(channel, &binding.source, binding.destination.clone(), with, false);
+        }
+    }
+    DONE
+}
+
+/// Stands for a binding's arguments in its location; empty if there are none.
+fn digest(arguments: &Table) -> String {
+    if arguments.is_empty() {
+        return String::new();
+    }
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&arguments.to_bytes());
+    format!("{:x}", hasher.finish())
+}
+
+fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
+    let (kind, arguments) = (binding.destination.kind(), binding.arguments.unpack());
+    let names = [&*binding.source, binding.destination.name(), &*binding.routing_key];
+    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"]
+        .into_iter()
+        .zip(names)
+    {
+        map.string_key(key).put(name);
+    }
+    convert::put_table(map.string_key("arguments"), &arguments);
+    let ([source, destination, key], digest) = (names.map(address::encode), digest(&arguments));
+    let location = format!(
+        "/bindings/src={source};dst{}={destination};key={key};args={digest}",
+        &kind[..1]
+    );
+    map.string_key("location").put(&*location);
+}

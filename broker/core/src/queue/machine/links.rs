@@ -1,0 +1,49 @@
+//! What the queue tells consumers with link credit (AMQP 1.0): the answer to a grant, and whether they are active.
+//!
+//! Link credit is the number of the last delivery that a consumer may get. Settlements do not change it.
+//!
+//! An answer can be due long after its grant was applied: a drain waits while ready messages are held up, by a handover
+//! or by the bound on unwritten deliveries. So it is not the reply to a command. Like a delivery, it is sent when it is
+//! due and repeated by a resync.
+
+use warren_proto::queue::{self, reply::Kind as ReplyKind};
+
+use super::{Effect, QueueMachine};
+
+impl QueueMachine {
+    /// Reports changes of the single active consumer, and sends the answers that are due.
+    pub(super) fn report_to_links(&mut self, out: &mut Vec<Effect>) {
+        for slot in self.consumers.take_active_changes() {
+            self.report_active(slot, out);
+        }
+        for slot in self.consumers.finish_grants(!self.ready.is_empty()) {
+            self.report_granted(slot, out);
+        }
+    }
+
+    /// Tells a consumer whether it is the single active one, if it is a consumer that is told.
+    pub(super) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
+        if self.consumers.reports_active(slot) {
+            let consumer = self.consumers.get(slot);
+            let active = queue::Active {
+                consumer: consumer.attach.consumer,
+                is_active: self.consumers.active() == Some(slot),
+            };
+            self.reply(consumer.session, 0, ReplyKind::Active(active), out);
+        }
+    }
+
+    /// Answers a consumer's latest grant, if that asks for an answer and is finished.
+    pub(super) fn report_granted(&self, slot: u32, out: &mut Vec<Effect>) {
+        let consumer = self.consumers.get(slot);
+        if consumer.attach.echo > 0 && !consumer.attach.is_echo_due {
+            let granted = queue::Granted {
+                consumer: consumer.attach.consumer,
+                echo: consumer.attach.echo,
+                last: consumer.last_id,
+                ready: self.ready_len(),
+            };
+            self.reply(consumer.session, 0, ReplyKind::Granted(granted), out);
+        }
+    }
+}
